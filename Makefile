@@ -2,13 +2,14 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]*) setup.py pyproject.toml
+PROCESSORS := $(shell nproc)
+SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 
-.PHONY: help build demo test bench lint types ctest asan tsan kill crash sim scale mutations litmus clean
+.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan kill crash levels sim mutations litmus clean
 
 help:
-	@echo "make demo | test | bench | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make scale | mutations | litmus | clean"
+	@echo "make demo | test | test-all | others | bench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
+	@echo "make levels | mutations | litmus | clean"
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -16,9 +17,16 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install -q --upgrade pip
 
-# Installed in place, so that a change of a .py file needs no build.
-$(VENV)/built: $(BIN)/python $(SOURCES)
-	$(BIN)/python -m pip install -q -e '.[test]'
+# Installed in place, so that a change of a .py file needs no build, and one of the core compiles
+# what it concerns.
+$(VENV)/installed: $(BIN)/python pyproject.toml
+	$(BIN)/python -m pip install -q --group build --group test
+	@echo "installing dsm_native in place: about a minute"
+	PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --no-build-isolation -e .
+	@touch $@
+
+$(VENV)/built: $(VENV)/installed $(SOURCES)
+	$(BIN)/python setup.py -q build_ext --inplace
 	@touch $@
 
 build: $(VENV)/built
@@ -26,16 +34,53 @@ build: $(VENV)/built
 demo: build
 	$(BIN)/dsm demo
 
-test: build ctest kill
-	$(BIN)/python -m pytest -q
+# The heart of every part, within some minutes.
+HEART := tests/style tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
+	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
+	tests/objects/test_codecs.py tests/objects/test_key_lock.py tests/objects/test_region.py \
+	tests/objects/test_transactions.py tests/protocols/test_protocol_bugs.py \
+	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
+	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/objects/test_levels.py
+test: build
+	$(MAKE) -C tests/kill -j$(PROCESSORS) put
+	DSM_LEVEL_ROUNDS=10 $(BIN)/python -m pytest -q -n $(PROCESSORS) $(HEART)
+
+test-all: build ctest kill
+	$(BIN)/python -m pytest -q -n $(PROCESSORS)
+
+# Suites that others wrote: CPython's of executors, managers, pools, locks and queues, joblib's of
+# Parallel; of caches CPython's, Django's, cachelib's, cachetools', dogpile's and zict's. Some lie
+# only in the source distributions. And our own tests of several hosts, over Ray.
+build/others: | $(VENV)/built
+	$(BIN)/python -m pip install -q --group others
+	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django
+	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
+
+others: build build/others
+	$(BIN)/python -m pytest -q -rs -o 'python_files=suite_*.py' tests/others
 
 $(VENV)/bench: $(VENV)/built
-	$(BIN)/python -m pip install -q -e '.[test,bench]'
+	$(BIN)/python -m pip install -q --group bench
 	$(BIN)/python -m pip install -q ray || echo "Ray cannot be installed here: its rows will say so"
 	@touch $@
 
 bench: $(VENV)/bench
 	$(BIN)/python benches/compare.py
+	$(BIN)/python benches/readme_table.py
+
+# For all supported Pythons, in the containers of cibuildwheel: needs Docker or Podman.
+wheels: $(BIN)/python
+	$(BIN)/python -m pip install -q cibuildwheel
+	$(BIN)/cibuildwheel --platform linux --output-dir dist
+
+$(VENV)/docs: $(VENV)/built
+	$(BIN)/python -m pip install -q --group docs
+	@touch $@
+
+# The pages of docs/ and the docstrings as a site; a dead link is an error, as every warning is.
+docs: $(VENV)/docs
+	$(BIN)/sphinx-build -q -W --keep-going docs build/docs
+	@echo "build/docs/index.html"
 
 $(VENV)/lint: $(VENV)/built
 	$(BIN)/python -m pip install -q --group lint
@@ -44,40 +89,40 @@ $(VENV)/lint: $(VENV)/built
 lint: $(VENV)/lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/cython-lint dsm_native
+	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/cython-lint dsm_native tests/protocols
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files '*.c' '*.h')
 
 types: $(VENV)/lint
 	$(BIN)/mypy
 
 ctest asan tsan:
-	$(MAKE) -C tests/c $@
+	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
 # Every instruction of put and delete, and some thousands of damaged segments.
 kill:
-	$(MAKE) -C tests/kill quick
+	$(MAKE) -C tests/kill -j$(PROCESSORS) quick
 
 crash: build
 	$(MAKE) -C tests/c crash
 	$(MAKE) -C tests/kill crash
-	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/test_kills.py \
-	  tests/test_executor_kills.py --timeout 900
-	$(BIN)/python tests/control_damage.py
-	DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q tests/test_chaos.py \
+	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/objects/test_kills.py \
+	  tests/tasks/test_executor_kills.py --timeout 900
+	PYTHONPATH=tests $(BIN)/python tests/nodes/control_damage.py
+	DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q tests/cli/test_chaos.py \
 	  -k every_promise --timeout 900
+
+# A million operations at each weaker level, under faults, judged by its checker.
+levels: build
+	DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/objects/test_levels.py \
+	  -k 'sequential or causal or eventual'
 
 # Minutes of simulated clusters of every protocol, over many seeds.
 sim: build
-	$(BIN)/python tests/sim/run.py --minutes 3
+	$(BIN)/python tests/protocols/run.py --minutes 3
 
 # What the memory orders of atomics allow between two processes, counted.
 litmus:
 	$(MAKE) -C tests/litmus run
-
-# Protocols at 10 to 1,000 nodes in virtual time; docs/scale.md anew.
-scale: $(VENV)/bench
-	$(BIN)/python tests/sim/scale.py
-	$(BIN)/python tests/sim/scale_report.py
 
 # Plants every known bug in the C core; docs/mutations.md says which test caught it.
 mutations: build
@@ -85,5 +130,5 @@ mutations: build
 
 clean:
 	rm -rf build dist *.egg-info $(VENV) .pytest_cache .hypothesis .mypy_cache .ruff_cache
-	rm -f dsm_native/_native/*.so dsm_native/_native/*.c
+	rm -f dsm_native/_native/*.so dsm_native/_native/*.c tests/protocols/*.so tests/protocols/*.c
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,50 +1,99 @@
-"""Builds the C core as one static library and the Cython skins that link it."""
+"""Builds the C core as one static library and the Cython skins that link it.
+
+Takes about a minute on two processors. Objects are kept under build/, and only what has changed
+is compiled again: each object's headers are as the compiler told them.
+"""
 
 import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from glob import glob
 
 from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
-CORE = sorted(
-    path
-    for folder in ("base", "os", "mem", "store", "proto", "node")
-    for path in glob(f"csrc/{folder}/*.c")
-    if "_sim" not in os.path.basename(path)
-)
-HEADERS = sorted(glob("csrc/*/*.h") + glob("dsm_native/_native/*.px[di]"))
-FLAGS = ["-std=gnu11", "-O3", "-g1", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fPIC"]
-FLAGS += ["-fvisibility=hidden", *os.environ.get("DSM_CFLAGS", "").split()]
-SKIN_FLAGS = [*FLAGS, "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
+NATIVE = "dsm_native._native"
+SHARED = f"{NATIVE}._cyutility"  # what all skins have in common of Cython's own code
+CORE = sorted(glob("csrc/*/*.c"))
+# Tests drive the protocol cores from Python; who only installs the package does without.
+IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
+FOR_TESTS = glob("tests/protocols/*.pyx") if IN_PLACE else []
+PROCESSORS = len(os.sched_getaffinity(0))
+FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
+CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
+SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
 
 
-class BuildSkins(build_ext):
-    """The skins link the static library, so it is built first, in-place builds included."""
+def current(target: str, notes: str) -> bool:
+    """Whether the target is newer than all files that the compiler noted as its sources."""
+    if not (os.path.exists(target) and os.path.exists(notes)):
+        return False
+    with open(notes) as file:
+        sources = file.read().replace("\\\n", " ").partition(":")[2].split()
+    built = os.path.getmtime(target)
+    return all(os.path.exists(path) and os.path.getmtime(path) < built for path in sources)
 
-    def run(self) -> None:
-        self.run_command("build_clib")
-        super().run()
+
+class Build(build_ext):
+    def finalize_options(self) -> None:
+        super().finalize_options()
+        self.parallel = self.parallel or PROCESSORS
+        self.build_temp = f"build/objects-{sys.implementation.cache_tag}"
+
+    def build_extensions(self) -> None:
+        compile_one = self.compiler._compile
+
+        def compile_changed(target, source, suffix, arguments, flags, macros) -> None:
+            notes = f"{target}.d"
+            if not current(target, notes):
+                flags = [*flags, "-MMD", "-MF", notes]
+                compile_one(target, source, suffix, arguments, flags, macros)
+
+        self.compiler._compile = compile_changed
+        library = self.build_core()
+        for extension in self.extensions:
+            extension.extra_objects = [] if extension.name == SHARED else [library]
+            extension.depends = [*extension.depends, *extension.extra_objects]
+        super().build_extensions()
+
+    def build_core(self) -> str:
+        print(f"compiling the core and its skins on {PROCESSORS} processors: about a minute")
+
+        def build(source: str) -> str:
+            return self.compiler.compile([source], self.build_temp, extra_postargs=CORE_FLAGS)[0]
+
+        with ThreadPoolExecutor(PROCESSORS) as pool:
+            objects = list(pool.map(build, CORE))
+        library = f"{self.build_temp}/libdsm_core.a"
+        times = [os.path.getmtime(path) for path in objects]
+        if not os.path.exists(library) or os.path.getmtime(library) < max(times):
+            if os.path.exists(library):
+                os.remove(library)  # or what no source makes any more would stay in it
+            self.compiler.create_static_lib(objects, "dsm_core", self.build_temp)
+        return library
 
 
-def skin(name: str) -> Extension:
+def skin(path: str) -> Extension:
     return Extension(
-        f"dsm_native._native.{name}",
-        [f"dsm_native/_native/{name}.pyx"],
+        path[:-4].replace("/", "."),
+        [path],
         include_dirs=["csrc"],
         libraries=["pthread", "rt", "m"],
-        depends=[*HEADERS, *CORE],
+        depends=glob("csrc/*/*.h"),
         extra_compile_args=SKIN_FLAGS,
     )
 
 
 setup(
-    cmdclass={"build_ext": BuildSkins},
-    libraries=[
-        ("dsm_core", {"sources": CORE, "obj_deps": {"": HEADERS}, "cflags": FLAGS}),
-    ],
+    cmdclass={"build_ext": Build},
     ext_modules=cythonize(
-        [skin(os.path.basename(path)[:-4]) for path in sorted(glob("dsm_native/_native/*.pyx"))],
+        [
+            *map(skin, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
+            Extension(SHARED, ["dsm_native/_native/_cyutility.c"], extra_compile_args=SKIN_FLAGS),
+        ],
+        nthreads=PROCESSORS,
+        shared_utility_qualified_name=SHARED,
         compiler_directives={
             "language_level": 3,
             "boundscheck": False,

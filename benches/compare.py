@@ -1,8 +1,8 @@
 """All figures of the table, side by side in one run: `python benches/compare.py [--quick]`.
 
 Prints the table, writes `latest.json` (with every raw round) and `latest.png` to
-`benches/results/`; the part "protocols" has a table and files of its own. The verdicts report, they
-do not judge the run: the exit status is 0 whenever everything that can be measured was measured.
+`benches/results/`. The verdicts report, they do not judge the run: the exit status is 0 whenever
+everything that can be measured was measured.
 `--quick` runs every part for a moment; its figures mean nothing, which its heading says.
 """
 
@@ -16,11 +16,14 @@ from pathlib import Path
 
 import machine
 import plot
-import protocols
 import table
+from agreement import agreement
 from arrays import arrays
+from caches import caches
 from checkpoint import checkpoints
+from data_set import data_set
 from executor import tasks
+from frames import frames
 from latency import latencies
 from lifetime import lifetimes
 from membership import membership
@@ -30,7 +33,9 @@ from ratios import absolute, gets, large_puts, puts, views
 from rebalance import rebalances
 from rebuild import recoveries
 from recovery import PutLoopHolder, kills
+from replicas import replicas
 from rounds import Findings
+from scale_out import scale_out
 from scaling import scaling
 from sync import synchronisation
 from transactions import transactions
@@ -38,8 +43,20 @@ from workload import KEY_COUNT, Population, value_of
 
 RESULTS = Path(__file__).parent / "results"
 PARTS = (
-    *("ratios", "scaling", "kill", "transactions", "sync", "tasks", "arrays", "lifetime"),
-    *("membership", "rebuild", "rebalance", "checkpoint", "memory", "latency", "protocols"),
+    *("ratios", "scaling", "kill", "transactions", "replicas", "agreement", "sync", "scale_out"),
+    *("caches", "tasks"),
+    *(
+        "arrays",
+        "frames",
+        "data_set",
+        "lifetime",
+        "membership",
+        "rebuild",
+        "rebalance",
+        "checkpoint",
+        "memory",
+        "latency",
+    ),
 )
 QUICK_STORES = ("dict", OURS, "py-lmdb", "Redis, unix socket")
 
@@ -54,9 +71,14 @@ class Effort:
     scaling_rounds: int = 16
     window_ms: float = 50.0
     kills: int = 120
+    seen: int = 5_000
+    agreement: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
+    scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30
     queue_items: int = 20_000
     lifetimes: int = 15
+    frames: tuple[int, int] = (9, 6_000_000)
+    data_set: tuple[int, int] = (9, 200_000)
     objects: int = 1_000_000
     latency_operations: int = 200_000
     latency_seconds: float = 3.0
@@ -81,9 +103,14 @@ QUICK = Effort(
     scaling_rounds=3,
     window_ms=5.0,
     kills=3,
+    seen=20,
+    agreement=(50, 2_000, 2, 0.2),
+    scale_out=(2, 5, 1_000),
     sync_rounds=3,
     queue_items=500,
     lifetimes=2,
+    frames=(2, 60_000),
+    data_set=(2, 2_000),
     objects=20_000,
     latency_operations=2_000,
     latency_seconds=0.1,
@@ -150,6 +177,11 @@ def locks_and_queues(effort: Effort) -> Findings:
         )
 
 
+def cached_values(effort: Effort) -> Findings:
+    with open_peer(OURS) as ours:
+        return caches(ours.cluster, effort.rounds)
+
+
 def a_million_objects(effort: Effort) -> Findings:
     with open_peer(OURS, replication_factor=1) as ours:
         return memory_per_object(ours.cluster, ours.region, effort.objects)
@@ -178,12 +210,18 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "scaling": two_processes,
         "kill": killed_holders,
         "transactions": four_keys,
+        "replicas": lambda effort: replicas(Population(effort.keys), effort.rounds, effort.seen),
+        "agreement": lambda effort: agreement(*effort.agreement),
+        "scale_out": lambda effort: scale_out(*effort.scale_out),
         "sync": locks_and_queues,
+        "caches": cached_values,
         "rebuild": lambda effort: recoveries(*effort.rebuild),
         "rebalance": lambda effort: rebalances(*effort.rebalance),
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
         "memory": a_million_objects,
         "arrays": shared_arrays,
+        "frames": lambda effort: frames(*effort.frames),
+        "data_set": lambda effort: data_set(*effort.data_set),
         "tasks": many_tasks,
         "membership": lambda effort: membership(*effort.membership),
         "checkpoint": saved_clusters,
@@ -209,16 +247,38 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="a moment of everything")
     parser.add_argument("--output", type=Path, default=RESULTS, help="folder for JSON and PNG")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--update", action="store_true", help="keep the last run's other parts")
     return parser.parse_args()
 
 
-def engine(asked: argparse.Namespace, parts: tuple[str, ...]) -> None:
+def update(path: Path, found: Findings, what: str) -> None:
+    """Puts the rows of some parts in place of the last run's, and notes that it did."""
+    result = json.loads(path.read_text())
+    new = {row["name"]: row for row in table.rows(found) if row["name"] in found.figures}
+    result["rows"] = [new.get(row["name"], row) for row in result["rows"]]
+    result["raw"] |= found.raw
+    result.setdefault("again", []).append(what)
+    path.write_text(json.dumps(result, ensure_ascii=False, allow_nan=False))
+    heading = f"{machine.one_line(result['machine'])}\nmeasured again: {what}"
+    plot.draw(
+        result["rows"], result["raw"].get("latency_us", {}), heading, path.with_suffix(".png")
+    )
+
+
+def main() -> None:
     """Regions against their rivals: `latest.json`, `latest.png` and the table."""
+    asked = arguments()
     described = machine.describe()
     before = machine.noise()
-    found, absent = measure(QUICK if asked.quick else Effort(), parts)
+    found, absent = measure(QUICK if asked.quick else Effort(), asked.parts)
     after = machine.noise()
     entries = table.rows(found)
+    if asked.update:
+        update(
+            asked.output / "latest.json", found, f"{', '.join(asked.parts)} on {described['date']}"
+        )
+        print(table.report([row for row in entries if row["name"] in found.figures], {}, {}, ""))
+        return
     heading = f"{machine.one_line(described)}\n{machine.quietness(before, after)}"
     if asked.quick:
         heading = f"QUICK RUN, THE FIGURES MEAN NOTHING\n{heading}"
@@ -238,15 +298,6 @@ def engine(asked: argparse.Namespace, parts: tuple[str, ...]) -> None:
     written = json.dumps(result, ensure_ascii=False, allow_nan=False)
     (asked.output / "latest.json").write_text(written)
     print(table.report(entries, single, absent, heading))
-
-
-def main() -> None:
-    asked = arguments()
-    parts = tuple(part for part in asked.parts if part != "protocols")
-    if parts:
-        engine(asked, parts)
-    if "protocols" in asked.parts:
-        print(protocols.report(asked.output, asked.quick))
 
 
 if __name__ == "__main__":

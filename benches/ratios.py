@@ -4,13 +4,14 @@ Each function opens nothing and closes nothing: it gets opened stores, lets them
 returns findings. Where a rival is absent, the rows that need it say so.
 """
 
+import itertools
 from collections.abc import Callable
 
 import numpy as np
 from peers import Peer
 from peers.dsm_region import DsmRegion
 from rounds import Findings, first_pass, interleave, one_round, ratio, spread
-from workload import LARGE_BYTES, Population, batches, value_of
+from workload import LARGE_BYTES, Population, anywhere, batches, large_names, value_of
 
 LARGE_PER_ROUND = 10
 VIEWS_PER_ROUND = 320
@@ -104,25 +105,33 @@ def puts(
 
 
 def large_puts(single: DsmRegion, rounds: int) -> Findings:
-    """`put` of 1 MiB over one key, against `np.copyto` from the same bytes into one array."""
+    """`put` of 1 MiB over one key, against `np.copyto` from the same bytes into one array.
+
+    Both targets are others in each turn, and begin at another byte of a page.
+    """
     value = value_of(LARGE_BYTES)
     source = np.frombuffer(value, dtype=np.uint8)
-    target = np.ones(LARGE_BYTES, dtype=np.uint8)
+    room = np.ones(LARGE_BYTES + 4096, dtype=np.uint8)
+    names = itertools.cycle(name for name in large_names() for _ in ("first pass", "settled"))
 
-    def copy_each(count: int) -> None:
+    def copy_each(target: np.ndarray, count: int) -> None:
         copyto = np.copyto
         for _ in range(count):
             copyto(target, source)
 
+    def fresh_array() -> tuple:
+        return anywhere(room, LARGE_BYTES), LARGE_PER_ROUND
+
     def fresh_keys() -> tuple:
-        return ([b"large value".decode() for _ in range(LARGE_PER_ROUND)], value)
+        name = next(names).encode()
+        return ([name.decode() for _ in range(LARGE_PER_ROUND)], value)
 
     contenders = {
         "put 1 MiB dsm": one_round(fresh_keys, single.put_each, LARGE_PER_ROUND),
-        "np.copyto 1 MiB": one_round(lambda: (LARGE_PER_ROUND,), copy_each, LARGE_PER_ROUND),
+        "np.copyto 1 MiB": one_round(fresh_array, copy_each, LARGE_PER_ROUND),
     }
     taken = interleave(contenders, rounds)
-    note = "one key overwritten; one array overwritten"
+    note = "one key overwritten, one array overwritten; others in each turn"
     found = Findings(raw={"ns_per_mib": taken})
     found.figures["put_large"] = ratio(taken["put 1 MiB dsm"], taken["np.copyto 1 MiB"], note)
     return found

@@ -6,7 +6,7 @@ A document holds places like
     <!-- /figures -->
 
 and what lies between is replaced by what `benches/results/latest.json` (for the costs of one call
-`instructions.json`, for the protocol cores `protocols.json`) says. So no figure in a document is
+`instructions.json`) says. So no figure in a document is
 typed by hand. A quick run is refused, since its figures mean nothing; `--print` shows the blocks of
 any run and writes nothing.
 """
@@ -26,12 +26,19 @@ from targets import number
 
 ROOT = Path(__file__).parent.parent
 RESULTS = Path(__file__).parent / "results"
-DOCUMENTS = ("README.md", "docs/guarantees.md", "docs/one-call.md", "docs/protocol-figures.md")
+DOCUMENTS = (
+    "README.md",
+    *(f"docs/{name}.md" for name in ("guarantees", "performance", "one-call")),
+)
 PLACE = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 # On the first screen: who is compared there, in this order.
 RIVALS = ("Manager().dict()", "Redis, unix socket", "Ray object store", "py-lmdb", OURS, "dict")
-LOSES = "only the call that it was in: that one happened or did not, as a whole"
-READS = "the latest put that returned before the read began, or one that runs beside it"
+LEVELS = {  # what a read may return, and what it is for
+    "strong": ("the latest value", "nearly everything"),
+    "sequential": ("an older value; all see one order of changes", "late reads, exact changes"),
+    "causal": ("an older value; never an answer before its question", "feeds, comments"),
+    "eventual": ("any written value; copies agree once writes stop", "likes, carts"),
+}
 
 
 def rows_of(heading: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
@@ -62,11 +69,16 @@ def where(result: dict) -> str:
 
 
 def guarantees(result: dict, _: dict) -> str:
-    ours = result["raw"].get("latency_us", {}).get(OURS, {})
-    heading = ("level", "what a read may return", "what a killed process can lose")
-    heading += ("get p50 / p99", "put p50 / p99")
-    line = ("`strong`", READS, LOSES, percentile_pair(ours, "get"), percentile_pair(ours, "put"))
-    return rows_of(heading, [line])
+    def cost(action: str, level: str) -> str:
+        name = action if level == "strong" else f"{action}, {level}"
+        taken = result["raw"].get("ns_replicated", {}).get(name)
+        return f"{number(statistics.median(taken) / 1e3)} µs" if taken else "–"
+
+    lines = [
+        (f"`{level}`", reads, cost("get", level), cost("put", level), use)
+        for level, (reads, use) in LEVELS.items()
+    ]
+    return rows_of(("level", "what a read may return", "get", "put", "take it for"), lines)
 
 
 def rivals(result: dict, names: tuple[str, ...]) -> str:
@@ -101,7 +113,8 @@ def targets(result: dict, _: dict) -> str:
     """Every promise with what was measured, missed ones included."""
     lines = [tuple(cells(row)) for row in result["rows"]]
     heading = ("what", "measured", "quartiles", "must", "aim", "verdict")
-    return f"{rows_of(heading, lines)}\nMachine: {where(result)}\n"
+    again = "".join(f" Measured again: {what}." for what in result.get("again", ()))
+    return f"{rows_of(heading, lines)}\nMachine: {where(result)}{again}\n"
 
 
 def stores(result: dict, _: dict) -> str:
@@ -132,49 +145,12 @@ def costs(result: dict, instructions: dict) -> str:
     return f"{text}\nMachine: {where(result)}\n"
 
 
-def protocols(result: dict, _: dict) -> str:
-    """Every promise of the protocol cores with what was measured, and how it came about."""
-    return targets(result["protocols"], {}) + notes(result["protocols"])
-
-
-def notes(result: dict) -> str:
-    said = [f"- {row['what']}: {row['note']}.\n" for row in result["rows"] if row.get("note")]
-    compiled = set(result["raw"]["compilers"].values())
-    told = [line for line in said if not any(version in line for version in compiled)]
-    return "\n" + "".join(told)
-
-
-def compilers(result: dict, _: dict) -> str:
-    """The C figures by compiler."""
-    raw = result["protocols"]["raw"]
-    lines = []
-    for compiler, figures in raw["native_ns"].items():
-        medians = [number(statistics.median(taken)) for taken in figures.values()]
-        lines.append((raw["compilers"][compiler], *medians))
-    names = next(iter(raw["native_ns"].values()))
-    return rows_of(("ns per operation, median", *(f"`{name}`" for name in names)), lines)
-
-
-def checkers(result: dict, _: dict) -> str:
-    """Median time of each checker by the size of the history."""
-    raw = result["protocols"]["raw"]["checker_seconds"]
-    sizes = list(next(iter(raw.values())))
-    lines = [
-        (name, *(f"{number(1e3 * statistics.median(taken[size]))} ms" for size in sizes))
-        for name, taken in raw.items()
-    ]
-    return rows_of(("operations", *(f"{int(size):,}" for size in sizes)), lines)
-
-
 BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "guarantees": guarantees,
     "numbers": numbers,
     "targets": targets,
     "stores": stores,
     "costs": costs,
-    "protocols": protocols,
-    "compilers": compilers,
-    "checkers": checkers,
 }
 
 
@@ -198,15 +174,11 @@ def main() -> None:
     instructions = read(asked.results / "instructions.json")
     if not result:
         sys.exit(f"{asked.results / 'latest.json'} does not exist: run `make bench` first")
-    result["protocols"] = read(asked.results / "protocols.json")
     if asked.print:
         for name, block in BLOCKS.items():
-            if result["protocols"] or block not in (protocols, compilers, checkers):
-                print(f"== {name}\n{block(result, instructions)}")
+            print(f"== {name}\n{block(result, instructions)}")
         return
-    if not result["quick"] and not result["protocols"]:
-        sys.exit(f"{asked.results / 'protocols.json'} does not exist: run `make bench` first")
-    if result["quick"] or result["protocols"]["quick"]:
+    if result["quick"]:
         sys.exit("the results are of a quick run, whose figures mean nothing: run `make bench`")
     for name in DOCUMENTS:
         path = ROOT / name

@@ -15,7 +15,7 @@ from rounds import Findings, percentiles, ratio, timed_each
 from workload import Population, value_of
 
 import dsm_native as dsm
-from dsm_native.failures import NodeEvent
+from dsm_native.health.failures import NodeEvent
 
 VALUE_BYTES = 1 << 20
 COPY_BYTES = 64 << 20

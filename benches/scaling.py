@@ -47,8 +47,8 @@ def mixed_chunk(store: tuple[Callable, Callable], chunk: list, value: bytes) -> 
 LOOPS = {"read": read_chunk, "write": write_chunk, "zipf": mixed_chunk, "same": write_chunk}
 
 
-def chunks_of(mix: str, population: Population, lane: int) -> list[list]:
-    """The operations of one window, with new key objects; writes of the two lanes never meet."""
+def chunks_of(mix: str, population: Population, channel: int) -> list[list]:
+    """The operations of one window, with new key objects; writes of the two channels never meet."""
     if mix == "same":
         return [[SAME_KEY.encode().decode() for _ in range(CHUNK)]]
     if mix == "zipf":
@@ -57,11 +57,11 @@ def chunks_of(mix: str, population: Population, lane: int) -> list[list]:
         operations = [(key, draw() * 100 < WRITE_PERCENT) for key in keys]
     else:
         order = population.shuffled()
-        operations = population.fresh([i for i in order if i % 2 == lane or mix == "read"])
+        operations = population.fresh([i for i in order if i % 2 == channel or mix == "read"])
     return [operations[i : i + CHUNK] for i in range(0, len(operations), CHUNK)]
 
 
-def work(pipe, region, lane: int, seed: int) -> None:
+def work(pipe, region, channel: int, seed: int) -> None:
     """A worker's life: prepare a window, say so, start on the instant told, report, repeat."""
     population = Population()
     population.random.seed(seed)
@@ -72,7 +72,7 @@ def work(pipe, region, lane: int, seed: int) -> None:
     clock = time.monotonic_ns
     while (order := pipe.recv()) is not None:
         store, mix, window_ns = order
-        chunks, loop, calls = chunks_of(mix, population, lane), LOOPS[mix], stores[store]
+        chunks, loop, calls = chunks_of(mix, population, channel), LOOPS[mix], stores[store]
         pipe.send("ready")
         started = pipe.recv()
         while clock() < started:
@@ -92,17 +92,17 @@ class Duo(contextlib.AbstractContextManager):
     def __init__(self, region) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipes, self.workers = [], []
-        for lane in range(2):
+        for channel in range(2):
             ours, theirs = context.Pipe()
-            worker = context.Process(target=work, args=(theirs, region, lane, 7 + lane))
+            worker = context.Process(target=work, args=(theirs, region, channel, 7 + channel))
             worker.start()
             theirs.close()
             self.pipes.append(ours)
             self.workers.append(worker)
 
-    def run(self, store: str, mix: str, lanes: tuple[int, ...], window_ns: int) -> list[float]:
-        """Operations per second of each lane that took part."""
-        pipes = [self.pipes[lane] for lane in lanes]
+    def run(self, store: str, mix: str, channels: tuple[int, ...], window_ns: int) -> list[float]:
+        """Operations per second of each channel that took part."""
+        pipes = [self.pipes[channel] for channel in channels]
         for pipe in pipes:
             pipe.send((store, mix, window_ns))
         for pipe in pipes:
@@ -121,15 +121,15 @@ class Duo(contextlib.AbstractContextManager):
 
 
 def turns(duo: Duo, mix: str, stores: tuple[str, ...], rounds: int, window_ns: int) -> list[dict]:
-    """Rounds of alone and together for each store, operations per second by lane."""
+    """Rounds of alone and together for each store, operations per second by channel."""
     taken = []
     for number in range(-WARM_UP_ROUNDS, rounds):
         alone = (number % 2,)
-        plan = [(store, lanes) for store in stores for lanes in (alone, (0, 1))]
+        plan = [(store, channels) for store in stores for channels in (alone, (0, 1))]
         turn: dict[str, list[float]] = {}
-        for store, lanes in plan if number % 4 < 2 else reversed(plan):
-            kind = "alone" if len(lanes) == 1 else "together"
-            turn[f"{store} {kind}"] = duo.run(store, mix, lanes, window_ns)
+        for store, channels in plan if number % 4 < 2 else reversed(plan):
+            kind = "alone" if len(channels) == 1 else "together"
+            turn[f"{store} {kind}"] = duo.run(store, mix, channels, window_ns)
         if number >= 0:
             taken.append(turn)
     return taken

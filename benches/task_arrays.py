@@ -16,6 +16,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import numpy as np
 from rounds import Findings, interleave, one_round, ratio, spread
+from workload import anywhere
 
 import dsm_native as dsm
 
@@ -51,7 +52,7 @@ def large_arguments(rounds: int) -> Findings:
 
 def measure(kind: str, rounds: int) -> dict[str, list]:
     """The program: ns per call, by contender."""
-    array, target = np.ones(ELEMENTS), np.ones(ELEMENTS)
+    room, target = np.ones(ELEMENTS + 512), np.ones(ELEMENTS)
     # The forking pool first, so that its workers are no copies of the other's threads.
     with ProcessPoolExecutor(WORKERS) as pool:
         if kind == "seasoned":
@@ -60,20 +61,23 @@ def measure(kind: str, rounds: int) -> dict[str, list]:
         with dsm.Cluster(nodes=WORKERS) as cluster, cluster.executor() as ours:
 
             def asking(executor: object) -> object:
-                def loop(count: int) -> None:
+                def loop(array: np.ndarray, count: int) -> None:
                     for _ in range(count):
                         executor.submit(first_of, array).result()
 
-                return one_round(lambda: (CALLS,), loop, CALLS)
+                return one_round(arguments, loop, CALLS)
 
-            def copying(count: int) -> None:
+            def arguments() -> tuple:
+                return anywhere(room, ELEMENTS), CALLS
+
+            def copying(array: np.ndarray, count: int) -> None:
                 for _ in range(count):
                     np.copyto(target, array)
 
             contenders = {
                 "dsm": asking(ours),
                 "pool": asking(pool),
-                "copy": one_round(lambda: (CALLS,), copying, CALLS),
+                "copy": one_round(arguments, copying, CALLS),
             }
             return interleave(contenders, rounds)
 

@@ -1,8 +1,10 @@
 """`put` of 1 MiB over one key, beside `np.copyto` of the same bytes."""
 
+import itertools
+
 import numpy as np
 import pytest
-from workload import LARGE_BYTES, value_of
+from workload import LARGE_BYTES, large_names, value_of
 
 COUNT = 20
 
@@ -10,7 +12,13 @@ COUNT = 20
 @pytest.mark.benchmark(group="put 1 MiB")
 def test_put_large(passes, ours):
     value = value_of(LARGE_BYTES)
-    passes(lambda: ([b"large".decode() for _ in range(COUNT)], value), ours.put_each, COUNT)
+    names = itertools.cycle(large_names())
+
+    def fresh_keys() -> tuple:
+        name = next(names).encode()
+        return [name.decode() for _ in range(COUNT)], value
+
+    passes(fresh_keys, ours.put_each, COUNT)
 
 
 @pytest.mark.benchmark(group="put 1 MiB")

@@ -22,15 +22,15 @@ def duo(population, value):
 
 
 @pytest.mark.benchmark(group="two processes")
-@pytest.mark.parametrize("lanes", [(0,), (0, 1)], ids=["alone", "together"])
+@pytest.mark.parametrize("channels", [(0,), (0, 1)], ids=["alone", "together"])
 @pytest.mark.parametrize("mix", [*MIXES, "same"])
-def test_two_processes(benchmark, reported, duo, mix, lanes):
+def test_two_processes(benchmark, reported, duo, mix, channels):
     taken: list[list[float]] = []
 
     def window() -> None:
-        taken.append(duo.run("dsm", mix, lanes, WINDOW_NS))
+        taken.append(duo.run("dsm", mix, channels, WINDOW_NS))
 
     benchmark.pedantic(window, rounds=ROUNDS, warmup_rounds=1)
     benchmark.extra_info["operations_per_second"] = taken
     reported(lambda _: [1 / sum(throughputs) for throughputs in taken[-ROUNDS:]])
-    assert all(len(throughputs) == len(lanes) for throughputs in taken)
+    assert all(len(throughputs) == len(channels) for throughputs in taken)

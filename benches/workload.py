@@ -5,12 +5,18 @@ can answer by comparing addresses and no `str` arrives with its hash already com
 shuffled before the objects are made, so consecutive questions are neighbours in the asker's memory
 (as keys just parsed or received would be) and strangers in the store's.
 Everything follows from a seed; nothing here measures time.
+
+What luck decides for a whole run (where a large value begins within a page, which node and which
+run of its arena a key gets) is drawn anew for every turn: copies can be many times slower for some
+distances between source and target, and a run that always has the same one shows nothing of it.
 """
 
 import bisect
 import itertools
 import random
 import string
+
+import numpy as np
 
 KEY_COUNT = 10_000
 KEY_BYTES_MIN, KEY_BYTES_MAX = 8, 16
@@ -61,6 +67,17 @@ class Population:
 def value_of(size_bytes: int = VALUE_BYTES, seed: int = 1) -> bytes:
     """Bytes that neither compress nor repeat."""
     return random.Random(seed).randbytes(size_bytes)
+
+
+def large_names(count: int = 32) -> list[str]:
+    """Keys for large values: as each has a length of its own, their values begin anywhere."""
+    return [f"{number:03}".ljust(length) for number, length in enumerate(range(4, 4 + count))]
+
+
+def anywhere(room: np.ndarray, count: int) -> np.ndarray:
+    """`count` elements of the room, from another one on each time."""
+    start = random.randrange(len(room) - count + 1)
+    return room[start : start + count]
 
 
 def batches(keys: list, size: int = BATCH) -> list[list]:

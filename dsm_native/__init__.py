@@ -7,12 +7,20 @@ whatever was acknowledged survives the SIGKILL of any process at any instruction
 
 from __future__ import annotations
 
-from dsm_native.arrays import Array, Tile
-from dsm_native.atomics import AtomicArray, Counter
-from dsm_native.barriers import Barrier
-from dsm_native.checkpoint import CheckpointReport
-from dsm_native.cluster import Cluster, attach, current
-from dsm_native.detection import Detection
+import typing
+
+from dsm_native import stores
+from dsm_native.arrays.array import Array, Tile
+from dsm_native.attached import current
+from dsm_native.cache.cache import Cache, CacheInfo
+from dsm_native.cache.memoize import memoize
+from dsm_native.cache.news import CacheMessage
+from dsm_native.checkpoints.checkpoint import CheckpointReport
+from dsm_native.checkpoints.filling import FillReport
+from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
+from dsm_native.cluster.cluster import Cluster, attach
+from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
+from dsm_native.cluster.restore import VerifyReport, restore, verify
 from dsm_native.exceptions import (
     BrokenBarrierError,
     ClockOffsetError,
@@ -20,6 +28,7 @@ from dsm_native.exceptions import (
     ClosedError,
     ClusterExistsError,
     ClusterNotFoundError,
+    ConflictError,
     CorruptError,
     CounterOverflowError,
     DSMError,
@@ -30,42 +39,64 @@ from dsm_native.exceptions import (
     KeyTypeError,
     LimitError,
     LockTimeoutError,
+    MessagesLostError,
     NodeLostError,
     NoReplicasAvailableError,
     NotOwnerError,
+    OutcomeUnknownError,
     QueueEmptyError,
     QueueFullError,
+    ReplicaBehindError,
     StoreFullError,
     SystemCallError,
     TornWriteError,
     TransactionAbortedError,
+    UnreachableError,
     UsageError,
     ValueTypeError,
     VersionConflictError,
     WaitTimeoutError,
     WorkerLostError,
 )
-from dsm_native.failures import Failure, NodeEvent
-from dsm_native.filling import FillReport
-from dsm_native.injection import Damage
-from dsm_native.key_lock import KeyLock
-from dsm_native.queues import Delivery, Queue
-from dsm_native.region import Region
-from dsm_native.reports import CheckReport, NodeInfo
-from dsm_native.restore import VerifyReport, restore, verify
-from dsm_native.saved import SavedCheckpoint, SavedObject
-from dsm_native.subscription import Subscription
-from dsm_native.sweep import clean
-from dsm_native.sync import Condition, Event, Holder, Lock, Semaphore
-from dsm_native.transaction import Transaction, TransactionRegion
+from dsm_native.health.detection import Detection
+from dsm_native.health.failures import Failure, NodeEvent
+from dsm_native.health.injection import Damage
+from dsm_native.health.reports import CheckReport, NodeInfo
+from dsm_native.health.subscription import Subscription
+from dsm_native.objects.agreed import AgreedRegion, AgreementStatus
+from dsm_native.objects.agreed_transaction import AgreedTransaction
+from dsm_native.objects.key_lock import KeyLock
+from dsm_native.objects.region import Region
+from dsm_native.objects.replicated import Lag, ReplicatedRegion, Sibling
+from dsm_native.objects.sessions import Session
+from dsm_native.objects.trace import PassedMessage
+from dsm_native.objects.transaction import Transaction, TransactionRegion
+from dsm_native.stale_segments import clean
+from dsm_native.sync.atomics import AtomicArray, Counter
+from dsm_native.sync.barriers import Barrier
+from dsm_native.sync.channels import Channel
+from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
+from dsm_native.sync.queues import Delivery, Queue
+
+if typing.TYPE_CHECKING:
+    from dsm_native.managed.objects import Manager
+    from dsm_native.managed.pool import Pool
 
 __version__ = "0.1.0"
 
+# Without `open`: `from dsm_native import *` is to leave Python's own in its place.
 __all__ = [
+    "AgreedRegion",
+    "AgreedTransaction",
+    "AgreementStatus",
     "Array",
     "AtomicArray",
     "Barrier",
     "BrokenBarrierError",
+    "Cache",
+    "CacheInfo",
+    "CacheMessage",
+    "Channel",
     "CheckReport",
     "CheckpointReport",
     "ClockOffsetError",
@@ -75,6 +106,7 @@ __all__ = [
     "ClusterExistsError",
     "ClusterNotFoundError",
     "Condition",
+    "ConflictError",
     "CorruptError",
     "Counter",
     "CounterOverflowError",
@@ -92,21 +124,31 @@ __all__ = [
     "KeyNotFoundError",
     "KeyTooLongError",
     "KeyTypeError",
+    "Lag",
     "LimitError",
     "Lock",
     "LockTimeoutError",
+    "Manager",
+    "MessagesLostError",
     "NoReplicasAvailableError",
     "NodeEvent",
     "NodeInfo",
     "NodeLostError",
     "NotOwnerError",
+    "OutcomeUnknownError",
+    "PassedMessage",
+    "Pool",
     "Queue",
     "QueueEmptyError",
     "QueueFullError",
     "Region",
+    "ReplicaBehindError",
+    "ReplicatedRegion",
     "SavedCheckpoint",
     "SavedObject",
     "Semaphore",
+    "Session",
+    "Sibling",
     "StoreFullError",
     "Subscription",
     "SystemCallError",
@@ -115,6 +157,7 @@ __all__ = [
     "Transaction",
     "TransactionAbortedError",
     "TransactionRegion",
+    "UnreachableError",
     "UsageError",
     "ValueTypeError",
     "VerifyReport",
@@ -124,6 +167,17 @@ __all__ = [
     "attach",
     "clean",
     "current",
+    "memoize",
     "restore",
+    "stores",
     "verify",
 ]
+
+
+def __getattr__(name: str) -> typing.Any:
+    """What nodes do not need: imported when it is first asked for."""
+    if name not in ("Manager", "Pool"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from dsm_native.managed import objects
+
+    return getattr(objects, name)

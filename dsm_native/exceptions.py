@@ -36,7 +36,7 @@ class KeyNotFoundError(DSMError, KeyError):
 
 
 class KeyTypeError(DSMError, TypeError):
-    """A key is not a str, bytes, int, or tuple of these."""
+    """Nothing can be stored under this object; the message tells what can be a key."""
 
 
 class KeyTooLongError(UsageError):
@@ -98,6 +98,36 @@ class LockTimeoutError(DSMError, TimeoutError):
     """A lock was not granted in time; nothing was changed. The message names the holder."""
 
 
+class ReplicaBehindError(DSMError, TimeoutError):
+    """A copy of a replicated region did not catch up in time; the message says whether a change is
+    in the log. `seat` and `node` name the copy, `records` is how many it misses."""
+
+    def __init__(
+        self, message: str = "", *, seat: int = 0, node: int = 0, records: int = 0
+    ) -> None:
+        super().__init__(message)
+        self.seat = seat
+        self.node = node
+        self.records = records
+
+
+class UnreachableError(DSMError, ConnectionError):
+    """The link to the copy that had to take part is cut; nothing was changed."""
+
+
+class OutcomeUnknownError(DSMError, ConnectionError):
+    """A change was sent to another machine and the answer was lost: it may have been made or not,
+    or be made yet. Read the key before it is tried again."""
+
+
+class ConflictError(DSMError):
+    """The function that chooses among concurrent values failed; `siblings` are the values."""
+
+    def __init__(self, message: str = "", siblings: tuple[Any, ...] = ()) -> None:
+        super().__init__(message)
+        self.siblings = siblings
+
+
 class NotOwnerError(UsageError, RuntimeError):
     """A lock or an item was to be given back by somebody who does not hold it (any more)."""
 
@@ -114,7 +144,16 @@ class QueueFullError(DSMError, queue.Full):
     """The queue stayed full; nothing was put."""
 
 
-class StoreFullError(DSMError, MemoryError):
+class MessagesLostError(DSMError, LookupError):
+    """A reader of a channel has fallen behind by more than its history; `lost` messages are gone
+    for him."""
+
+    def __init__(self, message: str = "", lost: int = 0) -> None:
+        super().__init__(message)
+        self.lost = lost
+
+
+class StoreFullError(MemoryError, DSMError):  # in this order, or others' unpicklers refuse it
     """The kernel or the segment has no room for the value; nothing was changed."""
 
 
@@ -162,10 +201,10 @@ class NodeLostError(DSMError):
     """A node process ended before it was ready."""
 
 
-class WorkerLostError(DSMError):
+class WorkerLostError(DSMError, BrokenExecutor):
     """The process that ran a task ended, as often as the task may be repeated.
 
-    `pid` is the latest process, `ending` says how it ended.
+    The executor works on. `pid` is the latest process, `ending` says how it ended.
     """
 
     def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:

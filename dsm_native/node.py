@@ -1,76 +1,97 @@
 """A node process: `python -m dsm_native.node [--recover-from PATH] CLUSTER NODE DESCRIPTOR`.
 
-Attaches, starts the service thread, says "ready" by its mailbox, then runs the tasks that come. It
-ends when the cluster stops, which it learns from the control segment, or when the owner has died; a
-detached cluster's node goes on when the owner's end of the socket closes. Started by another node
-(csrc/node/starter.h), it has no owner to begin with: DESCRIPTOR is -1.
+Attaches, starts the service thread, says in its slot that it is ready, then runs the tasks that
+come. It ends when the cluster stops, which it learns from the control segment, or when the owner
+has died; a detached cluster's node goes on when the owner's end of the socket closes. Started by
+another node (csrc/node/spawner.h), it has no owner to begin with: DESCRIPTOR is -1, or, for the
+first one, a claim on being that.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
+import queue
 import select
 import signal
+import stat
 import sys
 import threading
 import time
+from types import FrameType
 from typing import Any
 
-from dsm_native import cluster as cluster_module
+from dsm_native._native.custom import drive_custom
 from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import (
-    ERROR,
-    PICKLE,
-    READY,
-    REFUSED,
-    REPLY,
-    REPLY_ERROR,
-    RESULT,
-    SETTING,
-)
-from dsm_native._native.members import set_starter
+from dsm_native._native.mailbox import ERROR, PICKLE, REFUSED, RESULT
+from dsm_native._native.members import Reader, report_restart
 from dsm_native._native.nodes import node_state
-from dsm_native._native.station import Station
-from dsm_native.exceptions import ClosedError, ClusterNotFoundError, UsageError
-from dsm_native.outcomes import failure
-from dsm_native.parcels import CALLS, Parcels
-from dsm_native.requester import Requester
+from dsm_native._native.worker_endpoint import WorkerEndpoint
+from dsm_native.attached import set_current
+from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import (
+    ClosedError,
+    ClusterNotFoundError,
+    CorruptError,
+    DSMError,
+    UsageError,
+)
+from dsm_native.health.failures import DEATHS, MISSED, event_of
+from dsm_native.nodes.lifetimes import note_command
+from dsm_native.nodes.preparation import take_over
+from dsm_native.objects.agreed import factory_finder
+from dsm_native.tasks import definitions
+from dsm_native.tasks.namespaces import Namespaces
+from dsm_native.tasks.nesting import Subtasks, end_at_once
+from dsm_native.tasks.outcomes import failure
+from dsm_native.tasks.payloads import CALLS, Payloads
+from dsm_native.threads import Thread
 
-GRACE_S = 0.5  # for the main thread to end in order when the cluster has stopped
-RECURSION_LIMIT = 5000  # tasks that wait for tasks stand on one stack
+GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
+EXIT_S = 4.0  # for what libraries that tasks have used do at the end of a process
+FLUSH_S = 1.0  # for whoever reads what tasks have printed, to take it
 IDLE_SLICES = 20
+ROOM_WAIT_S = 0.01  # between two looks whether who was stopped takes his answers
+
+
+Origin = tuple[int, int, int, int]  # of a task, as the endpoint answers it
 
 
 class Tasks:
-    """All that the station does not do by itself: functions, large values, errors, replies."""
+    """All that the endpoint does not do by itself: functions, large values, errors, settings."""
 
     def __init__(self, handle: Handle, node: int) -> None:
-        self.parcels = Parcels(handle, f"{node}-{os.getpid()}")
-        self.station = Station(handle, node, self)
-        self.requester = Requester(self.station, self.parcels)
-        self._set_up: dict[int, str] = {}  # initializers that ran: how they failed, or ""
+        self.payloads = Payloads(handle)
+        self._answers: dict[int, Payloads] = {}  # by whom they are for
+        self._events = Reader(handle)
+        self.endpoint = WorkerEndpoint(handle, node, self)
+        self.subtasks = Subtasks(self.endpoint)
+        self._surroundings: tuple[int, bytes] | None = None  # as they hold now
+        self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()  # answers without room
+        self._postman: Thread | None = None
         self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
 
-    def handle(self, kind: int, codec: int, function: int, serial: int, value: Any) -> None:
-        """A record that is no task."""
-        if kind == SETTING:
-            path, variable = pickle.loads(value)
-            sys.path[:] = path
-            _restore("PYTHONPATH", variable)
-        elif kind in (REPLY, REPLY_ERROR):
-            self.requester.answered(kind, codec, serial, value)
+    def serve(self, sender: int) -> None:
+        """From now on tasks of that sender run: they find what it has around it."""
+        told = self.endpoint.settings[sender]
+        if told != self._surroundings:  # those of one program's processes mostly are the same
+            self._surroundings = None  # it may be interrupted
+            take_over(self.payloads.decode(*told))
+            self._surroundings = told
 
-    def run(self, codec: int, slot: int, function: int, serial: int, value: Any) -> None:
+    def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
         """A task whose function is new, or whose arguments are not one small value."""
         try:
-            refused = self._load(function)
+            refused = self._load(key)
             if refused:
-                self.station.send(REFUSED, PICKLE, slot, 0, serial, pickle.dumps(refused))
+                self.endpoint.answer(origin, REFUSED, PICKLE, pickle.dumps(refused))
                 return
-            call = self.station.functions[function]
+            call = self.endpoint.functions[key]
             if codec >= PICKLE:
-                value = self.parcels.decode(codec, value)
+                decode, shared = self.payloads.decode, self._namespaces(key)
+                value = shared.load(decode, codec, value) if shared else decode(codec, value)
+            self.endpoint.function_begins(origin[0], origin[2])
             if codec in CALLS:
                 args, kwargs = value
                 del value
@@ -80,68 +101,156 @@ class Tasks:
                 result = call(value)
                 del value
         except BaseException as error:  # SystemExit of a task is the task's, too
-            self.fail(slot, serial, error)
+            self.endpoint.returned()
+            self.fail(origin, error)
         else:
-            self.answer(slot, serial, result)
+            self.endpoint.returned()
+            self.answer(origin, result)
 
-    def _load(self, function: int) -> str:
+    def _load(self, key: int) -> str:
         """Makes the function ready to be called; says why not, if its initializer has failed."""
-        if function in self.station.functions:
+        if key in self.endpoint.functions:
             return ""
-        codec, payload, setup = self.station.defined[function]
-        if setup and setup not in self._set_up:
+        codec, payload, setup = self.endpoint.defined[key]
+        if setup and setup not in self.endpoint.set_up:
             with self._setting_up.setdefault(setup, threading.RLock()):
-                if setup not in self._set_up:
-                    self._set_up[setup] = self._initialize(setup)
-        if setup and self._set_up[setup]:
-            return self._set_up[setup]
-        self.station.functions[function] = self.parcels.decode(codec, payload)
+                if setup not in self.endpoint.set_up:
+                    self.endpoint.set_up[setup] = self._initialize(setup)
+            self._setting_up.pop(setup, None)
+        if setup and self.endpoint.set_up[setup]:
+            return self.endpoint.set_up[setup]
+        shared = self._namespaces(key) or Namespaces()
+        self.endpoint.functions[key] = shared.load_function(self.payloads.decode, codec, payload)
         return ""
 
+    def _namespaces(self, key: int) -> Any:
+        """Those of the function's initializer, if it has one: kept in its place, and as long."""
+        setup = self.endpoint.defined[key][2]
+        return setup and self.endpoint.functions[setup]
+
     def _initialize(self, setup: int) -> str:
-        codec, payload, _ = self.station.defined[setup]
+        codec, payload, _ = self.endpoint.defined[setup]
         try:
-            initializer, arguments = self.parcels.decode(codec, payload)
-            initializer(*arguments)
+            shared: Any = Namespaces()
+            shared.initialize(self.payloads.decode, codec, payload)
+            self.endpoint.functions[setup] = shared
         except BaseException as error:
+            if isinstance(error, KeyboardInterrupt) and self.endpoint.unwanted():
+                raise  # it is for this task: the next one runs the initializer again
             return failure(error)[1]
         return ""
 
-    def answer(self, slot: int, serial: int, result: Any) -> None:
+    def _answers_to(self, origin: Origin) -> Payloads:
+        sender = origin[0]
+        if sender not in self._answers:
+            self._answers[sender] = Payloads(self.endpoint.handle, sender)
+        return self._answers[sender]
+
+    def answer(self, origin: Origin, result: Any) -> None:
         """Sends a result that is no small plain value."""
         try:
-            payload, codec, _ = self.parcels.encode(result)
+            payload, codec, keys = self._answers_to(origin).encode(result)
         except BaseException as error:
-            self.fail(slot, serial, error)
+            self.fail(origin, error)
             return
-        self.station.send(RESULT, codec, slot, 0, serial, payload)
+        if not self.endpoint.answer(origin, RESULT, codec, payload):
+            self.payloads.drop(keys)
 
-    def fail(self, slot: int, serial: int, error: BaseException) -> None:
+    def fail(self, origin: Origin, error: BaseException) -> None:
         """Sends what a task has raised."""
-        if isinstance(error, ClosedError) and self.station.handle.closed:
+        if isinstance(error, ClosedError) and self.endpoint.handle.closed:
             raise error
-        payload, codec, _ = self.parcels.encode(failure(error))
-        self.station.send(ERROR, codec, slot, 0, serial, payload)
+        payload, codec, keys = self._answers_to(origin).encode(failure(error))
+        if not self.endpoint.answer(origin, ERROR, codec, payload):
+            self.payloads.drop(keys)
 
-    def serve(self) -> None:
-        """Tasks until the cluster stops."""
-        self.station.send(READY, PICKLE, 0, 0, 0, b"")
-        step, wait = self.station.step, self.station.wait
-        while True:
-            while step():
-                pass
-            wait(IDLE_SLICES)
+    def answer_later(self, *answer: Any) -> None:
+        """Answers once there is room; does not wait for that."""
+        self._late.put(answer)
+        if self._postman is None:  # two of them would do no harm
+            self._postman = Thread(self._post)
+            self._postman.start()
+
+    def _post(self) -> None:
+        waiting: list[Any] = []
+        with contextlib.suppress(ClosedError):
+            while True:
+                with contextlib.suppress(queue.Empty):
+                    waiting.append(self._late.get(timeout=ROOM_WAIT_S if waiting else None))
+                waiting = [answer for answer in waiting if not self._posted(*answer)]
+
+    def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
+        try:
+            told = self.endpoint.post(origin, kind, codec, payload)
+        except CorruptError:  # its reader finds that, too, and has us replaced
+            return True
+        if told is False:
+            self.payloads.drop(Payloads.keys_of(codec, payload))
+        return told is not None
+
+    def look_around(self) -> None:
+        """Now and then: has what killed processes have left of their tasks deleted."""
+        dead = set()
+        while (entry := self._events.take()) is not None:
+            event = event_of(entry, self._events.next)
+            if event.kind in (MISSED, *DEATHS):
+                dead.add((-1 if event.node is None else 1 + event.node, event.incarnation))
+        if dead:  # it may wait for locks, and whoever looks around has more to do
+            with contextlib.suppress(RuntimeError):  # no thread can be had
+                Thread(self._forget_dead, (dead,)).start()
+
+    def _forget_dead(self, dead: set[tuple[int, int]]) -> None:
+        with contextlib.suppress(DSMError):  # whoever has such a place next deletes it, too
+            self.payloads.forget_dead(dead)
+
+    def end_fork(self) -> None:
+        """A child that a task has forked has come back from it: the answer is its parent's."""
+        _flush()
+        os._exit(0)
+
+    def work(self) -> None:
+        """Tasks until the cluster stops, or until there is none between which to leave."""
+        step, wait = self.endpoint.step, self.endpoint.wait
+        while not (self.subtasks.leaving and self.subtasks.idle):
+            try:
+                while not self.subtasks.leaving and step():
+                    pass
+                wait(1 if self.subtasks.leaving else IDLE_SLICES)
+            except KeyboardInterrupt:
+                pass  # it came when its task was over, or just answered
 
 
-def _restore(variable: str, value: str | None) -> None:
-    if value is None:
-        os.environ.pop(variable, None)
-    else:
-        os.environ[variable] = value
+def _obey(endpoint: WorkerEndpoint) -> None:
+    """From now on SIGINT ends the task that nobody wants, if it still runs, and nothing else.
+
+    Not that of a terminal: nodes are in process groups of their own.
+    """
+    node = os.getpid()
+
+    def end_task(number: int, frame: FrameType | None) -> None:
+        if os.getpid() != node or endpoint.unwanted():
+            signal.default_int_handler(number, frame)
+
+    signal.signal(signal.SIGINT, end_task)
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+
+
+def _flush_in_time() -> None:
+    """Lets out what tasks have printed, unless nobody reads it: then it is lost."""
+    flushing = Thread(_flush)
+    with contextlib.suppress(RuntimeError):  # the interpreter ends, and flushes by itself
+        flushing.start()
+        flushing.join(FLUSH_S)
 
 
 def _let_go_of_output() -> None:
     """The owner has left a detached cluster: who reads its output must see the end of it."""
+    _flush_in_time()
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 1)
     os.dup2(nowhere, 2)
@@ -155,10 +264,13 @@ def _leave_if_removed(handle: Handle, node: int) -> None:
     except ClosedError:
         return
     if removed:
+        _flush_in_time()
         os._exit(0)
 
 
-def _watch(handle: Handle, tasks: Tasks, stopping: int, descriptor: int) -> None:
+def _watch(
+    handle: Handle, tasks: Tasks, stopping: int, descriptor: int, served: threading.Event
+) -> None:
     """A thread that ends the process when the cluster has stopped but a task is still running.
 
     And when this node has been removed: the owner then closes its end, or, without an owner, the
@@ -166,62 +278,66 @@ def _watch(handle: Handle, tasks: Tasks, stopping: int, descriptor: int) -> None
     """
     owner = [] if descriptor < 0 else [descriptor]
     ready, _, _ = select.select([stopping, *owner], [], [])
-    _leave_if_removed(handle, tasks.station.node)
+    _leave_if_removed(handle, tasks.endpoint.node)
     if stopping not in ready:
-        tasks.station.deaf = True
         _let_go_of_output()
         select.select([stopping], [], [])
-        _leave_if_removed(handle, tasks.station.node)
-    time.sleep(GRACE_S)
+        _leave_if_removed(handle, tasks.endpoint.node)
+    if served.wait(GRACE_S):
+        time.sleep(EXIT_S)
     handle.unlink()
+    _flush_in_time()
+    if tasks.endpoint.inside:  # programs for which the task waits are not to outlive it
+        end_at_once()
     os._exit(0)
 
 
-def _prepare_successors(handle: Handle, options: list[str]) -> None:
-    """Notes how this process starts other nodes, should it become the keeper of the cluster."""
-    command = [sys.executable, "-P", "-m", "dsm_native.node", *options, handle.name]
-    environment = [name + b"=" + value for name, value in os.environb.items()]
-    set_starter(handle, [os.fsencode(word) for word in command], environment)
+def _let_go_of_claim(descriptor: int) -> int:
+    """Started by whoever found no node, this process held a claim on that until it had joined."""
+    if descriptor < 0 or stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+        return descriptor
+    os.close(descriptor)
+    return -1
 
 
 def main() -> None:
     """Entry point; see the module's text."""
-    *options, name, number, end = sys.argv[1:]
+    name, number, end = sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if descriptor >= 0:
         os.set_inheritable(descriptor, False)
-    sys.setrecursionlimit(max(sys.getrecursionlimit(), RECURSION_LIMIT))
     try:
         handle = Handle.attach(name, node)
-        _prepare_successors(handle, options)
+        descriptor = _let_go_of_claim(descriptor)
+        note_command(handle, os.environ)
         # At once: from its joining on the others expect it to beat.
         stopping = handle.start_service(node)
-        cluster = cluster_module.Cluster._of(handle, 10.0)
+        cluster = Cluster._of(handle, 10.0)
     except (ClusterNotFoundError, ClosedError):
         return  # the owner was interrupted, and has cleaned up, before this process had started
     except UsageError as error:  # somebody else has started this node, too, and was faster
         print(f"node {node} of cluster {name!r} was not started: {error}", file=sys.stderr)
         sys.exit(1)
     tasks = Tasks(handle, node)
-    tasks.station.deaf = descriptor < 0
-    cluster._scheduler = tasks.requester
-    cluster_module.set_current(cluster)
-    watch = threading.Thread(target=_watch, args=(handle, tasks, stopping, descriptor), daemon=True)
-    watch.start()
+    set_current(cluster)
+    drive_custom(handle, factory_finder(handle))
+    cluster._subtasks = tasks.subtasks
+    definitions.begin()
+    _obey(tasks.endpoint)
+    served = threading.Event()
+    Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()
     handle.ready()
-    if options:
-        from dsm_native.filling import LossFiller
-
-        LossFiller(handle, options[1], node)
     try:
-        tasks.serve()
+        tasks.work()
+        report_restart(handle, node)
     except ClosedError:
         pass
     finally:
+        served.set()
         if handle.closed:
             handle.unlink()
-        cluster.close()
+        cluster._shut_down()
 
 
 if __name__ == "__main__":

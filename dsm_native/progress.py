@@ -28,6 +28,7 @@ class Bar:
             self._draw(now)
 
     def _draw(self, now: float) -> None:
+        self.total = max(self.total, self.done)  # of a generator, nobody knows the end
         share = self.done / self.total if self.total else 1.0
         bar = "#" * int(share * WIDTH)
         rate = self.done / max(now - self._start, 1e-9)

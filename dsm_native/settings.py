@@ -5,12 +5,14 @@ Each check raises UsageError, which names the setting, its range and what was gi
 
 from __future__ import annotations
 
+import numbers
 import os
 import re
 import threading
 from typing import Any
 
-from dsm_native import sweep
+from dsm_native import stale_segments
+from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
 
 STRIPES = 1024
@@ -18,6 +20,7 @@ SCRUB_BYTES_PER_S = 16 << 20  # of each node; an idle store costs nothing worth 
 NODES_MAX = 63
 OWN_REGIONS = "\0"  # regions whose name begins so are the package's own
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
+_SECONDS: tuple[Any, ...] = (int, float, numbers.Real)  # numpy's, too
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days: what fits the core's milliseconds
 
 
@@ -26,6 +29,13 @@ def check_count(name: str, value: Any, low: int, high: int) -> int:
     if type(value) is not int or not low <= value <= high:
         raise UsageError(f"{name} must be an int from {low} to {high}, not {value!r}")
     return value
+
+
+def check_stripes(value: Any) -> int:
+    """The number of stripes, if it is a power of two."""
+    if check_count("stripes", value, 1, 65536) & (value - 1):
+        raise UsageError(f"stripes must be a power of two, not {value}")
+    return int(value)
 
 
 def check_flag(name: str, value: Any) -> bool:
@@ -42,14 +52,14 @@ def scrub_pace(bytes_per_s: Any) -> int:
 
 def check_lock_timeout(seconds: Any, name: str = "lock_timeout") -> float:
     """The seconds as a float that fits the core."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
+    if isinstance(seconds, bool) or not isinstance(seconds, _SECONDS) or not seconds >= 0:
         raise UsageError(f"{name} must be a number of seconds from 0 on, not {seconds!r}")
     return float(min(seconds, LOCK_TIMEOUT_MAX_S))
 
 
 def check_seconds(name: str, seconds: Any) -> float:
     """The seconds as a float, if they are above zero."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:
+    if isinstance(seconds, bool) or not isinstance(seconds, _SECONDS) or not seconds > 0:
         raise UsageError(f"{name} must be a number of seconds above 0, not {seconds!r}")
     return float(seconds)
 
@@ -65,23 +75,6 @@ def check_interval(interval: Any, path: Any) -> float | None:
     return min(check_seconds("checkpoint_interval", interval), threading.TIMEOUT_MAX)
 
 
-def check_recover_from(source: Any, checkpoint_path: Any, recovery: str) -> str | None:
-    """The checkpoint, as an absolute path, from which lost objects may be taken."""
-    if source is None:
-        return None
-    if recovery == "none":
-        raise UsageError("recover_from needs recovery: with recovery='none' nothing is recovered")
-    if source == "checkpoint":
-        if checkpoint_path is None:
-            raise UsageError("recover_from='checkpoint' is the checkpoint_path, which is not given")
-        source = checkpoint_path
-    if not isinstance(source, str | bytes | os.PathLike):
-        raise UsageError(
-            f"recover_from must be 'checkpoint' or the path of a checkpoint, not {source!r}"
-        )
-    return os.path.abspath(os.fsdecode(source))
-
-
 def check_region_name(name: Any, what: str = "a region") -> None:
     """Refuses what cannot be a region's, or an array's, name."""
     try:
@@ -93,6 +86,12 @@ def check_region_name(name: Any, what: str = "a region") -> None:
         raise UsageError(
             f"{what}'s name is a str of 1 to 64 bytes that begins with no zero, so not {name!r}"
         )
+
+
+def check_level(consistency: str | None) -> None:
+    """UsageError unless it names a level, or none."""
+    if consistency is not None and consistency not in LEVELS:
+        raise UsageError(f"consistency must be one of {', '.join(LEVELS)}, not {consistency!r}")
 
 
 def check_object_name(name: Any) -> str:
@@ -108,7 +107,7 @@ def check_object_name(name: Any) -> str:
 
 def check_name(name: Any) -> str:
     """The name, if a cluster may have it: it becomes part of file names."""
-    if not isinstance(name, str) or not re.fullmatch(sweep.NAME, name):
+    if not isinstance(name, str) or not re.fullmatch(stale_segments.NAME, name):
         raise UsageError(
             f"a cluster's name has 1 to 63 letters, digits, '_' or '.' and begins with a letter or "
             f"digit, so not {name!r}"

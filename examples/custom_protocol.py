@@ -1,190 +1,175 @@
-"""A protocol of one's own in the simulator: found wrong by a checker, explained, and mended.
+"""A protocol of one's own: first in the simulator, then as the way in which a region is written.
 
-A register is kept by five nodes; any three answer for it (Attiya, Bar-Noy and Dolev 1995, with
-several writers). A read asks three nodes for their latest value. In the paper it then *writes that
-value back* to three nodes before it answers; the hasty version leaves that out, as looks harmless.
-
-The protocol is a class with `step` and `tick`: it is told what happens and returns what to do.
+Three nodes agree on a list by Paxos (Lamport 2001), place after place. The class has `step` and
+`tick`: it is told what happens, and returns what to do. Whoever drives it, what it returns in
+`apply` must be the same list everywhere, whatever messages are lost and whoever crashes.
 """
 
 from random import Random
 
+import dsm_native as dsm
 from dsm_native.testing import (
     CLIENT,
     Conditions,
+    Invariant,
     Message,
-    Operation,
     Outputs,
     Simulation,
-    check_linearizable,
     random_plan,
-    shortest_failure,
 )
 
-NODES, MAJORITY, SESSIONS = 5, 3, 6
-FAULTS_US, END_US, SEEDS = 600_000, 900_000, 20
+NODES, MAJORITY = 3, 2
+RETRY_US = 30_000
 
 
-class Register:
-    """One node. It answers for its copy, and carries out what a client asked of it."""
-
-    write_back = True
+class Synod:
+    """One node. `durable` is what it had kept before it crashed."""
 
     def __init__(self, node, durable, seed, now):
-        self.node = node
-        self.stamp, self.value = durable.get(("copy",), ((0, 0, 0), None))
-        self.again_at = now
-        self.seed = seed  # differs each time a node starts, so old answers are told from new ones
-        self.asked = {}  # number -> what a client asked for, and who has answered so far
-        self.seen = {key[1] for key in durable if key[0] == "seen"}
+        self.node, self.seed, self.draw = node, seed, Random(seed)
+        self.kept = dict(durable)  # (what, place) -> what was promised, accepted, chosen there
+        self.place = 0  # the first one that was not applied since this node has started
+        self.wanted = []  # what clients asked for
+        self.round = None  # of this node's own: its ballot, and who has answered
+        self.counter, self.retry_at = 0, now
 
     def step(self, message, now):
-        if message.kind in ("get", "put"):
-            return self.asks(message)
-        if message.kind == "read":
-            answer = (*message.body, self.stamp, self.value)
-            return Outputs(send_now=(Message(self.node, message.source, "told", answer),))
-        if message.kind == "write":
-            return self.store(message)
-        return self.answered(message)
+        if message.kind == "propose":
+            if message.body not in self.wanted:
+                self.wanted.append(message.body)
+            return self.begin(now) if self.round is None else Outputs()
+        place, ballot, *body = message.body
+        if message.kind == "chosen":
+            return self.learn(place, body[0], now)
+        if ("chosen", place) in self.kept and message.kind in ("prepare", "accept"):
+            return self.say(message.source, "chosen", place, ballot, self.kept["chosen", place])
+        if message.kind in ("prepare", "accept"):
+            return self.answer(message.kind, message.source, place, ballot, *body)
+        return self.count(message, place, ballot, body, now)
 
     def tick(self, now):
-        """Messages get lost: now and then ask again whatever is not yet answered."""
-        if now < self.again_at:
+        done = self.apply()
+        if done.apply or now < self.retry_at or not self.wanted:
+            return done
+        return self.begin(now)
+
+    def say(self, target, kind, *body):
+        targets = range(NODES) if target is None else (target,)
+        return Outputs(send_now=tuple(Message(self.node, to, kind, body) for to in targets))
+
+    def begin(self, now):
+        """Asks for the next place, with a ballot above all that this node has met."""
+        self.counter += 1
+        self.retry_at = now + RETRY_US + self.draw.randrange(RETRY_US)
+        ballot = (self.counter, self.node, self.seed)  # no other round has this one
+        self.round = {"ballot": ballot, "promise": {}, "accepted": set()}
+        return self.say(None, "prepare", self.place, ballot)
+
+    def answer(self, kind, source, place, ballot, value=None):
+        """An acceptor's part: it keeps its word before it gives it."""
+        self.counter = max(self.counter, ballot[0])
+        if ballot < self.kept.get(("promised", place), ()):
             return Outputs()
-        self.again_at, again = now + 100_000, ()
-        for number, work in self.asked.items():
-            again += self.to_all("write" if "stamp" in work else "read", number)
-        return Outputs(send_now=again)
+        writes = [(("promised", place), ballot)]
+        said = ("promise", (place, ballot, self.kept.get(("accepted", place))))
+        if kind == "accept":
+            writes.append((("accepted", place), (ballot, value)))
+            said = ("accepted", (place, ballot))
+        self.kept.update(writes)
+        reply = Message(self.node, source, *said)
+        return Outputs(persist=tuple(writes), send_after_persist=(reply,))
 
-    def to_all(self, kind, number):
-        work = self.asked[number]
-        body = (number, self.seed)
-        if kind == "write":
-            body += (work["stamp"], work["value"])
-        return tuple(Message(self.node, node, kind, body) for node in range(NODES))
-
-    def asks(self, message):
-        """A client's request, once: a network may deliver it twice, also around a crash."""
-        number, value = message.body
-        if number in self.seen:
+    def count(self, message, place, ballot, body, now):
+        """A proposer's part: two majorities, and the value that the first one tells of."""
+        work = self.round
+        if work is None or ballot != work["ballot"] or place != self.place:
             return Outputs()
-        self.seen.add(number)
-        self.asked[number] = {"kind": message.kind, "value": value, "told": {}, "stored": set()}
-        asking = self.to_all("read", number)
-        return Outputs(persist=((("seen", number), True),), send_after_persist=asking)
-
-    def store(self, message):
-        """Keeps the newer of two copies, and says so once it is durable."""
-        number, seed, stamp, value = message.body
-        said = (Message(self.node, message.source, "stored", (number, seed)),)
-        if stamp <= self.stamp:
-            return Outputs(send_after_persist=said)
-        self.stamp, self.value = stamp, value
-        return Outputs(persist=((("copy",), (stamp, value)),), send_after_persist=said)
-
-    def answered(self, message):
-        number, seed, *copy = message.body
-        work = self.asked.get(number)
-        if work is None or seed != self.seed:
-            return Outputs()  # late, or for what this node asked before it crashed
-        if message.kind == "told":
-            work["told"][message.source] = tuple(copy)
-            return self.decide(number, work)
-        work["stored"].add(message.source)
-        return self.reply(number, work) if len(work["stored"]) >= MAJORITY else Outputs()
-
-    def decide(self, number, work):
-        """With three answers: the latest copy is read, or a later stamp chosen for the write."""
-        if len(work["told"]) < MAJORITY or "stamp" in work:
+        if message.kind == "promise":
+            work["promise"][message.source] = body[0]
+            if len(work["promise"]) != MAJORITY:
+                return Outputs()
+            earlier = max((told for told in work["promise"].values() if told), default=None)
+            work["value"] = earlier[1] if earlier else self.wanted[0]
+            return self.say(None, "accept", place, ballot, work["value"])
+        work["accepted"].add(message.source)
+        if len(work["accepted"]) != MAJORITY:
             return Outputs()
-        stamp, value = max(work["told"].values())
-        if work["kind"] == "put":
-            work["stamp"] = (stamp[0] + 1, self.node, number)
-        else:
-            work["stamp"], work["value"] = stamp, value
-            if not self.write_back or value is None:
-                return self.reply(number, work)
-        return Outputs(send_now=self.to_all("write", number))
+        return self.say(None, "chosen", place, ballot, work["value"])
 
-    def reply(self, number, work):
-        del self.asked[number]
-        return Outputs(send_now=(Message(self.node, CLIENT, "done", (number, work["value"])),))
+    def learn(self, place, value, now):
+        write = (("chosen", place), value)
+        self.kept.update([write])
+        done = self.apply()
+        more = self.begin(now) if self.wanted and done.apply else Outputs()
+        return Outputs(send_now=more.send_now, persist=(write,), apply=done.apply)
+
+    def apply(self):
+        """What is chosen without a gap; each wish once."""
+        done = []
+        while ("chosen", self.place) in self.kept:
+            done.append(self.kept["chosen", self.place])
+            self.place, self.round = self.place + 1, None
+        self.wanted = [value for value in self.wanted if value not in done]
+        return Outputs(apply=tuple(done))
 
 
-class HastyRegister(Register):
-    """A read answers with the latest value it was told, and writes nothing back."""
+class SameList(Invariant):
+    """Whatever a node applies stands at that place of everybody's list."""
 
-    write_back = False
+    name, part = "same list", 3
+
+    def __init__(self):
+        super().__init__()
+        self.agreed, self.places = [], {}
+
+    def started(self, node, protocol, durable, now):
+        self.places[node] = 0
+
+    def stepped(self, node, protocol, outputs, now):
+        for value in outputs.apply:
+            place = self.places[node]
+            self.places[node] += 1
+            if place == len(self.agreed):
+                self.agreed.append(value)
+            self.require(self.agreed[place] == value, f"{value} and {self.agreed[place]} differ")
 
 
-class Client:
-    """Six sessions, each with one operation at a time; keeps their history as plain data."""
+class Clients:
+    """They want numbers to be in the list, and ask one node after the other."""
 
-    def __init__(self, seed):
-        self.stream = Random(seed)
-        self.history = {}  # number -> Operation
-        self.busy = {}  # session -> number
+    def __init__(self):
+        self.number = 0
 
     def tick(self, now):
-        asks = []
-        for session in range(SESSIONS):
-            number = self.busy.get(session)
-            if number is not None and now - self.history[number].invoked < 20_000:
-                continue
-            # An operation that was not answered in time stays open: it may yet happen.
-            number = len(self.history) + 1
-            kind, value = self.stream.choice((("get", None),) * 7 + (("put", number),))
-            self.busy[session] = number
-            name = f"{session}.{number}"  # who left an operation open goes on under a new name
-            self.history[number] = Operation(name, kind, "x", value, now, None)
-            asks.append(Message(CLIENT, self.stream.randrange(NODES), kind, (number, value)))
-        return Outputs(send_now=tuple(asks))
+        self.number += 1
+        asked = Message(CLIENT, self.number % NODES, "propose", self.number)
+        return Outputs(send_now=(asked,))
 
     def step(self, message, now):
-        number, value = message.body
-        asked = self.history[number]
-        if self.busy.get(int(asked.session.split(".")[0])) == number:
-            found = value if asked.kind == "get" else asked.value
-            self.history[number] = asked._replace(value=found, returned=now)
-            del self.busy[int(asked.session.split(".")[0])]
         return Outputs()
 
 
-def run(register, seed, plan, trace=None):
-    """One simulated run of a seed, judged; raises the verdict when it is a bad one."""
-    client = Client(seed)
-    simulation = Simulation(
-        register, NODES, seed=seed, plan=plan, client=client, trace=trace, tick_us=1_000,
-        conditions=Conditions(drop=0.25),
-    )  # fmt: skip
-    simulation.run_until(END_US)
-    verdict = check_linearizable(client.history.values())
-    if not verdict:
-        raise AssertionError(str(verdict))
-    return len(client.history)
+def simulate(seeds):
+    agreed = checks = 0
+    for seed in range(seeds):
+        same = SameList()
+        simulation = Simulation(
+            Synod, NODES, seed=seed, plan=random_plan(seed, range(NODES), 600_000),
+            client=Clients(), invariants=[same], conditions=Conditions(drop=0.1, duplicate=0.1),
+        )  # fmt: skip
+        simulation.run_until(900_000)
+        agreed, checks = agreed + len(same.agreed), checks + same.checks
+    print(f"{seeds} simulated runs: {agreed} numbers agreed on, {checks} looks, no two differ")
 
 
 def main():
-    for register in (HastyRegister, Register):
-        operations = 0
-        for seed in range(SEEDS):
-            plan = random_plan(seed, range(NODES), FAULTS_US)
-            try:
-                operations += run(register, seed, plan)
-            except AssertionError as found:
-                print(f"{register.__name__}, seed {seed}, {found}")
-                print(shorter(register, seed, plan))
-                break
-        else:
-            print(f"{register.__name__}: {SEEDS} seeds, {operations} operations, all linearizable")
-
-
-def shorter(register, seed, plan):
-    """How few of a plan's faults a failing run needs; `story` would print all of its trace."""
-    story = shortest_failure(lambda fewer, trace: run(register, seed, fewer, trace), plan)
-    needed = story.split("trace:")[0].count(" from ")
-    return f"needs {needed} of its {len(plan)} faults, since the network loses messages anyway"
+    simulate(seeds=30)
+    with dsm.Cluster(nodes=NODES, faults=True) as cluster:
+        config = cluster.region("config", protocol="custom_protocol:Synod")
+        config["colour"] = "blue"
+        cluster.faults.kill(0)
+        config["size"] = 3
+        print("between processes, one of them killed:", dict(config.items()))
 
 
 if __name__ == "__main__":

@@ -5,19 +5,15 @@ import signal
 
 import dsm_native as dsm
 
+cluster = dsm.open("shop")  # joins the cluster of that name, or makes it
+pages = cluster.region("pages")  # works like a dict, in every process
 
-def visit(page):  # runs in one of the node processes
-    shop = dsm.current().region("shop")
-    if page == 500 and shop.add("kills", 1) == 1:
-        shop["killed"] = os.getpid()
+
+def visit(number):  # runs in other processes, on all processors
+    if number == 500 and pages.add("tries") == 1:
         os.kill(os.getpid(), signal.SIGKILL)  # kill -9: no handler, no clean-up
-    return shop.add("visits", 1)
+    return pages.add("visits")
 
 
-with dsm.Cluster(nodes=4, replication_factor=2) as cluster:
-    shop = cluster.region("shop")
-    shop["motd"] = "open all night"
-    answers = cluster.map(visit, range(1000))
-    print("killed with SIGKILL: pid", shop["killed"])
-    print(len(answers), "answers,", shop["visits"], "visits;", shop["motd"])
-    print("problems in shared memory:", cluster.check().problems)
+answers = cluster.map(visit, range(1000))
+print(len(answers), "answers,", pages["visits"], "visits; number 500 took", pages["tries"], "tries")

@@ -1,48 +1,36 @@
-"""Processes of your own share a cache: each result is computed once, whoever asks first.
+"""Workers share a cache: each value is loaded once for all, also when the loader is killed.
 
-The processes are started by multiprocessing; a region that is passed to them attaches where it
-arrives. `dsm_native.attach(name)` does the same for a process that was started by other means.
+`price` could be any slow query. The first worker is killed in the middle of it; of those who wait
+for its result, one begins at once, and the others get what it has found.
 """
 
-import multiprocessing
+import os
+import signal
+import time
 
 import dsm_native as dsm
 
 
-def slow_square(number):
-    return sum(number for _ in range(number))
+@dsm.memoize("prices", ttl=300)
+def price(article):
+    cluster = dsm.open("example.prices")
+    if cluster.default.add("queries") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    time.sleep(0.2)
+    return {"article": article, "euro": 7}
 
 
-def ask(cache, name, start):
-    computed = dsm.attach(name).region("computed")
-    for step in range(300):
-        number = (start + step) % 300
-        if cache.get(number) is None:
-            result = slow_square(number)
-            try:
-                cache.put(number, result, if_version=0)  # only if nobody else was faster
-                computed.add("times", 1)
-            except dsm.VersionConflictError:
-                computed.add("in vain", 1)
-
-
-def main():
-    spawn = multiprocessing.get_context("spawn")
-    with dsm.Cluster(nodes=2, name="example.cache") as cluster:
-        cache = cluster.region("squares")
-        arguments = [(cache, cluster.name, 100 * k) for k in range(3)]
-        processes = [spawn.Process(target=ask, args=each) for each in arguments]
-        for process in processes:
-            process.start()
-        for process in processes:
-            process.join()
-        print("exit codes:", *(process.exitcode for process in processes))
-        right = all(cache[number] == number * number for number in range(300))
-        print(
-            f"{len(cache)} results, all of them right: {right}; "
-            f"asked 900 times, stored {cluster.region('computed')['times']} times"
-        )
+def start_worker():
+    pid = os.fork()
+    if pid == 0:
+        os._exit(price("tea")["euro"])
+    return pid
 
 
 if __name__ == "__main__":
-    main()
+    with dsm.open("example.prices") as cluster:
+        workers = [start_worker() for _ in range(16)]
+        ends = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in workers]
+        print(f"killed: {ends.count(-9)}, answered 7 euro: {ends.count(7)}")
+        print(f"queries begun: {cluster['queries']}, and for this one: {price('tea')['euro']} euro")
+        print("asked again, found:", cluster["queries"] == 2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import time
 import traceback
 from collections.abc import Callable
 from types import TracebackType
@@ -77,3 +78,8 @@ class Child:
             self.kill()
             os.waitpid(self.pid, 0)
         self._ear.close()
+
+
+def forever(child_says: object) -> None:
+    while True:
+        time.sleep(60)

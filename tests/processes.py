@@ -18,9 +18,10 @@ from pathlib import Path
 
 import psutil
 
-from dsm_native import sweep
+from dsm_native import stale_segments
 
-ROOT = Path(__file__).resolve().parent.parent
+TESTS = Path(__file__).resolve().parent
+ROOT = TESTS.parent
 PREFIX = f"t{os.getpid()}."
 PATIENCE_S = 20.0
 _serial = itertools.count(1)
@@ -33,7 +34,7 @@ def fresh_name() -> str:
 
 def segments_of(name: str) -> list[str]:
     """Segments whose names begin with the cluster name (or name prefix)."""
-    return [found for found in sweep.segments() if found.split("-", 2)[2].startswith(name)]
+    return [found for found in stale_segments.segments() if found.split("-", 2)[2].startswith(name)]
 
 
 def node_pids(name: str) -> list[int]:
@@ -67,7 +68,7 @@ def environment(**more: str) -> dict[str, str]:
     quiet = "ignore:This process:DeprecationWarning"
     return {
         **os.environ,
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": f"{ROOT}:{TESTS}",
         "PYTHONUNBUFFERED": "1",
         "PYTHONWARNINGS": quiet,
         **more,

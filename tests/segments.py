@@ -1,11 +1,38 @@
-"""A cluster's segments as files, for tests that damage them."""
+"""A cluster's segments as files, and values that are found in them, for tests that do damage."""
 
 from __future__ import annotations
 
 import mmap
 import os
 
+import dsm_native as dsm
+
 SMALL = 16 << 20  # a segment small enough to be searched
+KEYS = 200
+
+
+def needle(index: int) -> bytes:
+    """How the value of that number begins."""
+    return b"value%06d" % index
+
+
+def value_of(index: int) -> bytes:
+    """The value of `key INDEX`; every tenth is large."""
+    return needle(index) * (1 if index % 10 else 9000)
+
+
+def filled(nodes: int, copies: int, **options: object) -> dsm.Cluster:
+    """A cluster with `KEYS` such values in it, all of whose checksums are there."""
+    options = {"stripes": 32, "segment_bytes": SMALL} | options
+    cluster = dsm.Cluster(nodes, copies, **options)  # type: ignore[arg-type]
+    cluster.default.put_many({f"key {index}": value_of(index) for index in range(KEYS)})
+    assert cluster.check().clean
+    return cluster
+
+
+def is_whole(cluster: dsm.Cluster) -> bool:
+    """Whether every value is what it was."""
+    return all(cluster[f"key {index}"] == value_of(index) for index in range(KEYS))
 
 
 class Segment:
@@ -24,6 +51,13 @@ class Segment:
         if found >= 0:
             self.bytes[found + at] ^= bit
         return found >= 0
+
+    def flip_all(self, needle: bytes) -> int:
+        """The same in every place: the first may be memory that was given back. How many."""
+        places = self.find_all(needle)
+        for place in places:
+            self.bytes[place] ^= 1
+        return len(places)
 
     def find_all(self, needle: bytes) -> list[int]:
         """Every place that holds the needle."""

@@ -1,4 +1,4 @@
-"""A process that SIGSTOP has met within a put, so that it holds the stripe of the key "held"."""
+"""Processes that SIGSTOP has met while they held a lock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -26,21 +26,21 @@ while True:
 
 @contextmanager
 def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
-    """Such a process; killed at the end. It goes on by SIGCONT."""
+    """One within a put, with the stripe of "held"; killed at the end. It goes on by SIGCONT."""
     with started(HOLDER, cluster.name) as holder:
         said(holder, "ready")
-        _stop_within_put(cluster, holder)
+        stop_inside(holder, lambda: cluster.default.put("held", b"probe", timeout=0.05))
         yield holder
 
 
-def _stop_within_put(cluster: dsm.Cluster, holder: subprocess.Popen[str]) -> None:
-    # Within its put when one of ours is not granted.
+def stop_inside(holder: subprocess.Popen[str], probe: Callable[[], object]) -> None:
+    """Stops the process while it holds the lock that the probe needs: LockTimeoutError."""
     for _ in range(200):
         os.kill(holder.pid, signal.SIGSTOP)
         try:
-            cluster.default.put("held", b"probe", timeout=0.05)
+            probe()
         except dsm.LockTimeoutError:
             return
         os.kill(holder.pid, signal.SIGCONT)
         time.sleep(0.003)
-    pytest.fail("the child was never stopped while it held the stripe")
+    pytest.fail("the child was never stopped while it held the lock")

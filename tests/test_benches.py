@@ -23,22 +23,19 @@ import table  # noqa: E402
 import targets  # noqa: E402
 import workload  # noqa: E402
 
+pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
+MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "hosts_dask", "memoize_diskcache"}
+MAY_BE_ABSENT |= {"near_get", "near_seen", "etcd_put", "etcd_get"}
+MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 LMDB_ROWS = {name for name in targets.BY_NAME if "lmdb" in name or name.startswith("view")}
 
 
 @pytest.fixture(scope="module")
 def quick(tmp_path_factory):
-    """One quick run: its text, its JSON and its folder. test_protocol_benches.py has the rest."""
+    """One quick run: its text, its JSON and its folder."""
     folder = tmp_path_factory.mktemp("results")
-    parts = ("ratios", "scaling", "kill", "transactions", "sync", "tasks", "arrays", "lifetime")
-    parts += ("membership", "rebuild", "rebalance", "checkpoint", "memory", "latency")
     command = [sys.executable, str(BENCHES / "compare.py"), "--quick", "--output", str(folder)]
-    ran = subprocess.run(
-        [*command, "--parts", *parts],
-        capture_output=True,
-        text=True,
-        timeout=100,
-    )
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=400)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout, json.loads((folder / "latest.json").read_text()), folder
 
@@ -56,9 +53,12 @@ def test_every_row_is_there_and_is_measured_or_says_why(quick):
         elif not has_lmdb and row["name"] in LMDB_ROWS:
             assert row["measured"] is None
             assert "py-lmdb: not installed" in row["verdict"]
+        elif row["name"] in MAY_BE_ABSENT and row["measured"] is None:
+            assert "not installed" in row["verdict"]
         elif row["name"].endswith("_ray"):
             assert "left out of a quick run" in row["verdict"]
         else:
+            assert row["measured"] is not None, row
             assert row["low"] <= row["measured"] <= row["high"], row
             assert row["verdict"].split(" ")[0] in {"met", "met,", "missed", "the", "for"}
 

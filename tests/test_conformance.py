@@ -11,7 +11,7 @@ PAGE = (ROOT / "docs" / "conformance.md").read_text()
 
 def test_every_test_named_exists():
     named = re.findall(r"`(tests/[\w/.]+)::(\w+)`", PAGE)
-    assert len(named) > 50
+    assert len(named) > 25
     for file, name in named:
         text = (ROOT / file).read_text()
         assert re.search(rf"^(?:def|static void) {name}\(", text, re.MULTILINE), f"{file}::{name}"

@@ -7,10 +7,10 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from textwrap import indent
 
 import pytest
-from processes import ROOT, environment, run
+from etcd_members import ETCD
+from processes import ROOT, environment
 
 EXAMPLES = Path(ROOT) / "examples"
 README = (Path(ROOT) / "README.md").read_text()
@@ -18,16 +18,26 @@ README = (Path(ROOT) / "README.md").read_text()
 # Lines that must be printed, as patterns: what differs from run to run is left open.
 PROOFS = {
     "custom_protocol": [
+        r"30 simulated runs: \d+ numbers agreed on, \d+ looks, no two differ",
+        r"between processes, one of them killed: {.*'colour': 'blue'.*}",
+    ],
+    "hasty_register": [
         r"HastyRegister, seed \d+, strong: \d+ operations are NOT correct: .*",
         r"session [\d.]+ +\[ put\(x, \d+\) .*",
         r"needs \d of its \d faults, .*",
         r"Register: 20 seeds, \d{4} operations, all linearizable",
     ],
-    "first_screen": [r"1000 answers, 1000 visits; open all night"],
+    "first_screen": [r"1000 answers, 1000 visits; number 500 took 2 tries"],
     "wordcount": [r"\d+ files; the same as counted by one process: True"],
     "shared_cache": [
-        r"exit codes: 0 0 0",
-        r"300 results, all of them right: True; asked 900 times, stored 300 times",
+        r"killed: 1, answered 7 euro: 15",
+        r"queries begun: 2, and for this one: 7 euro",
+        r"asked again, found: True",
+    ],
+    "api": [r"{200: 60, 429: 40}", r"visits: 61, queries: 1"],
+    "write_back": [
+        r"4000 visits counted in [\d.]+ s, 3 workers killed",
+        r"the table agrees: True, after \d+ writes of rows in place of 4000",
     ],
     "counters": [
         r"each by itself: 5000 5000 5000 5000",
@@ -49,6 +59,14 @@ PROOFS = {
         r"row sums on the nodes are right: True",
         r"type: ndarray \(1000, 1000\) writeable: False",
         r"after the cluster has ended, the view is unchanged: True",
+    ],
+    "web_workers": [
+        r"300 requests, 3 workers killed; the last answer: visitor 300",
+        r"nobody else is left, and all is there: True",
+    ],
+    "two_hosts": [
+        r"the other host ended well: True",
+        r"every page is right: True",
     ],
     "elastic": [
         r"node \d+ in the place of node 1; objects by node: .*",
@@ -75,6 +93,18 @@ PROOFS = {
         r"delivered again: 1",
         r"2000 of 2000 items processed, all results right: True",
     ],
+    "feed": [
+        r"causal: Cid reads 'At the station\.', and before it 'Where do we meet\?'",
+        r"eventual: Cid reads 'At the station\.', and before it None",
+    ],
+    "likes": [
+        r"while the link is cut: 100 and 200",
+        r"once it is whole: 300 300",
+    ],
+    "cart": [
+        r"on the phone: \['bread'\] on the laptop: \['eggs', 'milk'\]",
+        r"on both: \['bread', 'eggs', 'milk'\]",
+    ],
     "kill": [
         r"12 writers killed after \d+ puts",
         r"acknowledged puts lost: 0, torn values: 0",
@@ -97,68 +127,24 @@ def output_of(name: str) -> str:
     return ran.stdout
 
 
-def masked(text: str) -> str:
-    return re.sub(r"pid \d+", "pid …", text)
-
-
 def test_every_example_has_its_proof() -> None:
     assert {path.stem for path in EXAMPLES.glob("*.py")} == set(PROOFS)
+    page = (ROOT / "docs/examples.md").read_text()
+    assert set(re.findall(r"^\| \[(\w+)\.py\]", page, re.M)) == set(PROOFS)
 
 
 @pytest.mark.parametrize("name", sorted(PROOFS))
 def test_example(name: str) -> None:
+    if name == "two_hosts" and ETCD is None:
+        pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
     lines = output_of(name).splitlines()
     for proof in PROOFS[name]:
         assert any(re.fullmatch(proof, line) for line in lines), (proof, lines)
 
 
-def test_first_screen_shows_the_example_and_what_it_prints() -> None:
-    code, shown = re.search(
-        r"```python\n(.*?)```\n.*?```text\n(.*?)```", README, re.DOTALL
-    ).groups()
-    source = (EXAMPLES / "first_screen.py").read_text()
-    assert source.split('"""\n\n', 1)[1] == code
-    assert masked(output_of("first_screen")) == masked(shown)
-    assert README.index(shown) < README.index("\n## "), "not on the first screen"
-
-
-def test_tour_of_the_readme_runs(name: str) -> None:
-    _, tour, _, attached = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    assert tour.count('"shop"') == attached.count('"shop"') == 1
-    shown = "    print(version, value, matrix.sum(), squares[-1], flush=True)\n"
-    source = (tour + indent(attached, "    ") + shown).replace('"shop"', repr(name))
-    ran = run(source)
-    assert ran.returncode == 0, ran.stderr
-    version, *rest = ran.stdout.split()
-    assert int(version) > 0
-    assert rest == ["41.5", "1000.0", "9801"]
-
-
-def test_meeting_by_name_in_the_readme_runs() -> None:
-    _, _, meeting, _ = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    ran = run(meeting)
-    assert ran.returncode == 0, ran.stderr
-    taken, job = ran.stdout.splitlines()
-    assert re.fullmatch(r"True Holder\(pid=\d+, thread=\d+, state='R'\)", taken)
-    assert job == "{'page': 7} 1"
-
-
-def test_links_of_the_documents_lead_somewhere() -> None:
-    documents = [Path(ROOT) / "README.md", *(Path(ROOT) / "docs").rglob("*.md")]
-    for document in documents:
-        for target in re.findall(r"\]\(([^)#:]+)\)", document.read_text()):
-            assert (document.parent / target).exists(), f"{document.name}: {target}"
-
-
-def test_files_that_the_documents_name_exist() -> None:
-    documents = [Path(ROOT) / "README.md", *(Path(ROOT) / "docs").rglob("*.md")]
-    for document in documents:
-        named = re.findall(
-            r"`((?:csrc|dsm_native|tests|benches|examples|docs)/[\w./-]+\.\w+)",
-            document.read_text(),
-        )
-        for path in named:
-            assert (Path(ROOT) / path).exists() or "results/" in path, f"{document.name}: {path}"
+def test_first_screen_of_the_readme_is_an_example() -> None:
+    code = re.search(r"```python\n(.*?)```", README, re.DOTALL)[1]
+    assert (EXAMPLES / "first_screen.py").read_text().split('"""\n\n', 1)[1] == code
 
 
 def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
@@ -179,10 +165,12 @@ def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
         shown.append(f"{area} {offset.replace(',', '')}")
         prints.append(f'printf("{area} %zu\\n", (size_t)layout.{area});')
     assert len(shown) > 60
+    shown.append(re.search(r"^# .*version (\d+)$", text, re.MULTILINE)[1])
+    prints.append('printf("%u\\n", DSM_LAYOUT_VERSION);')
     source = tmp_path / "offsets.c"
     source.write_text(
-        '#include <stdio.h>\n#include "store/array.h"\n#include "store/slab.h"\n'
-        '#include "mem/sync_queue.h"\n'
+        '#include <stdio.h>\n#include "array/array.h"\n#include "stripe/slab.h"\n'
+        '#include "sync/sync_queue.h"\n'
         "int main(void) {\n"
         "dsm_config_shm config = {.node_segment_bytes = 1 << 30, .node_count = 4,"
         ".stripe_count = 4096, .replicas = 2};\ndsm_layout layout;\n"

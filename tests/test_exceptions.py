@@ -13,7 +13,6 @@ import pytest
 import dsm_native as dsm
 from dsm_native import exceptions
 from dsm_native._native.faults import status_table
-from dsm_native._native.raft import RaftRefusedError
 from dsm_native.testing import HistoryError, UndecidedError
 from dsm_native.testing.invariants import InvariantError
 
@@ -25,7 +24,8 @@ CLASSES = {
 # Raised above the core, so no status stands for them.
 ABOVE_THE_CORE = {
     *("DSMError", "InitializerError", "KeyTypeError", "NodeLostError", "WorkerLostError"),
-    *("QueueEmptyError", "QueueFullError", "WaitTimeoutError"),
+    *("ConflictError", "QueueEmptyError", "QueueFullError", "WaitTimeoutError"),
+    *("MessagesLostError", "OutcomeUnknownError"),
 }
 
 
@@ -94,11 +94,10 @@ def test_exceptions_travel_between_processes(name):
         (HistoryError("a law is broken"), ValueError),
         (UndecidedError("too many orders"), RuntimeError),
         (InvariantError("two leaders"), AssertionError),
-        (RaftRefusedError("it does not lead", 2, True), RuntimeError),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else value.__name__,
 )
-def test_cores_and_checkers_raise_errors_of_the_same_family(error, builtin):
+def test_checkers_raise_errors_of_the_same_family(error, builtin):
     assert isinstance(error, dsm.DSMError)
     assert isinstance(error, builtin)
     back = pickle.loads(pickle.dumps(error))
@@ -109,5 +108,8 @@ def test_cores_and_checkers_raise_errors_of_the_same_family(error, builtin):
 def test_all_is_sorted_and_complete():
     assert dsm.__all__ == sorted(dsm.__all__)
     public = {name for name in vars(dsm) if not name.startswith("_")}
+    public |= {"Manager", "Pool"}  # imported when they are first asked for
     modules = {name for name in public if inspect.ismodule(getattr(dsm, name))}
-    assert public - modules - {"annotations"} == set(dsm.__all__)
+    modules -= {"stores"}  # the one module that is part of the public face
+    # `open` is for dsm.open(...): `from dsm_native import *` leaves Python's own alone.
+    assert public - modules - {"annotations", "open"} == set(dsm.__all__)

@@ -33,6 +33,8 @@
   X(LAYOUT, "CorruptError", "the segment was written by an incompatible layout")                   \
   X(NOT_OWNER, "NotOwnerError", "the caller does not hold what it wants to give back")             \
   X(BROKEN, "BrokenBarrierError", "the barrier is broken")                                         \
+  X(BEHIND, "ReplicaBehindError", "a copy of a replicated region is behind")                       \
+  X(UNREACHABLE, "UnreachableError", "a link to a copy of a replicated region is cut")             \
   X(OS, "SystemCallError", "a system call failed")
 
 typedef enum dsm_status {

@@ -5,65 +5,14 @@
 #include "lock.h"
 #include "nodes.h"
 #include "pin.h"
+#include "room.h"
 #include "run.h"
 
-#define ARENA_SALT 0x4152454E41ull
+#define ROOM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* 256 KiB asked of the kernel at a time while small … */
 #define CHUNK_PAGES_MAX 8192u /* … growing to 8 MiB; longer runs are backed unlocked */
-#define LIMBO_STEPS 64        /* runs looked at in one reclaim */
-
-static dsm_log arena_log(dsm_call *call, unsigned node) {
-  return dsm_log_make(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
-}
-
-/* Damage: the intent is finished or given up, and all that follows from the heads is made anew. The
- * lock is held, and dropped if that fails. */
-static dsm_status rebuild(dsm_call *call, unsigned node) {
-  dsm_intent_shm *intent = dsm_space_arena_intent(call->space, node);
-  dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
-  if (dsm_intent_recover(call, intent, ARENA_SALT + node) != DSM_OK) dsm_intent_give_up(intent);
-  dsm_status status = dsm__arena_rebuild(call, node);
-  if (status == DSM_OK) return status;
-  dsm_store_release_u32(&lock->quarantined, 1);
-  dsm_lock_drop(lock);
-  return status;
-}
-
-dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
-  bool must_repair;
-  dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
-  dsm_status status;
-  /* Under this lock the id keeps its segment (mem/nodes.h), once we have seen that we have it. */
-  for (;;) {
-    status = dsm_lock_take_any(call, lock, &must_repair);
-    if (status != DSM_OK) {
-      call->fault.node = (int32_t)node;
-      return status;
-    }
-    if (DSM_LIKELY(dsm_space_current(call->space, dsm_space_epoch(call->space)))) break;
-    dsm_lock_drop(lock);
-    dsm_nodes_follow(call);
-  }
-  if (DSM_UNLIKELY(!dsm_space_present(call->space, node))) {
-    dsm_lock_drop(lock);
-    return dsm_fail(call, DSM_CORRUPT, "there is no such node", (int)node, -1, 0, 0);
-  }
-  if (DSM_UNLIKELY(must_repair)) {
-    status = dsm_intent_recover(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
-    /* The dead holder may have taken the hint down and looked at nothing, or owed it (reclaim,
-     * give).
-     */
-    dsm_store_release_u32(&dsm_space_node(call->space, node)->arena.limbo_hint, 1);
-    DSM_CRASH_POINT("arena.recovered");
-    dsm_lock_repaired(lock, status);
-  }
-  if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->quarantined) != 0)) return rebuild(call, node);
-  return DSM_OK;
-}
-
-void dsm__arena_unlock(dsm_call *call, unsigned node) {
-  dsm_lock_drop(dsm_space_node_lock(call->space, node));
-}
+#define LIMBO_STEPS 64        /* runs looked at in one reclaim, */
+#define LIMBO_PINS 262144u    /* and pins: fewer runs, where there are many */
 
 dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
   dsm_space *space = call->space;
@@ -74,6 +23,7 @@ dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
   for (unsigned i = 0; i < DSM_BIN_COUNT / 28; i++)
     dsm_run_store(space, node + 1, &arena->occupied[i], 0);
   dsm_run_store(space, node + 1, &arena->limbo, 0);
+  dsm_run_store(space, node + 1, &arena->limbo_next, 0);
   dsm_run_store(space, node + 1, &arena->free_pages, 0);
   dsm_run_store(space, node + 1, &arena->limbo_pages, 0);
   dsm_run_store(space, node + 1, &arena->unbacked_pages, pages);
@@ -142,7 +92,7 @@ static void carve(dsm_log *log, unsigned node, uint64_t page, uint64_t found, ui
 
 /* Turns unbacked pages into free ones, a chunk at a time. */
 static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages) {
-  dsm_log log = arena_log(call, node);
+  dsm_log log = dsm__arena_log(call, node);
   dsm_arena_usage usage;
   DSM_TRY(dsm_arena_usage_read(call, node, &usage));
   uint64_t found = 0, chunk = (usage.total_pages - usage.unbacked_pages) / 8;
@@ -166,7 +116,8 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages) {
   return dsm_log_commit(&log);
 }
 
-/* Frees the pages of a run; its first word says "not live", so that a stray slot finds nothing. */
+/* Frees the pages of a run; its first word says "not live", so that a leftover slot finds
+ * nothing. */
 static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) {
   const uint8_t *first = log->call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
   if (log->status == DSM_OK)
@@ -174,24 +125,31 @@ static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) 
   dsm_run_merge(log, node, page, pages, DSM_RUN_FREE);
 }
 
-/* Frees runs in limbo that nobody pins any more. */
+/* Frees runs in limbo that nobody pins any more: some at a time, and the next call goes on where
+ * this one stopped, so that none waits behind those that are pinned for long. */
 static dsm_status reclaim(dsm_call *call, unsigned node) {
   dsm_arena_shm *arena = &dsm_space_node(call->space, node)->arena;
   if (dsm_load_acquire_u32(&arena->limbo_hint) == 0) return DSM_OK;
-  dsm_store_seq_cst_u32(&arena->limbo_hint, 0);
+  dsm_log log = dsm__arena_log(call, node);
+  uint64_t page = dsm_log_get_sealed(&log, node + 1, &arena->limbo_next);
+  if (page)
+    dsm_run_store(call->space, node + 1, &arena->limbo_next, 0); /* it may be freed below */
+  else
+    dsm_store_seq_cst_u32(&arena->limbo_hint, 2);
   DSM_CRASH_POINT("arena.hint taken");
-  dsm_log log = arena_log(call, node);
-  uint64_t page = dsm_log_get_sealed(&log, node + 1, &arena->limbo);
-  for (int step = 0; page && log.status == DSM_OK; step++) {
-    if (step == LIMBO_STEPS) {
-      dsm_store_release_u32(&arena->limbo_hint, 1);
-      break;
+  if (!page) page = dsm_log_get_sealed(&log, node + 1, &arena->limbo);
+  uint32_t steps = LIMBO_PINS / (1 + dsm_pin_high(call->space));
+  if (steps > LIMBO_STEPS) steps = LIMBO_STEPS;
+  for (uint32_t step = 0; page && log.status == DSM_OK; step++) {
+    if (step > steps) {
+      dsm_run_store(call->space, node + 1, &arena->limbo_next, page);
+      return DSM_OK;
     }
     uint64_t next = dsm_run_list_next(&log, node, page);
     dsm_run run = dsm_run_get(&log, node, page);
     if (log.status == DSM_OK && run.kind != DSM_RUN_LIMBO)
       dsm_log_corrupt(&log, "run in limbo has another kind", node + 1, page, run.kind);
-    if (log.status == DSM_OK && !dsm_pin_holds(call->space, node, page)) {
+    if (log.status == DSM_OK && !dsm_pin_taken(call->space, node, page)) {
       dsm_run_list_remove(&log, node, &arena->limbo, page);
       dsm_run_count(&log, node, &arena->limbo_pages, -(int64_t)run.pages);
       release(&log, node, page, run.pages);
@@ -199,13 +157,15 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
     }
     page = next;
   }
+  uint32_t whole = 2;
+  if (log.status == DSM_OK) dsm_cas_acq_rel_u32(&arena->limbo_hint, &whole, 0);
   return log.status;
 }
 
 /* A run of free pages, split to size, handed to the target. 0 pages found: DSM_NOT_FOUND. */
 static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                             uint64_t pages, dsm_atomic_u64 *target) {
-  dsm_log log = arena_log(call, node);
+  dsm_log log = dsm__arena_log(call, node);
   uint64_t page = dsm_run_find(&log, node, pages);
   if (log.status != DSM_OK) return log.status;
   if (page == 0) return DSM_NOT_FOUND;
@@ -223,7 +183,7 @@ static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_
 /* A long run straight from the unbacked pages; its memory is asked for after the unlock. */
 static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint64_t pages,
                             dsm_atomic_u64 *target, uint64_t *page) {
-  dsm_log log = arena_log(call, node);
+  dsm_log log = dsm__arena_log(call, node);
   uint64_t found = 0;
   *page = find_unbacked(&log, node, pages, &found);
   if (log.status != DSM_OK) return log.status;
@@ -240,7 +200,8 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
 /* The run is ours alone, so that one store under the stripe's lock makes it warm. */
 static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                        uint64_t page, uint64_t pages, dsm_atomic_u64 *target) {
-  dsm_status status = back_pages(call, node, page, pages);
+  dsm_status status = dsm_room_take(call, &call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
+                                    pages * DSM_ARENA_PAGE_BYTES);
   DSM_CRASH_POINT("arena.warm");
   if (status == DSM_OK) {
     dsm_run_store(call->space, node + 1, &dsm_space_page(call->space, node, page)->run,
@@ -251,8 +212,8 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
   return status == DSM_STORE_FULL ? full(call, node, pages) : status;
 }
 
-static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
-                              uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
+static dsm_status take_once(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                            uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
   dsm_status status = reclaim(call, node);
   if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, target);
   if (status == DSM_NOT_FOUND && pages > CHUNK_PAGES_MAX) {
@@ -264,13 +225,31 @@ static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, ds
   return status;
 }
 
+/* When the kernel has nothing left, what other nodes have free is taken; in the end, what is free
+ * here in pieces. */
+static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                              uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
+  dsm_arena_usage usage;
+  dsm_status status = take_once(call, node, stripe, kind, pages, target, cold_page);
+  for (int tries = 0; DSM_UNLIKELY(status == DSM_STORE_FULL) && tries < ROOM_TRIES; tries++) {
+    if (dsm_arena_usage_read(call, node, &usage) != DSM_OK ||
+        usage.free_pages + usage.unbacked_pages < pages)
+      break;
+    uint64_t given = tries + 1 < ROOM_TRIES
+                         ? dsm_room_make(call, pages * DSM_ARENA_PAGE_BYTES, (int)node)
+                         : dsm_room_empty(call, node);
+    if (given) status = take_once(call, node, stripe, kind, pages, target, cold_page);
+  }
+  return status;
+}
+
 dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                           uint64_t pages, dsm_atomic_u64 *target) {
   DSM_TRY(dsm__arena_lock(call, node));
   uint64_t cold_page = 0;
   dsm_status status = take_locked(call, node, stripe, kind, pages, target, &cold_page);
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
-    DSM_TRY(rebuild(call, node));
+    DSM_TRY(dsm__arena_rebuild(call, node));
     status = take_locked(call, node, stripe, kind, pages, target, &cold_page);
   }
   dsm__arena_unlock(call, node);
@@ -281,7 +260,7 @@ dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_ru
 
 static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
                               dsm_atomic_u64 *source) {
-  dsm_log log = arena_log(call, node);
+  dsm_log log = dsm__arena_log(call, node);
   dsm_arena_shm *arena = &dsm_space_node(call->space, node)->arena;
   uint64_t page = dsm_log_get_sealed(&log, node + 1, source);
   if (log.status != DSM_OK || page == 0) return log.status;
@@ -291,13 +270,13 @@ static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
     return dsm_fail(call, DSM_CORRUPT, "run given back is not this stripe's", (int)node, stripe,
                     run.kind, run.stripe);
   dsm_log_set_sealed(&log, node + 1, source, 0);
-  if (run.kind == DSM_RUN_VALUE && dsm_pin_holds(call->space, node, page)) {
+  if (run.kind == DSM_RUN_VALUE && dsm_pin_taken(call->space, node, page)) {
     dsm_run_set(&log, node, page, DSM_RUN_LIMBO, run.pages);
     dsm_run_list_push(&log, node, &arena->limbo, page);
     dsm_run_count(&log, node, &arena->limbo_pages, (int64_t)run.pages);
     DSM_TRY(dsm_log_commit(&log));
     /* The pin may have gone before its owner could see the run in limbo. */
-    if (!dsm_pin_holds(call->space, node, page)) dsm_store_release_u32(&arena->limbo_hint, 1);
+    if (!dsm_pin_taken(call->space, node, page)) dsm_store_release_u32(&arena->limbo_hint, 1);
     return DSM_OK;
   }
   if (run.kind == DSM_RUN_COLD) {
@@ -314,7 +293,7 @@ dsm_status dsm_arena_give(dsm_call *call, unsigned node, uint32_t stripe, dsm_at
   DSM_TRY(dsm__arena_lock(call, node));
   dsm_status status = give_locked(call, node, stripe, source);
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
-    DSM_TRY(rebuild(call, node));
+    DSM_TRY(dsm__arena_rebuild(call, node));
     status = give_locked(call, node, stripe, source);
   }
   dsm__arena_unlock(call, node);
@@ -325,48 +304,9 @@ dsm_status dsm_arena_repair(dsm_call *call, unsigned node) {
   DSM_TRY(dsm__arena_lock(call, node));
   dsm_status status = reclaim(call, node);
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
-    DSM_TRY(rebuild(call, node));
+    DSM_TRY(dsm__arena_rebuild(call, node));
     status = reclaim(call, node);
   }
   dsm__arena_unlock(call, node);
   return status;
-}
-
-dsm_status dsm_arena_rebuild(dsm_call *call, unsigned node) {
-  DSM_TRY(dsm__arena_lock(call, node));
-  DSM_TRY(rebuild(call, node));
-  dsm__arena_unlock(call, node);
-  return DSM_OK;
-}
-
-dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
-  dsm_log log = arena_log(call, node);
-  *out = dsm_run_get(&log, node, page);
-  if (log.status != DSM_OK) return log.status;
-  if (out->kind >= DSM_RUN_SLAB && out->kind <= DSM_RUN_COLD) {
-    bool ok;
-    const dsm_atomic_u64 *link = &dsm_space_page(call->space, node, page)->link;
-    out->stripe = (uint32_t)dsm_link_unseal(dsm_load_relaxed_u64(link),
-                                            dsm_space_locator(call->space, node + 1, link), &ok);
-    if (!ok)
-      return dsm_fail(call, DSM_CORRUPT, "run's owner does not verify", (int)node, -1, page, 0);
-  }
-  return DSM_OK;
-}
-
-dsm_status dsm_arena_look(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
-  DSM_TRY(dsm__arena_lock(call, node));
-  dsm_status status = dsm_run_read(call, node, page, out);
-  dsm__arena_unlock(call, node);
-  return status;
-}
-
-dsm_status dsm_arena_usage_read(dsm_call *call, unsigned node, dsm_arena_usage *out) {
-  dsm_log log = arena_log(call, node);
-  const dsm_arena_shm *arena = dsm_arena_of(&log, node);
-  out->total_pages = call->space->layout.page_count - call->space->layout.data_page;
-  out->free_pages = dsm_log_get_sealed(&log, node + 1, &arena->free_pages);
-  out->unbacked_pages = dsm_log_get_sealed(&log, node + 1, &arena->unbacked_pages);
-  out->limbo_pages = dsm_log_get_sealed(&log, node + 1, &arena->limbo_pages);
-  return log.status;
 }

@@ -6,13 +6,14 @@
  * found and merged; runs tile the segment without gaps. Placement is good-fit over segregated bins
  * (two-level segregated fit, Masmano et al. 2004).
  *
- *   I  a run changes hands in one intent, together with the word of the sub that receives or loses
- * it I  memory is taken from the kernel before a run becomes free (I-9); nothing is ever remapped
+ *   I  a run changes hands in one intent, together with the word of the copy that receives or loses
+ *      it
+ *   I  memory is taken from the kernel before a run becomes free (I-9); nothing is ever remapped
  *   I  the arena's lock and intent live in the control segment; it is taken after a stripe's lock
  *
- * operation         blocks                        may be killed
- * dsm_arena_take    arena lock, page backing      anywhere: the next locker finishes the intent
- * dsm_arena_give    arena lock                    anywhere: as above
+ * operation       blocks                    may be killed
+ * dsm_arena_take  arena lock, page backing  anywhere: the next locker finishes the intent
+ * dsm_arena_give  arena lock                anywhere: as above
  */
 #ifndef DSM_MEM_ARENA_H
 #define DSM_MEM_ARENA_H
@@ -45,11 +46,12 @@ typedef struct dsm_arena_usage {
 dsm_status dsm_arena_init(dsm_call *call, unsigned node);
 
 /* Hands a run of exactly `pages` backed pages to `stripe`, whose lock is held: `target`, a sealed
- * word of its sub that holds 0, holds the first page afterwards. DSM_STORE_FULL changes nothing. */
+ * word of its copy that holds 0, holds the first page afterwards. DSM_STORE_FULL changes
+ * nothing. */
 dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                           uint64_t pages, dsm_atomic_u64 *target);
 
-/* Takes back the run that the sealed word `source` of a sub names, and clears the word. A pinned
+/* Takes back the run that the sealed word `source` of a copy names, and clears the word. A pinned
  * value run goes to limbo. Nothing if the word holds 0. */
 dsm_status dsm_arena_give(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source);
 

@@ -52,6 +52,7 @@ static void clear(const dsm_space *space, unsigned node, dsm_arena_shm *arena) {
     dsm_run_store(space, node + 1, &arena->occupied[i], 0);
   dsm_run_store(space, node + 1, &arena->unbacked, 0);
   dsm_run_store(space, node + 1, &arena->limbo, 0);
+  dsm_run_store(space, node + 1, &arena->limbo_next, 0);
 }
 
 static void add(const dsm_space *space, unsigned node, dsm_arena_shm *arena, uint64_t page,
@@ -77,7 +78,7 @@ static void add(const dsm_space *space, unsigned node, dsm_arena_shm *arena, uin
   }
 }
 
-dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
+dsm_status dsm__arena_follow(dsm_call *call, unsigned node) {
   const dsm_space *space = call->space;
   dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
   dsm_arena_usage seen = {0};
@@ -90,7 +91,8 @@ dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
   clear(space, node, arena);
   for (uint64_t page = space->layout.data_page; page < space->layout.page_count;
        page += run.pages) {
-    head(space, node, page, &run);
+    if (!head(space, node, page, &run)) /* damaged since, and it stays quarantined */
+      return dsm_fail(call, DSM_CORRUPT, "head of a run", (int)node, -1, page, 0);
     add(space, node, arena, page, &run, &seen);
     DSM_CRASH_POINT("arena.rebuilding");
   }

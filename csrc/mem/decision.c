@@ -52,7 +52,7 @@ dsm_status dsm_decision_init(const dsm_space *space) {
     DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));
     dsm_decision_word_set(space, &record->decision, 0);
     dsm_decision_word_set(space, &record->number, 0);
-    dsm_decision_word_set(space, &record->hold_count, 0);
+    dsm_decision_word_set(space, &record->pending_count, 0);
     dsm_decision_word_set(space, &record->backed, 0);
   }
   return DSM_OK;
@@ -130,7 +130,7 @@ static dsm_status verify_entries(dsm_call *call, const dsm_intent_entry_shm *ent
   return DSM_OK;
 }
 
-dsm_status dsm_decision_recover(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
+dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
   const dsm_space *space = call->space;
   uint64_t armed = dsm_load_acquire_u64(&intent->armed);
   if (armed == 0) {

@@ -1,13 +1,14 @@
 /* Verifying and restoring headers. */
 #include "headers.h"
 
+#include <stdio.h>
 #include <string.h>
 
 #include "../base/copy.h"
 #include "../base/crash.h"
 #include "nodes.h"
 
-bool dsm_headers_control_holds(const dsm_control_shm *control) {
+bool dsm_headers_control_valid(const dsm_control_shm *control) {
   return control->magic == DSM_CONTROL_MAGIC && control->layout_version == DSM_LAYOUT_VERSION &&
          control->word_bytes == sizeof(void *) &&
          dsm_config_checksum(&control->config) == control->config_check;
@@ -44,6 +45,7 @@ void dsm_headers_control_write(dsm_control_shm *control, const dsm_config_shm *c
 }
 
 bool dsm_headers_control_restore(const char *cluster, dsm_control_shm *control) {
+  if (control->magic == DSM_MAKING_MAGIC) return false;
   dsm_config_shm candidates[DSM_NODES_MAX];
   uint32_t votes[DSM_NODES_MAX], count = 0, best = 0;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
@@ -58,34 +60,42 @@ bool dsm_headers_control_restore(const char *cluster, dsm_control_shm *control) 
     votes[at]++;
     if (votes[at] > votes[best]) best = at;
   }
-  if (count == 0 || control->magic == 0) return false;
+  if (count == 0) return false;
   dsm_headers_control_write(control, &candidates[best]);
-  return dsm_headers_control_holds(control);
+  return dsm_headers_control_valid(control);
 }
 
-uint32_t dsm_headers_build_read(dsm_node_shm *header, uint32_t expected) {
+uint32_t dsm_headers_segment_number_read(dsm_node_shm *header, uint32_t expected) {
   bool ok;
-  uint64_t build = dsm_unseal(header->build, 0x4255494C44ull, &ok);
-  if (!ok) header->build = dsm_headers_build(expected);
-  return ok ? (uint32_t)build : expected;
+  uint64_t segment_number = dsm_unseal(header->segment_number, 0x4255494C44ull, &ok);
+  if (!ok) header->segment_number = dsm_headers_segment_number(expected);
+  return ok ? (uint32_t)segment_number : expected;
 }
 
-bool dsm_headers_node_holds(const dsm_space *space, const dsm_node_shm *header, uint32_t node) {
+bool dsm_headers_node_valid(const dsm_space *space, const dsm_node_shm *header, uint32_t node) {
   return node_config_holds(header, node) &&
          header->config_check == dsm_config_checksum(&space->config);
 }
 
 bool dsm_headers_node_restore(const dsm_space *space, dsm_node_shm *header, uint32_t node,
-                              uint32_t build) {
+                              uint32_t segment_number) {
   uint64_t check = dsm_config_checksum(&space->config);
   if (dsm_config_checksum(&header->config) == header->config_check && header->config_check != check)
     return false;
   header->layout_version = DSM_LAYOUT_VERSION;
   header->node = node;
-  header->build = dsm_headers_build(build);
+  header->segment_number = dsm_headers_segment_number(segment_number);
   dsm_copy_in(&header->config, &space->config, sizeof header->config);
   header->config_check = check;
   DSM_CRASH_POINT("headers.node");
   dsm_store_release_u64((dsm_atomic_u64 *)(void *)&header->magic, DSM_NODE_MAGIC);
-  return dsm_headers_node_holds(space, header, node);
+  return dsm_headers_node_valid(space, header, node);
+}
+
+void dsm_segment_name(char *out, const char *cluster, int node) {
+  unsigned user = dsm_os_user();
+  if (node < 0)
+    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s", user, cluster);
+  else
+    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s-n%d", user, cluster, node);
 }

@@ -47,21 +47,9 @@ dsm_status dsm_log_commit(dsm_log *log) {
   return DSM_OK;
 }
 
-/* An intent's words are 8-byte words inside a mapped segment, and never a lock or an intent. */
-bool dsm_intent_word_fits(const dsm_space *space, dsm_locator locator) {
-  unsigned segment = dsm_locator_segment(locator);
-  uint64_t offset = dsm_locator_offset(locator);
-  if (offset % 8 != 0) return false;
-  if (segment == DSM_CONTROL_SEGMENT)
-    return offset >= space->layout.region_counts && offset < space->layout.decision_logs;
-  if (segment > DSM_NODES_MAX || !dsm_space_present(space, segment - 1)) return false;
-  bool arena = offset >= offsetof(dsm_node_shm, arena) && offset < sizeof(dsm_node_shm);
-  return arena || (offset >= space->layout.subs && offset + 8 <= space->layout.node_bytes);
-}
-
-dsm_status dsm_intent_recover(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
+dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
   uint64_t armed = dsm_load_acquire_u64(&intent->armed);
-  if (dsm_decision_refers(intent)) return dsm_decision_recover(call, intent, salt);
+  if (dsm_decision_refers(intent)) return dsm_decision_replay(call, intent, salt);
   if (armed == 0) return DSM_OK;
   const dsm_space *space = call->space;
   uint64_t count = dsm_load_relaxed_u64(&intent->count);
@@ -87,10 +75,10 @@ dsm_status dsm_intent_recover(dsm_call *call, dsm_intent_shm *intent, uint64_t s
         dsm_load_acquire_u64(
             (const dsm_atomic_u64 *)(const void *)(base + dsm_locator_offset(decision))) == decided;
   }
-  DSM_CRASH_POINT("recover.verified");
+  DSM_CRASH_POINT("replay.verified");
   if (carried) carry_out(space, intent, count);
   dsm_store_release_u64(&intent->armed, 0);
-  DSM_CRASH_POINT("recover.cleared");
+  DSM_CRASH_POINT("replay.cleared");
   return DSM_OK;
 }
 

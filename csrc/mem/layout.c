@@ -19,13 +19,19 @@ static bool configuration_fits(const dsm_config_shm *config) {
          config->node_segment_bytes <= (uint64_t)DSM_ARENA_PAGE_BYTES << 28;
 }
 
+static uint32_t region_max(uint64_t node_bytes) {
+  uint64_t fit = node_bytes / 64 / sizeof(dsm_region_shm);
+  return (uint32_t)(fit < DSM_REGIONS_MIN   ? DSM_REGIONS_MIN
+                    : fit > DSM_REGIONS_MAX ? DSM_REGIONS_MAX
+                                            : fit);
+}
+
 dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   if (!configuration_fits(config)) return DSM_USAGE;
   uint64_t stripes = config->stripe_count, end = 0;
   *out = (dsm_layout){0};
   take(&end, sizeof(dsm_control_shm));
   out->participants = take(&end, DSM_PARTICIPANTS_MAX * sizeof(dsm_participant_shm));
-  out->regions = take(&end, DSM_REGIONS_MAX * sizeof(dsm_region_shm));
   out->routes = take(&end, stripes * 8);
   out->locks = take(&end, stripes * sizeof(dsm_lock_shm));
   out->node_locks = take(&end, DSM_NODES_MAX * sizeof(dsm_lock_shm));
@@ -33,40 +39,55 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->arena_intents = take(&end, DSM_NODES_MAX * sizeof(dsm_intent_shm));
   out->arrays = take(&end, sizeof(dsm_array_directory_shm));
   out->decisions = take(&end, DSM_DECISIONS_MAX * sizeof(dsm_decision_shm));
-  out->bells = take(&end, stripes * sizeof(dsm_atomic_u32));
-  out->recovery = take(&end, sizeof(dsm_recovery_shm));
+  out->notify_words = take(&end, stripes * sizeof(dsm_atomic_u32));
+  out->recovery = take(&end, sizeof(dsm_repair_counts_shm));
   out->losses = take(&end, stripes * 8);
   out->node_table = take(&end, sizeof(dsm_node_table_shm));
-  out->strays = take(&end, stripes * 8);
+  out->leftovers = take(&end, stripes * 8);
   out->balance = take(&end, sizeof(dsm_balance_shm));
   out->targets = take(&end, stripes * 8);
   out->events = take(&end, sizeof(dsm_events_shm));
-  out->region_counts = take(&end, DSM_REGIONS_MAX * stripes * 8);
-  /* Memory comes as it is needed. The holds lie where intents may store. */
-  out->holds = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_HOLDS_MAX * sizeof(dsm_hold_shm));
-  out->decision_logs = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_HOLDS_MAX * DSM_HOLD_ENTRIES *
-                                      sizeof(dsm_intent_entry_shm));
-  out->pins = take(&end, (uint64_t)DSM_PARTICIPANTS_MAX * DSM_PINS_MAX * 8);
+  out->sync_names = take(&end, DSM_SYNC_CHAINS * 8);
+  /* From here on, memory comes as it is needed. The holds lie where intents may store. */
+  out->region_max = region_max(config->node_segment_bytes);
+  out->region_counts = take(&end, out->region_max * stripes * 8);
+  out->regions = take(&end, out->region_max * sizeof(dsm_region_shm));
+  out->pending_extents = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_PENDING_EXTENTS_MAX *
+                                        sizeof(dsm_pending_extent_shm));
+  out->decision_logs = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_PENDING_EXTENTS_MAX *
+                                      DSM_PENDING_EXTENT_ENTRIES * sizeof(dsm_intent_entry_shm));
+  out->pins = take(&end, (uint64_t)DSM_PARTICIPANTS_MAX * (DSM_PINS_BLOCK + DSM_PINS_MAX) * 8);
   out->syncs = take(&end, DSM_SYNCS_MAX * sizeof(dsm_sync_shm));
-  out->sync_heap = take(&end, DSM_SYNC_HEAP_BYTES);
-  out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
-  out->cut = take(&end, sizeof(dsm_cut_shm));
-  out->cut_stripes = take(&end, stripes * sizeof(dsm_cut_stripe_shm));
-  out->cut_pins = take(&end, (uint64_t)DSM_CUT_PINS_MAX * 8);
+  out->sync_heap_bytes = config->node_segment_bytes > DSM_SYNC_HEAP_BYTES_MIN
+                             ? config->node_segment_bytes
+                             : DSM_SYNC_HEAP_BYTES_MIN;
+  out->sync_heap = take(&end, out->sync_heap_bytes);
+  /* As many items as a node's segment has room for, where that is the default: all memory. */
+  uint64_t blocks = config->node_segment_bytes / DSM_SYNC_BLOCK_BYTES;
+  if (blocks < DSM_SYNC_BLOCKS_MIN) blocks = DSM_SYNC_BLOCKS_MIN;
+  out->sync_block_count = (uint32_t)(blocks < DSM_SYNC_BLOCKS_MAX ? blocks : DSM_SYNC_BLOCKS_MAX);
+  out->sync_blocks = take(&end, (out->sync_block_count + 1ull) * 8);
+  out->sync_block_data = take(&end, (uint64_t)out->sync_block_count * DSM_SYNC_BLOCK_BYTES);
+  out->links = take(&end, (uint64_t)DSM_NODES_MAX * DSM_NODES_MAX * sizeof(dsm_link_shm));
+  out->snapshot = take(&end, sizeof(dsm_snapshot_shm));
+  out->snapshot_stripes = take(&end, stripes * sizeof(dsm_snapshot_stripe_shm));
+  out->snapshot_pins = take(&end, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8);
   /* Address space; memory comes with what writers replace while a checkpoint runs. */
   out->saved_bytes = config->node_segment_bytes;
   out->saved = take(&end, out->saved_bytes);
+  /* The last area: address space for more senders than there will ever be. */
+  out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;
 
   end = 0;
   take(&end, sizeof(dsm_node_shm));
-  out->node_unsettled = take(&end, (stripes + 63) / 64 * 8);
+  out->node_checksums_owed = take(&end, (stripes + 63) / 64 * 8);
   out->node_routes = take(&end, stripes * 8);
-  out->node_regions = take(&end, DSM_REGIONS_MAX * sizeof(dsm_region_shm));
   out->node_table_copy = take(&end, sizeof(dsm_node_table_shm));
-  out->subs = take(&end, stripes * sizeof(dsm_sub_shm));
+  out->stripe_copies = take(&end, stripes * sizeof(dsm_stripe_copy_shm));
   out->page_count = config->node_segment_bytes / DSM_ARENA_PAGE_BYTES;
   out->pages = take(&end, out->page_count * sizeof(dsm_page_shm));
+  out->node_regions = take(&end, out->region_max * sizeof(dsm_region_shm));
   out->data = end;
   out->data_page = end / DSM_ARENA_PAGE_BYTES;
   out->node_bytes = config->node_segment_bytes;
@@ -81,7 +102,7 @@ uint64_t dsm_region_checksum(const dsm_region_shm *record) {
   return dsm_hash64((const uint8_t *)record + 8, sizeof *record - 8, 0x524547494F4Eull);
 }
 
-bool dsm_region_record_holds(const dsm_region_shm *record) {
+bool dsm_region_record_valid(const dsm_region_shm *record) {
   return record->name_bytes > 0 && record->name_bytes <= DSM_REGION_NAME_BYTES &&
          record->check == dsm_region_checksum(record);
 }

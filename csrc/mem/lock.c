@@ -16,6 +16,20 @@ static dsm_os_lock spin(dsm_lock_shm *lock) {
   return DSM_OS_LOCK_BUSY;
 }
 
+/* In slices, each with a look whether the holder is there: a sleeper may not be woken when another
+ * one was killed on its way to the lock. */
+static dsm_os_lock wait(dsm_lock_shm *lock, uint32_t wait_ms) {
+  dsm_os_lock result = DSM_OS_LOCK_BUSY;
+  for (uint32_t left = wait_ms; left && result == DSM_OS_LOCK_BUSY;) {
+    uint32_t slice = left < DSM_LOCK_SLICE_MS ? left : DSM_LOCK_SLICE_MS;
+    result = dsm_os_mutex_wait(&lock->mutex, slice);
+    if (result == DSM_OS_LOCK_BUSY && dsm_os_mutex_repair(&lock->mutex))
+      result = dsm_os_mutex_try(&lock->mutex);
+    left -= slice;
+  }
+  return result;
+}
+
 static dsm_status timed_out(dsm_call *call, const dsm_lock_shm *lock) {
   /* The owner may change while we look: the word only feeds the message. */
   uint32_t owner = dsm_load_relaxed_u32(&lock->owner);
@@ -40,10 +54,9 @@ dsm_status dsm_lock_take_any(dsm_call *call, dsm_lock_shm *lock, bool *must_repa
   dsm_os_lock result = dsm_os_mutex_try(&lock->mutex);
   if (DSM_UNLIKELY(result == DSM_OS_LOCK_BUSY)) {
     result = spin(lock);
-    if (result == DSM_OS_LOCK_BUSY && dsm_os_mutex_mend(&lock->mutex))
+    if (result == DSM_OS_LOCK_BUSY && dsm_os_mutex_repair(&lock->mutex))
       result = dsm_os_mutex_try(&lock->mutex);
-    if (result == DSM_OS_LOCK_BUSY && call->wait_ms > 0)
-      result = dsm_os_mutex_wait(&lock->mutex, call->wait_ms);
+    if (result == DSM_OS_LOCK_BUSY) result = wait(lock, call->wait_ms);
     if (result == DSM_OS_LOCK_BUSY) return timed_out(call, lock);
   }
   DSM_CRASH_POINT("lock.taken");
@@ -66,7 +79,7 @@ dsm_status dsm_lock_take(dsm_call *call, dsm_lock_shm *lock, bool *must_repair) 
 }
 
 void dsm_lock_repaired(dsm_lock_shm *lock, dsm_status outcome) {
-  if (outcome == DSM_LOCK_TIMEOUT) return;
+  if (outcome == DSM_LOCK_TIMEOUT || outcome == DSM_OS) return; /* that is for another */
   if (outcome != DSM_OK) dsm_store_release_u32(&lock->quarantined, 1);
   dsm_fetch_add_relaxed_u32(&lock->repairs, 1);
   DSM_CRASH_POINT("lock.repaired");

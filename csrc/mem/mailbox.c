@@ -1,4 +1,4 @@
-/* Rings of records and the bells beside them. */
+/* Rings of records and the wakeups beside them. */
 #include "mailbox.h"
 
 #include <string.h>
@@ -82,41 +82,70 @@ dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm 
   }
 }
 
-static dsm_doorbell_shm *bell_of(dsm_mailboxes_shm *boxes, int node) {
-  return node >= 0 ? &boxes->nodes[node].bell : &boxes->bell;
+static dsm_wakeup_shm *bell_of(const dsm_mailbox_end *end) {
+  return end->sender < 0 ? &end->all->workers[end->node].wakeup : &end->all->wakeups[end->sender];
 }
 
-void dsm_doorbell_ring(dsm_doorbell_shm *bell) {
-  dsm_store_relaxed_u32(&bell->rung_on, dsm_os_processor() + 1);
+void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) {
+  dsm_store_relaxed_u32(&wakeup->rung_on, dsm_os_processor() + 1);
   /* Pairs with the fence of the sleeper: either we see that it sleeps, or it sees our record. */
   dsm_fence_seq_cst();
-  uint32_t asleep = dsm_load_relaxed_u32(&bell->asleep);
+  uint32_t asleep = dsm_load_relaxed_u32(&wakeup->asleep);
   if (asleep == 0 || asleep > 2) return;
-  if (!dsm_cas_acq_rel_u32(&bell->asleep, &asleep, 0)) return;
+  if (!dsm_cas_acq_rel_u32(&wakeup->asleep, &asleep, 0)) return;
   DSM_CRASH_POINT("mailbox.ringing");
-  dsm_store_relaxed_u64(&bell->rung_ns, dsm_os_monotonic_ns());
-  dsm_fetch_add_relaxed_u32(&bell->rung[asleep - 1], 1);
-  dsm_os_word_wake(&bell->rung[asleep - 1], 1);
+  dsm_store_relaxed_u64(&wakeup->rung_ns, dsm_os_monotonic_ns());
+  dsm_fetch_add_relaxed_u32(&wakeup->rung[asleep - 1], 1);
+  dsm_os_word_wake(&wakeup->rung[asleep - 1], 1);
 }
 
-void dsm_doorbell_ring_second(dsm_doorbell_shm *bell) {
+void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) {
   dsm_fence_release(); /* what there is to be seen comes before the call */
-  dsm_fetch_add_relaxed_u32(&bell->called, 1);
-  dsm_fetch_add_relaxed_u32(&bell->rung[DSM_LISTENER_SECOND], 1);
-  dsm_os_word_wake(&bell->rung[DSM_LISTENER_SECOND], 1);
+  dsm_fetch_add_relaxed_u32(&wakeup->called, 1);
+  dsm_fetch_add_relaxed_u32(&wakeup->rung[DSM_LISTENER_SECOND], 1);
+  dsm_os_word_wake(&wakeup->rung[DSM_LISTENER_SECOND], 1);
 }
 
-void dsm_doorbell_pass(dsm_doorbell_shm *bell) {
-  dsm_fetch_add_relaxed_u32(&bell->rung[DSM_LISTENER_FIRST], 1);
-  dsm_os_word_wake(&bell->rung[DSM_LISTENER_FIRST], 1);
+uint32_t dsm_wakeup_await_call(dsm_wakeup_shm *wakeup, uint32_t answered, uint32_t wait_us) {
+  uint32_t seen = dsm_load_acquire_u32(&wakeup->rung[DSM_LISTENER_SECOND]);
+  if (dsm_wakeup_calls(wakeup) == answered)
+    dsm_os_word_wait(&wakeup->rung[DSM_LISTENER_SECOND], seen, wait_us);
+  return dsm_wakeup_calls(wakeup);
 }
 
-bool dsm_mailbox_news(const dsm_mailboxes_shm *boxes, uint32_t node_count, int node,
-                      uint32_t deaths) {
-  if (node >= 0) return dsm_ring_news(&boxes->nodes[node].to_node);
-  for (uint32_t i = 0; i < node_count; i++)
-    if (dsm_ring_news(&boxes->nodes[i].to_owner)) return true;
-  return dsm_load_acquire_u32(&boxes->bell.deaths) != deaths;
+void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) {
+  dsm_fetch_add_relaxed_u32(&wakeup->rung[DSM_LISTENER_FIRST], 1);
+  dsm_os_word_wake(&wakeup->rung[DSM_LISTENER_FIRST], 1);
+}
+
+/* A mailbox of another session is the sender's to open: until then there is nothing in it for us.
+ */
+static bool has_news(const dsm_mailbox_end *end, int sender) {
+  const dsm_mailbox_shm *box = &end->all->boxes[sender][end->node];
+  return (uint32_t)dsm_load_acquire_u64(&box->session) == end->incarnation &&
+         dsm_ring_news(&box->to_node);
+}
+
+int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
+  const dsm_worker_shm *worker = &end->all->workers[end->node];
+  int first = -1;
+  for (unsigned word = 0; word < DSM_SENDER_WORDS; word++) {
+    uint64_t senders = dsm_load_acquire_u64(&worker->senders[word]);
+    for (; senders; senders &= senders - 1) {
+      int sender = (int)(word * 64) + __builtin_ctzll(senders);
+      if ((sender <= last && first >= 0) || !has_news(end, sender)) continue;
+      if (sender > last) return sender;
+      first = sender;
+    }
+  }
+  return first;
+}
+
+bool dsm_mailbox_news(const dsm_mailbox_end *end) {
+  if (end->sender < 0) return dsm_mailbox_sender(end, -1) >= 0;
+  for (uint32_t i = 0; i < end->nodes; i++)
+    if (dsm_ring_news(&end->all->boxes[end->sender][i].to_sender)) return true;
+  return dsm_load_acquire_u32(&end->all->wakeups[end->sender].changes) != end->changes;
 }
 
 /* Spinning pays where an answer comes within some microseconds, and burns a processor that others
@@ -132,84 +161,93 @@ static uint32_t patience(uint32_t spin_ns, uint64_t waited_ns) {
  * other waits for. Kernels leave them there, too, since virtual processors that sleep do not look
  * idle to them. So the node moves away, now and then; if that took long, others want the processor
  * that it came to, and it stays for longer. False: sleep at once, and whoever is there can run. */
-static bool move_away(dsm_doorbell_shm *bell, uint64_t now_ns) {
-  if (now_ns < dsm_load_relaxed_u64(&bell->stay_ns)) return false;
+static bool move_away(dsm_wakeup_shm *wakeup, uint64_t now_ns) {
+  if (now_ns < dsm_load_relaxed_u64(&wakeup->stay_ns)) return false;
   dsm_os_processor_leave();
   uint64_t after_ns = dsm_os_monotonic_ns();
   bool crowded = after_ns - now_ns > MOVE_NS_MAX;
-  dsm_store_relaxed_u64(&bell->stay_ns, after_ns + (crowded ? STAY_CROWDED_NS : STAY_NS));
+  dsm_store_relaxed_u64(&wakeup->stay_ns, after_ns + (crowded ? STAY_CROWDED_NS : STAY_NS));
   return !crowded;
 }
 
-static bool spin(dsm_mailboxes_shm *boxes, uint32_t node_count, int node, uint32_t deaths,
-                 uint64_t until_ns) {
-  dsm_doorbell_shm *bell = bell_of(boxes, node);
+static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
+  dsm_wakeup_shm *wakeup = bell_of(end);
   for (unsigned round = 0;; round++) {
     for (unsigned i = 0; i < SPIN_LOOKS; i++) {
-      if (dsm_mailbox_news(boxes, node_count, node, deaths)) return true;
+      if (dsm_mailbox_news(end)) return true;
       dsm_cpu_relax();
     }
     uint64_t now_ns = dsm_os_monotonic_ns();
     if (now_ns >= until_ns) return false;
-    if (dsm_load_relaxed_u32(&bell->rung_on) == dsm_os_processor() + 1 &&
-        (node < 0 || !move_away(bell, now_ns)))
+    if (dsm_load_relaxed_u32(&wakeup->rung_on) == dsm_os_processor() + 1 &&
+        (end->sender >= 0 || !move_away(wakeup, now_ns)))
       return false;
   }
 }
 
 /* Sleeps once; true if it did so as the one who is to be woken. *ended_ns: when the wait ended. */
-static bool doze(dsm_mailboxes_shm *boxes, uint32_t node_count, int node, uint32_t deaths,
-                 dsm_listener listener, uint32_t wait_us, uint64_t *ended_ns) {
-  dsm_doorbell_shm *bell = bell_of(boxes, node);
-  uint32_t seen = dsm_load_acquire_u32(&bell->rung[listener]);
+static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wait_us,
+                 uint64_t *ended_ns) {
+  dsm_wakeup_shm *wakeup = bell_of(end);
+  uint32_t seen = dsm_load_acquire_u32(&wakeup->rung[listener]);
   bool second = listener == DSM_LISTENER_SECOND;
-  bool led = second && dsm_load_acquire_u32(&bell->leading) == 1;
+  bool led = second && dsm_load_acquire_u32(&wakeup->leading) == 1;
   if (!led) {
-    dsm_store_seq_cst_u32(&bell->asleep, 1u + listener);
+    dsm_store_seq_cst_u32(&wakeup->asleep, 1u + listener);
     dsm_fence_seq_cst();
   }
-  if (led || !dsm_mailbox_news(boxes, node_count, node, deaths))
-    dsm_os_word_wait(&bell->rung[listener], seen, wait_us);
-  bool rung = dsm_load_acquire_u32(&bell->rung[listener]) != seen;
-  *ended_ns = rung ? dsm_load_relaxed_u64(&bell->rung_ns) : dsm_os_monotonic_ns();
-  if (!second || dsm_load_acquire_u32(&bell->leading) != 1) {
-    dsm_store_relaxed_u32(&bell->asleep, 0);
+  if (led || !dsm_mailbox_news(end)) dsm_os_word_wait(&wakeup->rung[listener], seen, wait_us);
+  bool rung = dsm_load_acquire_u32(&wakeup->rung[listener]) != seen;
+  *ended_ns = rung ? dsm_load_relaxed_u64(&wakeup->rung_ns) : dsm_os_monotonic_ns();
+  if (!second || dsm_load_acquire_u32(&wakeup->leading) != 1) {
+    dsm_store_relaxed_u32(&wakeup->asleep, 0);
     return true;
   }
   /* A ring that reached us while the first listener slept is passed on. */
-  if (rung) dsm_doorbell_pass(bell);
+  if (rung) dsm_wakeup_pass(wakeup);
   return false;
 }
 
-bool dsm_mailbox_wait(dsm_mailboxes_shm *boxes, uint32_t node_count, int node, uint32_t deaths,
-                      dsm_listener listener, uint32_t *spin_ns, uint32_t wait_us) {
+bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
+                      uint32_t wait_us) {
   uint64_t start = dsm_os_monotonic_ns(), ended;
-  if (listener == DSM_LISTENER_FIRST && *spin_ns &&
-      spin(boxes, node_count, node, deaths, start + *spin_ns))
-    return true;
-  if (!doze(boxes, node_count, node, deaths, listener, wait_us, &ended))
-    return dsm_load_acquire_u32(&boxes->bell.deaths) != deaths;
+  if (listener == DSM_LISTENER_FIRST && *spin_ns && spin(end, start + *spin_ns)) return true;
+  /* What has lain there for a slice, a first listener who is kept from his post will not take. */
+  if (!doze(end, listener, wait_us, &ended)) return dsm_mailbox_news(end);
   *spin_ns = patience(*spin_ns, ended > start ? ended - start : 0);
-  return dsm_mailbox_news(boxes, node_count, node, deaths);
+  return dsm_mailbox_news(end);
 }
 
-void dsm_doorbell_lead(dsm_doorbell_shm *bell) {
-  dsm_store_release_u32(&bell->leading, 1);
-  dsm_store_seq_cst_u32(&bell->asleep, 0);
+void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) {
+  dsm_store_release_u32(&wakeup->leading, 1);
+  dsm_store_seq_cst_u32(&wakeup->asleep, 0);
 }
 
-void dsm_doorbell_leave(dsm_mailboxes_shm *boxes, uint32_t node_count, uint32_t deaths) {
-  dsm_doorbell_shm *bell = &boxes->bell;
-  dsm_store_release_u32(&bell->leading, 0);
-  dsm_store_seq_cst_u32(&bell->asleep, 1u + DSM_LISTENER_SECOND);
+void dsm_wakeup_leave(const dsm_mailbox_end *end) {
+  dsm_wakeup_shm *wakeup = bell_of(end);
+  dsm_store_release_u32(&wakeup->leading, 0);
+  dsm_store_seq_cst_u32(&wakeup->asleep, 1u + DSM_LISTENER_SECOND);
   dsm_fence_seq_cst();
-  if (dsm_mailbox_news(boxes, node_count, -1, deaths)) dsm_doorbell_ring(bell);
+  if (dsm_mailbox_news(end)) dsm_wakeup_signal(wakeup);
 }
 
-void dsm_doorbell_tell_death(dsm_doorbell_shm *bell) {
-  dsm_fetch_add_relaxed_u32(&bell->deaths, 1);
-  dsm_doorbell_ring(bell);
-  dsm_doorbell_ring_second(bell);
+static void tell(dsm_mailboxes_shm *all, bool changed) {
+  for (unsigned word = 0; word < DSM_SENDER_WORDS; word++) {
+    uint64_t senders = dsm_load_acquire_u64(&all->senders[word]);
+    for (; senders; senders &= senders - 1) {
+      dsm_wakeup_shm *wakeup = &all->wakeups[word * 64 + (unsigned)__builtin_ctzll(senders)];
+      if (changed) dsm_fetch_add_relaxed_u32(&wakeup->changes, 1);
+      if (changed) dsm_wakeup_signal(wakeup);
+      dsm_wakeup_signal_second(wakeup);
+    }
+  }
+}
+
+void dsm_mailboxes_tell(dsm_mailboxes_shm *all) {
+  tell(all, true);
+}
+void dsm_mailboxes_call(dsm_mailboxes_shm *all) {
+  tell(all, false);
 }
 
 static void empty(dsm_ring_shm *ring) {
@@ -217,11 +255,72 @@ static void empty(dsm_ring_shm *ring) {
   dsm_store_release_u64(&ring->tail, 0);
 }
 
-void dsm_mailbox_reset(dsm_mailbox_shm *box) {
+static void announce(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node) {
+  uint64_t bit = 1ull << (sender % 64);
+  dsm_fetch_or_acq_rel_u64(&all->workers[node].senders[sender / 64], bit);
+  dsm_fetch_or_acq_rel_u64(&all->senders[sender / 64], bit);
+}
+
+bool dsm_mailbox_valid(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session) {
+  announce(all, sender, node);
+  return dsm_load_acquire_u64(&all->boxes[sender][node].session) == session;
+}
+
+void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session) {
+  dsm_mailbox_shm *box = &all->boxes[sender][node];
+  bool read_by_it = (uint32_t)dsm_load_relaxed_u64(&box->session) == (uint32_t)session;
   for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++)
     dsm_store_relaxed_u64(&box->claims[slot], 0);
   DSM_CRASH_POINT("mailbox.unclaimed");
-  empty(&box->to_node);
-  empty(&box->to_owner);
-  dsm_store_relaxed_u32(&box->bell.asleep, 0);
+  /* The same process of the node goes on where it is in the rings: what is there is void. */
+  if (!read_by_it) {
+    empty(&box->to_node);
+    empty(&box->to_sender);
+  }
+  dsm_store_release_u64(&box->session, session);
+  DSM_CRASH_POINT("mailbox.opened");
+  announce(all, sender, node);
+}
+
+void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender) {
+  uint64_t others = ~(1ull << (sender % 64));
+  dsm_fetch_and_acq_rel_u64(&all->senders[sender / 64], others);
+  dsm_store_relaxed_u32(&all->wakeups[sender].map_items, 0);
+  dsm_store_relaxed_u32(&all->wakeups[sender].leading, 0); /* it may have been killed at its post */
+  dsm_store_relaxed_u32(&all->wakeups[sender].asleep, 0);
+  for (unsigned node = 0; node < DSM_NODES_MAX; node++)
+    dsm_fetch_and_acq_rel_u64(&all->workers[node].senders[sender / 64], others);
+}
+
+void dsm_task_trace_add(dsm_mailboxes_shm *all, uint32_t node, const dsm_task_trace *task) {
+  uint32_t number = dsm_load_relaxed_u32(&all->workers[node].traced) + 1;
+  dsm_task_trace_shm *place = &all->traces[node][number % DSM_TRACE_TASKS];
+  uint64_t words[DSM_TRACE_NAME_BYTES / 8];
+  memcpy(words, task->name, sizeof words);
+  dsm_store_relaxed_u64(&place->number, 0);
+  dsm_fence_release();
+  dsm_store_relaxed_u64(&place->started_ns, task->started_ns);
+  dsm_store_relaxed_u64(&place->lasted_ns, task->lasted_ns << 1 | task->failed);
+  dsm_store_relaxed_u64(&place->processor_ns, task->processor_ns);
+  for (unsigned i = 0; i < DSM_TRACE_NAME_BYTES / 8; i++)
+    dsm_store_relaxed_u64(&place->name[i], words[i]);
+  dsm_store_release_u64(&place->number, number);
+  dsm_store_release_u32(&all->workers[node].traced, number);
+}
+
+bool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t number,
+                         dsm_task_trace *out) {
+  const dsm_task_trace_shm *place = &all->traces[node][number % DSM_TRACE_TASKS];
+  uint64_t words[DSM_TRACE_NAME_BYTES / 8];
+  if (dsm_load_acquire_u64(&place->number) != number) return false;
+  uint64_t lasted = dsm_load_relaxed_u64(&place->lasted_ns);
+  out->started_ns = dsm_load_relaxed_u64(&place->started_ns);
+  out->lasted_ns = lasted >> 1;
+  out->failed = lasted & 1;
+  out->processor_ns = dsm_load_relaxed_u64(&place->processor_ns);
+  for (unsigned i = 0; i < DSM_TRACE_NAME_BYTES / 8; i++)
+    words[i] = dsm_load_relaxed_u64(&place->name[i]);
+  memcpy(out->name, words, sizeof words);
+  dsm_fence_acquire();
+  return dsm_load_relaxed_u64(&place->number) == number;
 }

@@ -1,22 +1,23 @@
 /* Mailboxes: how tasks reach a node and results come back, without a system call on the hot path.
  *
- * Per node two rings of byte records, owner to node and node to owner, a bell for the node, and a
- * slot per task that is on its way; one more bell for the owner, whom all nodes ring.
+ * Any participant may send tasks to any node. Each pair of them has a mailbox: two rings of byte
+ * records, one each way, and a claim per task under way. Node and sender have one wakeup each.
  *
  *   I  a ring has one producing and one consuming process; within each, one thread at a time
  *   I  a record is whole before the tail that shows it is stored: a kill leaves it out or in
  *   I  what is read was bounded and its checksum compared (I-10), salted with its place
  *   I  a claim is 0, a task's serial (queued: whoever changes it first has the task) or that with
- *      DSM_CLAIM_STARTED (its node began it); so after a death the owner knows what had begun
- *   I  rings and claims are emptied by the owner alone, while the node has no living process
+ *      DSM_CLAIM_STARTED (its node began it); so after a death the sender knows what had begun
+ *   I  a signal to a node's process is for the task whose claim says DSM_CLAIM_UNWANTED
+ *   I  a mailbox belongs to one session, the incarnations of both ends: a node reads nothing of
+ *      another (I-8), the sender alone begins one, and empties rings only of a dead process
  *
  * operation           by               blocks   killed in the middle
+ * open                sender           no       the next one begins anew
  * append, publish     producer         no       nothing is seen before the publish
- * next, consume       consumer         no       the record is read again (the owner's end: never)
- * claim, revoke       node, owner      no       one compare-and-swap decides
- * bell_ring           anybody          no       the sleeper looks by itself after DSM_LOCK_SLICE_MS
- * mailbox_wait        the listeners    ≤ 50 ms  the next ring costs a futile wake
- */
+ * next, consume       consumer         no       the record is read again (the sender's end: never)
+ * claim/revoke/disown node, sender     no       one compare-and-swap decides
+ * ring, wait          anybody          ≤ 50 ms  who sleeps looks by itself after that time */
 #ifndef DSM_MEM_MAILBOX_H
 #define DSM_MEM_MAILBOX_H
 
@@ -27,6 +28,8 @@
 #define DSM_MAILBOX_RECORD_BYTES_MAX (DSM_MAILBOX_RING_BYTES / 2) /* so it fits an empty ring */
 #define DSM_MAILBOX_SLOTS 256u
 #define DSM_CLAIM_STARTED (1ull << 63)
+#define DSM_CLAIM_UNWANTED (1ull << 62)
+#define DSM_STARTED_PREPARES (1ull << 63)
 
 typedef struct dsm_ring_shm {
   _Alignas(64) dsm_atomic_u64 head; /* bytes consumed since the ring was emptied */
@@ -38,33 +41,84 @@ _Static_assert(sizeof(dsm_ring_shm) == 128 + DSM_MAILBOX_RING_BYTES, "two lines 
 /* Who listens has one or two threads: the second takes over while the first is elsewhere. */
 typedef enum dsm_listener { DSM_LISTENER_FIRST = 0, DSM_LISTENER_SECOND = 1 } dsm_listener;
 
-typedef struct dsm_doorbell_shm {
-  dsm_atomic_u32 asleep;  /* 0: somebody is awake and will look; 1 + the listener to be woken */
-  dsm_atomic_u32 leading; /* 1: the first listener is at its post */
-  dsm_atomic_u32 rung[2]; /* per listener: grows with each wake; what it sleeps on */
-  dsm_atomic_u32 deaths;  /* owner's bell: nodes whose end was dealt with, so far */
-  dsm_atomic_u32 rung_on; /* 1 + the processor of who rang last: a hint */
-  dsm_atomic_u64 rung_ns; /* CLOCK_MONOTONIC of the latest wake; only patience depends on it */
-  dsm_atomic_u64 stay_ns; /* until then the listener does not move away from who rings */
-  dsm_atomic_u32 called;  /* times that the second listener was called to look around */
-  uint32_t reserved[5];
-} dsm_doorbell_shm;
-_Static_assert(sizeof(dsm_doorbell_shm) == 64, "one bell, one line");
+typedef struct dsm_wakeup_shm {
+  dsm_atomic_u32 asleep;    /* 0: somebody is awake and will look; 1 + the listener to be woken */
+  dsm_atomic_u32 leading;   /* 1: the first listener is at its post */
+  dsm_atomic_u32 rung[2];   /* per listener: grows with each wake; what it sleeps on */
+  dsm_atomic_u32 changes;   /* sender's wakeup: nodes' processes that have come or ended, so far */
+  dsm_atomic_u32 rung_on;   /* 1 + the processor of who rang last: a hint */
+  dsm_atomic_u64 rung_ns;   /* CLOCK_MONOTONIC of the latest wake; only patience depends on it */
+  dsm_atomic_u64 stay_ns;   /* until then the listener does not move away from who rings */
+  dsm_atomic_u32 called;    /* times that the second listener was called to look around */
+  dsm_atomic_u32 map_items; /* sender's wakeup: of the maps that it runs, as far as is known … */
+  dsm_atomic_u32 map_done;  /* … and of these, how many are done; for who looks */
+  uint32_t reserved[3];
+} dsm_wakeup_shm;
+_Static_assert(sizeof(dsm_wakeup_shm) == 64, "one bell, one line");
 
+/* Between one sender and one node. */
 typedef struct dsm_mailbox_shm {
-  dsm_doorbell_shm bell;            /* the node's */
-  _Alignas(64) dsm_atomic_u64 done; /* tasks finished by all processes of this node */
-  dsm_atomic_u64 busy_ns;           /* time spent in them */
-  uint64_t reserved[6];
+  _Alignas(64) dsm_atomic_u64 session; /* incarnations: the sender's << 32 | the node's */
+  uint64_t reserved[7];
   dsm_atomic_u64 claims[DSM_MAILBOX_SLOTS];
-  dsm_atomic_u64 started_ns[DSM_MAILBOX_SLOTS]; /* CLOCK_MONOTONIC at which the claim was made */
-  dsm_ring_shm to_node, to_owner;
+  /* CLOCK_MONOTONIC at which the task's function began, from when on its time-out counts; before
+   * that, of the claim, with DSM_STARTED_PREPARES; all ones: done, without room to say so */
+  dsm_atomic_u64 started_ns[DSM_MAILBOX_SLOTS];
+  dsm_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
+#define DSM_SENDER_WORDS (DSM_PARTICIPANTS_MAX / 64)
+
+/* What a node has once, for all who send to it. */
+typedef struct dsm_worker_shm {
+  dsm_wakeup_shm wakeup;
+  _Alignas(64) dsm_atomic_u64 done; /* tasks finished by all processes of this node */
+  dsm_atomic_u64 busy_ns;           /* time spent in them */
+  dsm_atomic_u32 running;           /* tasks under way that do not wait for others: a hint */
+  dsm_atomic_u32 traced;            /* long tasks written to the node's trace, so far */
+  dsm_atomic_u64 main_task;         /* serial of what runs in the process's main thread, or 0 */
+  dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each who may have sent something */
+} dsm_worker_shm;
+_Static_assert(sizeof(dsm_worker_shm) == 128, "a bell, and a line of counts");
+
+#define DSM_TRACE_TASKS 64u
+#define DSM_TRACE_NS_MIN 1000000u /* shorter tasks are only counted */
+#define DSM_TRACE_NAME_BYTES 32u
+
+/* A long task that has ended, for who looks how a node's time goes. Nothing depends on it. */
+typedef struct dsm_task_trace_shm {
+  dsm_atomic_u64 number;       /* from 1 on; 0 while the rest is written */
+  dsm_atomic_u64 started_ns;   /* CLOCK_MONOTONIC */
+  dsm_atomic_u64 lasted_ns;    /* << 1 | whether it raised */
+  dsm_atomic_u64 processor_ns; /* of that, the time that its thread had a processor */
+  dsm_atomic_u64 name[DSM_TRACE_NAME_BYTES / 8];
+} dsm_task_trace_shm;
+_Static_assert(sizeof(dsm_task_trace_shm) == 64, "one task, one line");
+
+typedef struct dsm_task_trace {
+  uint64_t started_ns, lasted_ns, processor_ns;
+  bool failed;
+  char name[DSM_TRACE_NAME_BYTES]; /* of the function; zeros behind it */
+} dsm_task_trace;
+
 typedef struct dsm_mailboxes_shm {
-  dsm_doorbell_shm bell; /* the owner's */
-  dsm_mailbox_shm nodes[DSM_NODES_MAX];
+  dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each participant that sends tasks */
+  uint64_t reserved[8 - DSM_SENDER_WORDS];
+  dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* the senders' */
+  dsm_worker_shm workers[DSM_NODES_MAX];
+  /* Address space; memory comes with the first task of a sender (node/sender.h). */
+  dsm_mailbox_shm boxes[DSM_PARTICIPANTS_MAX][DSM_NODES_MAX];
+  dsm_task_trace_shm traces[DSM_NODES_MAX][DSM_TRACE_TASKS]; /* rings; memory as above */
 } dsm_mailboxes_shm;
+
+/* Who listens: a sender, for all nodes below `nodes`, or (sender < 0) a node's process. */
+typedef struct dsm_mailbox_end {
+  dsm_mailboxes_shm *all;
+  uint32_t nodes;
+  int sender, node;
+  uint32_t changes;     /* sender: of its wakeup, as far as it has dealt with them */
+  uint32_t incarnation; /* node: of the process */
+} dsm_mailbox_end;
 
 /* A record without its payload. `bytes` is the payload's length. */
 typedef struct dsm_record_shm {
@@ -72,7 +126,8 @@ typedef struct dsm_record_shm {
   uint32_t check;
   uint8_t kind; /* 0 is the padding in front of the ring's end; others are the callers' */
   uint8_t codec;
-  uint16_t slot;
+  uint8_t slot;
+  uint8_t depth; /* of a task: 0, or one more than the task that asked for it */
   uint32_t function;
   uint64_t serial;
 } dsm_record_shm;
@@ -113,47 +168,86 @@ static inline bool dsm_ring_news(const dsm_ring_shm *ring) {
 static inline bool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
                                      uint64_t now_ns) {
   uint64_t expected = serial;
-  dsm_store_relaxed_u64(&box->started_ns[slot], now_ns);
+  dsm_store_relaxed_u64(&box->started_ns[slot], now_ns | DSM_STARTED_PREPARES);
   return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, serial | DSM_CLAIM_STARTED);
 }
 
-/* The owner's side: true if the task had not begun; it never will. */
+/* The sender's side: true if the task runs; its node then finds that nobody wants it. */
+static inline bool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
+  uint64_t expected = serial | DSM_CLAIM_STARTED;
+  return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, expected | DSM_CLAIM_UNWANTED);
+}
+
+static inline bool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot,
+                                        uint64_t serial) {
+  return dsm_load_acquire_u64(&box->claims[slot]) ==
+         (serial | DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED);
+}
+
+/* The sender's side: true if the task had not begun; it never will. */
 static inline bool dsm_mailbox_revoke(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
   uint64_t expected = serial;
   return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, 0);
 }
 
 /* Wakes who sleeps, if somebody does. To be called after the publish. */
-void dsm_doorbell_ring(dsm_doorbell_shm *bell);
+void dsm_wakeup_signal(dsm_wakeup_shm *wakeup);
 
 /* Calls the second listener to look around, whatever the first one does, though there be nothing to
  * read: it is told by `called`, whose value it takes before it looks. */
-void dsm_doorbell_ring_second(dsm_doorbell_shm *bell);
+void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup);
 
-static inline uint32_t dsm_doorbell_calls(const dsm_doorbell_shm *bell) {
-  return dsm_load_acquire_u32(&bell->called);
+static inline uint32_t dsm_wakeup_calls(const dsm_wakeup_shm *wakeup) {
+  return dsm_load_acquire_u32(&wakeup->called);
 }
+
+/* For a second listener that is only to hear such calls: sleeps once, at most wait_us, unless there
+ * were more than `answered`. Returns how many there were. */
+uint32_t dsm_wakeup_await_call(dsm_wakeup_shm *wakeup, uint32_t answered, uint32_t wait_us);
 
 /* For a thread that listened at the first listener's post and is not to read: the other thread
  * that listens there looks now. */
-void dsm_doorbell_pass(dsm_doorbell_shm *bell);
+void dsm_wakeup_pass(dsm_wakeup_shm *wakeup);
 
-/* Whether there is something to read: at node's end, or (node < 0) at the owner's: from any of the
- * nodes, or a number of deaths other than `deaths`. */
-bool dsm_mailbox_news(const dsm_mailboxes_shm *boxes, uint32_t node_count, int node,
-                      uint32_t deaths);
+/* The sender's side, before the first record of a session: when it begins to send, and when the
+ * node has another process. What an earlier sender of this slot had queued never begins. */
+void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
+/* By the sender, now and then: sets its bits again if damage has cleared them. False if the session
+ * is another one than it has begun: its node reads nothing. */
+bool dsm_mailbox_valid(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
+/* A sender that has gone, before its slot is anybody else's: nobody reads what it has sent. */
+void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender);
+/* Whether what a node answers in that session is still for anybody. */
+static inline bool dsm_mailbox_heard(const dsm_mailboxes_shm *all, uint32_t sender, uint32_t node,
+                                     uint64_t session) {
+  uint64_t senders = dsm_load_acquire_u64(&all->workers[node].senders[sender / 64]);
+  return (senders >> (sender % 64) & 1) &&
+         dsm_load_acquire_u64(&all->boxes[sender][node].session) == session;
+}
+/* The next after `last`, in a circle, who has sent something to this node's process; -1: nobody. */
+int dsm_mailbox_sender(const dsm_mailbox_end *end, int last);
+
+/* Adds to the node's trace. By the node, one thread at a time; once a sender has its mailbox. */
+void dsm_task_trace_add(dsm_mailboxes_shm *all, uint32_t node, const dsm_task_trace *task);
+/* The task of that number, from 1 to `traced`. False if a later one has its place, or is taking it:
+ * of a damaged one nothing but its text and times is wrong. */
+bool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t number,
+                         dsm_task_trace *out);
+
+/* Whether there is something to read, or, for a sender, more changes than it knows of. */
+bool dsm_mailbox_news(const dsm_mailbox_end *end);
 /* Spins for *spin_ns, which it adapts to what waits last, then sleeps once, at most wait_us.
  * Returns whether there are news. The second listener leaves them to the first while that one
- * leads. */
-bool dsm_mailbox_wait(dsm_mailboxes_shm *boxes, uint32_t node_count, int node, uint32_t deaths,
-                      dsm_listener listener, uint32_t *spin_ns, uint32_t wait_us);
-/* The first listener of the owner's bell comes to its post, and leaves it. */
-void dsm_doorbell_lead(dsm_doorbell_shm *bell);
-void dsm_doorbell_leave(dsm_mailboxes_shm *boxes, uint32_t node_count, uint32_t deaths);
-/* A node is dead, and its slot says so. */
-void dsm_doorbell_tell_death(dsm_doorbell_shm *bell);
+ * leads, but for what still lies there after a slice. */
+bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
+                      uint32_t wait_us);
+/* The first listener of a sender's wakeup comes to its post, and leaves it. */
+void dsm_wakeup_lead(dsm_wakeup_shm *wakeup);
+void dsm_wakeup_leave(const dsm_mailbox_end *end);
 
-/* Empties rings and claims; only while the node has no living process. */
-void dsm_mailbox_reset(dsm_mailbox_shm *box);
+/* A node's process has come or ended, and its slot says so: all senders look. */
+void dsm_mailboxes_tell(dsm_mailboxes_shm *all);
+/* Calls the second listener of every sender to look around. */
+void dsm_mailboxes_call(dsm_mailboxes_shm *all);
 
 #endif

@@ -11,21 +11,13 @@
 
 #define TABLE_SALT 0x4E4F4445ull
 #define STATE_BITS 3
-#define LENT_BITS 1
+#define TEMPORARY_BITS 1
 #define WEIGHT_BITS 16
 
-void dsm_segment_name(char *out, const char *cluster, int node) {
-  unsigned user = dsm_os_user();
-  if (node < 0)
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s", user, cluster);
-  else
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s-n%d", user, cluster, node);
-}
-
 static uint64_t entry_word(unsigned node, const dsm_node_entry *entry) {
-  uint64_t value = (uint64_t)entry->build << (STATE_BITS + LENT_BITS + WEIGHT_BITS) |
-                   (uint64_t)entry->weight << (STATE_BITS + LENT_BITS) |
-                   (uint64_t)entry->lent << STATE_BITS | (uint64_t)entry->state;
+  uint64_t value = (uint64_t)entry->segment_number << (STATE_BITS + TEMPORARY_BITS + WEIGHT_BITS) |
+                   (uint64_t)entry->weight << (STATE_BITS + TEMPORARY_BITS) |
+                   (uint64_t)entry->temporary << STATE_BITS | (uint64_t)entry->state;
   return dsm_seal(value, TABLE_SALT + node);
 }
 
@@ -63,9 +55,9 @@ dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) {
     value = dsm_unseal(restore(call->space, node, word), TABLE_SALT + node, &ok);
   *out = (dsm_node_entry){
       .state = (dsm_node_state)(value & ((1u << STATE_BITS) - 1)),
-      .weight = (uint32_t)(value >> (STATE_BITS + LENT_BITS)) & ((1u << WEIGHT_BITS) - 1),
-      .build = (uint32_t)(value >> (STATE_BITS + LENT_BITS + WEIGHT_BITS)),
-      .lent = value >> STATE_BITS & 1,
+      .weight = (uint32_t)(value >> (STATE_BITS + TEMPORARY_BITS)) & ((1u << WEIGHT_BITS) - 1),
+      .segment_number = (uint32_t)(value >> (STATE_BITS + TEMPORARY_BITS + WEIGHT_BITS)),
+      .temporary = value >> STATE_BITS & 1,
   };
   if (DSM_LIKELY(ok && out->state <= DSM_NODE_LOST)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "entry of the node table does not verify", (int)node, -1, word,
@@ -107,39 +99,74 @@ void dsm_nodes_init(const dsm_space *space, uint32_t count) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry = {.state = DSM_NODE_FREE};
     if (node < count)
-      entry = (dsm_node_entry){.state = DSM_NODE_UP, .weight = DSM_NODE_WEIGHT_ONE, .build = 1};
+      entry = (dsm_node_entry){
+          .state = DSM_NODE_UP, .weight = DSM_NODE_WEIGHT_ONE, .segment_number = 1};
     dsm_store_relaxed_u64(&table->nodes[node], entry_word(node, &entry));
   }
 }
 
 static dsm_status verify_segment(dsm_call *call, const dsm_os_segment *segment, unsigned node,
-                                 uint32_t build) {
+                                 uint32_t segment_number) {
   dsm_node_shm *header = (dsm_node_shm *)(void *)segment->base;
   if (segment->bytes != call->space->layout.node_bytes)
     return dsm_fail(call, DSM_CORRUPT, "size of the node segment", (int)node, -1, segment->bytes,
                     call->space->layout.node_bytes);
-  if (!dsm_headers_node_holds(call->space, header, node) &&
-      !dsm_headers_node_restore(call->space, header, node, build))
+  if (!dsm_headers_node_valid(call->space, header, node) &&
+      !dsm_headers_node_restore(call->space, header, node, segment_number))
     return dsm_fail(call, DSM_CORRUPT, "node segment is not this cluster's", (int)node, -1,
                     header->magic, DSM_NODE_MAGIC);
-  uint32_t found = dsm_headers_build_read(header, build);
-  if (found != build)
-    return dsm_fail(call, DSM_CORRUPT, "node segment is another build's", (int)node, -1, found,
-                    build);
+  uint32_t found = dsm_headers_segment_number_read(header, segment_number);
+  if (found != segment_number) /* the table will name it, or another */
+    return dsm_fail(call, DSM_RETRY, "node segment is another build's", (int)node, -1, found,
+                    segment_number);
   return DSM_OK;
 }
 
-static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t build, dsm_os_segment *out) {
-  char name[DSM_SEGMENT_NAME_BYTES];
-  char cluster[DSM_CLUSTER_NAME_BYTES];
-  snprintf(cluster, sizeof cluster, "%s", call->space->config.name);
-  dsm_segment_name(name, cluster, (int)node);
+static bool being_made(const dsm_os_segment *segment) {
+  const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment->base;
+  return dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&header->magic) ==
+         DSM_MAKING_MAGIC;
+}
+
+/* What has lost its name stays the node's until routes and table name another: from a participant
+ * that has it mapped. */
+static dsm_status borrow_segment(dsm_call *call, const char *name, unsigned node,
+                                 uint32_t segment_number, dsm_os_segment *out) {
+  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+    dsm_os_process process;
+    if (!dsm_space_living(call->space, i, &process)) continue;
+    for (uint32_t nth = 0; dsm_os_segment_borrow(name, &process, nth, out) == DSM_OK; nth++) {
+      if (verify_segment(call, out, node, segment_number) == DSM_OK) return DSM_OK;
+      dsm_os_segment_close(out);
+    }
+  }
+  return DSM_RETRY;
+}
+
+static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
+                             uint32_t segment_number, dsm_os_segment *out) {
   dsm_status status = dsm_os_segment_open(name, out);
   if (status != DSM_OK)
     return dsm_fail(call, status == DSM_NO_CLUSTER ? DSM_RETRY : status,
                     "node segment cannot be opened", (int)node, -1, 0, 0);
-  status = verify_segment(call, out, node, build);
+  status = being_made(out)
+               ? dsm_fail(call, DSM_RETRY, "node segment is being made", (int)node, -1, 0, 0)
+               : verify_segment(call, out, node, segment_number);
   if (status != DSM_OK) dsm_os_segment_close(out);
+  return status;
+}
+
+static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t segment_number,
+                               dsm_os_segment *out) {
+  char name[DSM_SEGMENT_NAME_BYTES];
+  char cluster[DSM_CLUSTER_NAME_BYTES];
+  snprintf(cluster, sizeof cluster, "%s", call->space->config.name);
+  dsm_segment_name(name, cluster, (int)node);
+  dsm_status status = open_named(call, name, node, segment_number, out);
+  if (status != DSM_RETRY) return status;
+  dsm_fault fault = call->fault;
+  status = borrow_segment(call, name, node, segment_number, out);
+  call->fault = fault;
   return status;
 }
 
@@ -158,6 +185,11 @@ static void present_set(dsm_space *space, unsigned node, bool present) {
   dsm_store_release_u64(&space->nodes_present, present ? old | bit : old & ~bit);
 }
 
+static void missed_set(dsm_space *space, unsigned node, bool missed) {
+  uint64_t bit = 1ull << node, old = dsm_load_relaxed_u64(&space->nodes_missed);
+  if (missed != !!(old & bit)) dsm_store_release_u64(&space->nodes_missed, old ^ bit);
+}
+
 static dsm_status follow_node(dsm_call *call, unsigned node) {
   dsm_space *space = call->space;
   dsm_node_entry entry;
@@ -165,7 +197,7 @@ static dsm_status follow_node(dsm_call *call, unsigned node) {
   bool wanted =
       status == DSM_OK && (entry.state == DSM_NODE_UP || entry.state == DSM_NODE_DRAINING);
   dsm_os_segment *segment = &space->nodes[node];
-  bool mapped = segment->base && space->builds[node] == entry.build;
+  bool mapped = segment->base && space->segment_numbers[node] == entry.segment_number;
   if (!wanted || mapped) {
     present_set(space, node, wanted);
     return status;
@@ -173,13 +205,13 @@ static dsm_status follow_node(dsm_call *call, unsigned node) {
   /* Who meets the node between here and the end of this is behind in its epoch, and looks again. */
   present_set(space, node, false);
   dsm_os_segment fresh = {.handle = -1};
-  DSM_TRY(open_segment(call, node, entry.build, &fresh));
+  DSM_TRY(open_segment(call, node, entry.segment_number, &fresh));
   if (segment->base && !part(space, segment)) {
     dsm_os_segment_close(&fresh);
     return dsm_fail(call, DSM_OS, "no memory for a mapping", (int)node, -1, 0, 0);
   }
   *segment = fresh;
-  space->builds[node] = entry.build;
+  space->segment_numbers[node] = entry.segment_number;
   if (space->node_count <= node) space->node_count = node + 1;
   present_set(space, node, true);
   return DSM_OK;
@@ -194,6 +226,7 @@ static dsm_status follow(dsm_call *call) {
     dsm_fault fault = call->fault;
     for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
       dsm_status status = follow_node(call, node);
+      missed_set(space, node, status == DSM_OS);
       if (status == DSM_OK || first != DSM_OK) continue;
       first = status;
       fault = call->fault;
@@ -215,6 +248,28 @@ dsm_status dsm_nodes_follow(dsm_call *call) {
     dsm_os_yield();
   }
   dsm_status status = follow(call);
+  dsm_store_release_u32(&space->following, 0);
+  return status;
+}
+
+static const dsm_os_segment *segment_with(const dsm_space *space, const uint8_t *place) {
+  for (uint32_t i = 0; i < DSM_NODES_MAX + space->parted_count; i++) {
+    const dsm_os_segment *segment =
+        i < DSM_NODES_MAX ? &space->nodes[i] : &space->parted[i - DSM_NODES_MAX];
+    if (segment->base && place >= segment->base && place < segment->base + segment->bytes)
+      return segment;
+  }
+  return NULL;
+}
+
+dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t count,
+                             uint8_t **out) {
+  uint32_t nobody = 0;
+  if (!dsm_cas_acq_rel_u32(&space->following, &nobody, 1)) return DSM_RETRY;
+  const dsm_os_segment *segment = segment_with(space, bytes);
+  dsm_status status =
+      segment ? dsm_os_private_open(segment, (uint64_t)(bytes - segment->base), count, out)
+              : DSM_OS;
   dsm_store_release_u32(&space->following, 0);
   return status;
 }

@@ -2,22 +2,60 @@
 #include "pin.h"
 
 #include "../base/crash.h"
+#include "room.h"
+
+#define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
 
 static uint64_t pin_word(unsigned node, uint64_t page) {
   return (uint64_t)(node + 1) << 32 | page;
 }
 
-uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
+/* The pins of a participant lie below this. */
+static uint32_t high_of(const dsm_space *space, uint32_t participant) {
+  uint32_t high = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->pins_high);
+  return high < DSM_PINS_MAX ? high : DSM_PINS_MAX;
+}
+
+/* Memory for the pins up to `end`, of which those before `first` have it, and so the page that they
+ * end in. */
+static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
+  dsm_call call = dsm_call_make(space, 0);
+  uint64_t pins = space->layout.pins;
+  if (end <= DSM_PINS_BLOCK || (first > DSM_PINS_BLOCK && first % PINS_OF_PAGE != 0 &&
+                                first / PINS_OF_PAGE == (end - 1) / PINS_OF_PAGE))
+    return true;
+  uint64_t offset = pins + dsm_space_pin_index(participant, DSM_PINS_BLOCK) * 8;
+  if (first > DSM_PINS_BLOCK) offset = pins + dsm_space_pin_index(participant, first) * 8;
+  uint64_t last = pins + dsm_space_pin_index(participant, end - 1) * 8;
+  return dsm_room_take(&call, &space->control, offset, last + 8 - offset) == DSM_OK;
+}
+
+static bool claim(dsm_space *space, uint32_t index, uint64_t word) {
   dsm_participant_shm *self = dsm_space_participant(space, space->participant);
-  dsm_atomic_u64 *pins = dsm_space_pins(space, space->participant);
-  for (uint32_t i = 0; i < DSM_PINS_MAX; i++) {
-    uint64_t empty = 0;
-    if (dsm_load_relaxed_u64(&pins[i]) != 0) continue;
-    /* The mark is raised first: a scan that misses it would miss the pin. */
-    for (uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
-         high < i + 1 && !dsm_cas_acq_rel_u32(&self->pins_high, &high, i + 1);) {
+  dsm_atomic_u64 *pin = dsm_space_pin(space, space->participant, index);
+  uint64_t empty = 0;
+  if (dsm_load_relaxed_u64(pin) != 0) return false;
+  /* The mark is raised first: a scan that misses it would miss the pin. */
+  for (uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
+       high < index + 1 && !dsm_cas_acq_rel_u32(&self->pins_high, &high, index + 1);) {
+  }
+  return dsm_cas_acq_rel_u64(pin, &empty, word);
+}
+
+uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
+  const dsm_participant_shm *self = dsm_space_participant(space, space->participant);
+  uint32_t floor = space->pin_floor, first = dsm_load_relaxed_u32(&space->pin_hint);
+  uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
+  if (first > high) first = high;
+  if (first < floor) first = floor;
+  for (uint32_t looked = 0, i = first; looked < DSM_PINS_MAX; looked++, i++) {
+    high = dsm_load_relaxed_u32(&self->pins_high);
+    if (i >= DSM_PINS_MAX || (i >= high && !back(space, space->participant, high, i + 1))) {
+      if (first == floor) return DSM_PIN_NONE;
+      i = first = floor; /* the hint may have missed one before it */
     }
-    if (!dsm_cas_acq_rel_u64(&pins[i], &empty, pin_word(node, page))) continue;
+    if (!claim(space, i, pin_word(node, page))) continue;
+    dsm_store_relaxed_u32(&space->pin_hint, i + 1);
     DSM_CRASH_POINT("pin.claimed");
     dsm_fence_seq_cst();
     return i;
@@ -36,21 +74,21 @@ static void hint_if_limbo(dsm_space *space, unsigned node) {
 }
 
 void dsm_pin_release(dsm_space *space, uint32_t index) {
-  dsm_atomic_u64 *pin = dsm_space_pins(space, space->participant) + index;
+  if (DSM_UNLIKELY(index < space->pin_floor)) return;
+  dsm_atomic_u64 *pin = dsm_space_pin(space, space->participant, index);
   uint64_t node = (dsm_load_relaxed_u64(pin) >> 32) - 1;
   dsm_store_seq_cst_u64(pin, 0);
+  if (index < dsm_load_relaxed_u32(&space->pin_hint))
+    dsm_store_relaxed_u32(&space->pin_hint, index);
   DSM_CRASH_POINT("pin.released");
   if (node < DSM_NODES_MAX && dsm_space_present(space, (unsigned)node))
     hint_if_limbo(space, (unsigned)node);
 }
 
 void dsm_pin_clear(dsm_space *space, uint32_t participant) {
-  dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  dsm_atomic_u64 *pins = dsm_space_pins(space, participant);
-  uint32_t high = dsm_load_acquire_u32(&slot->pins_high);
-  if (high > DSM_PINS_MAX) high = DSM_PINS_MAX;
+  uint32_t high = high_of(space, participant);
   for (uint32_t i = 0; i < high; i++) {
-    dsm_exchange_acq_rel_u64(&pins[i], 0);
+    dsm_exchange_acq_rel_u64(dsm_space_pin(space, participant, i), 0);
     DSM_CRASH_POINT("pin.cleared");
   }
   dsm_fence_seq_cst();
@@ -58,60 +96,66 @@ void dsm_pin_clear(dsm_space *space, uint32_t participant) {
    * and the hint, in dsm_pin_release or here. */
   for (uint32_t node = 0; node < space->node_count; node++)
     if (dsm_space_present(space, node)) hint_if_limbo(space, node);
-  dsm_store_release_u32(&slot->pins_high, 0);
+  dsm_store_release_u32(&dsm_space_participant(space, participant)->pins_high, 0);
 }
 
-void dsm_pin_copy(dsm_space *space, uint32_t from, uint32_t to) {
-  uint32_t high = dsm_load_acquire_u32(&dsm_space_participant(space, from)->pins_high);
-  dsm_atomic_u64 *source = dsm_space_pins(space, from), *target = dsm_space_pins(space, to);
+uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
+  uint32_t high = high_of(space, space->participant);
+  if (to == DSM_NOBODY || (high && !back(space, to, 0, high))) return high;
   dsm_store_release_u32(&dsm_space_participant(space, to)->pins_high, high);
-  for (uint32_t i = 0; i < high && i < DSM_PINS_MAX; i++)
-    dsm_store_relaxed_u64(&target[i], dsm_load_relaxed_u64(&source[i]));
+  for (uint32_t i = 0; i < high; i++)
+    dsm_store_relaxed_u64(dsm_space_pin(space, to, i),
+                          dsm_load_relaxed_u64(dsm_space_pin(space, space->participant, i)));
   dsm_fence_seq_cst();
+  return 0;
 }
 
-/* Runs that writers keep for the checkpoint that runs (store/cut.h). */
-static bool cut_holds(const dsm_space *space, uint64_t word, uint64_t mask) {
-  if (dsm_load_seq_cst_u64(&dsm_space_control(space)->cut) == 0) return false;
-  uint64_t count = dsm_load_acquire_u64(&dsm_space_cut(space)->pin_count);
-  if (count > DSM_CUT_PINS_MAX) count = DSM_CUT_PINS_MAX;
-  const dsm_atomic_u64 *pins = dsm_space_cut_pins(space);
+/* Runs that writers keep for the checkpoint that runs (checkpoint/snapshot_point.h). */
+static bool snapshot_holds(const dsm_space *space, uint64_t word, uint64_t mask) {
+  if (dsm_load_seq_cst_u64(&dsm_space_control(space)->snapshot) == 0) return false;
+  uint64_t count = dsm_load_acquire_u64(&dsm_space_snapshot(space)->pin_count);
+  if (count > DSM_SNAPSHOT_PINS_MAX) count = DSM_SNAPSHOT_PINS_MAX;
+  const dsm_atomic_u64 *pins = dsm_space_snapshot_pins(space);
   for (uint64_t i = 0; i < count; i++)
     if ((dsm_load_seq_cst_u64(&pins[i]) & mask) == word) return true;
   return false;
 }
 
+static uint32_t participants_of(const dsm_space *space) {
+  uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
+  return high < DSM_PARTICIPANTS_MAX ? high : DSM_PARTICIPANTS_MAX;
+}
+
 /* Whether a pin whose masked word is that one is held by anybody. */
 static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
   dsm_fence_seq_cst();
-  if (cut_holds(space, word, mask)) return true;
-  uint32_t participants = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  if (participants > DSM_PARTICIPANTS_MAX) participants = DSM_PARTICIPANTS_MAX;
+  if (snapshot_holds(space, word, mask)) return true;
+  uint32_t participants = participants_of(space);
   for (uint32_t who = 0; who < participants; who++) {
-    const dsm_participant_shm *slot = dsm_space_participant(space, who);
-    uint32_t high = dsm_load_acquire_u32(&slot->pins_high);
-    if (high == 0) continue;
-    if (high > DSM_PINS_MAX) high = DSM_PINS_MAX;
-    const dsm_atomic_u64 *pins = dsm_space_pins(space, who);
+    uint32_t high = high_of(space, who);
     for (uint32_t i = 0; i < high; i++)
-      if ((dsm_load_seq_cst_u64(&pins[i]) & mask) == word) return true;
+      if ((dsm_load_seq_cst_u64(dsm_space_pin(space, who, i)) & mask) == word) return true;
   }
   return false;
 }
 
-bool dsm_pin_holds(const dsm_space *space, unsigned node, uint64_t page) {
+bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page) {
   return held(space, pin_word(node, page), UINT64_MAX);
 }
 
-bool dsm_pin_holds_any(const dsm_space *space, unsigned node) {
+bool dsm_pin_taken_any(const dsm_space *space, unsigned node) {
   return held(space, pin_word(node, 0), ~(uint64_t)UINT32_MAX);
 }
 
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {
-  uint32_t high = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->pins_high);
-  const dsm_atomic_u64 *pins = dsm_space_pins(space, participant);
-  uint32_t count = 0;
-  for (uint32_t i = 0; i < high && i < DSM_PINS_MAX; i++)
-    count += dsm_load_relaxed_u64(&pins[i]) != 0;
+  uint32_t high = high_of(space, participant), count = 0;
+  for (uint32_t i = 0; i < high; i++)
+    count += dsm_load_relaxed_u64(dsm_space_pin(space, participant, i)) != 0;
   return count;
+}
+
+uint32_t dsm_pin_high(const dsm_space *space) {
+  uint32_t participants = participants_of(space), high = 0;
+  for (uint32_t who = 0; who < participants; who++) high += high_of(space, who);
+  return high;
 }

@@ -40,10 +40,15 @@ static inline void dsm_run_store(const dsm_space *space, unsigned segment, dsm_a
   dsm_store_release_u64(word, dsm_seal(value, dsm_space_locator(space, segment, word)));
 }
 
+/* Under the arena's lock: its intent. */
+dsm_log dsm__arena_log(dsm_call *call, unsigned node);
 /* The arena's lock, repaired; DSM_CORRUPT if the arena cannot be rebuilt. */
 dsm_status dsm__arena_lock(dsm_call *call, unsigned node);
 void dsm__arena_unlock(dsm_call *call, unsigned node);
-/* With the lock held (arena_rebuild.c). */
+/* Makes lists and counters anew from the heads of the runs (arena_rebuild.c). */
+dsm_status dsm__arena_follow(dsm_call *call, unsigned node);
+/* After damage, with the lock held, which is dropped if that fails: the same, once the intent is
+ * finished or given up. */
 dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node);
 
 #endif

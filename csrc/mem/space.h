@@ -31,9 +31,13 @@ typedef struct dsm_space {
   uint32_t participant;         /* our index, or DSM_NOBODY */
   dsm_atomic_u64 epoch;         /* of the node table that the mappings follow (mem/nodes.h) */
   dsm_atomic_u64 nodes_present; /* bit per node of that table whose segment is mapped */
+  dsm_atomic_u64 nodes_missed;  /* bit per node that we could not map for a reason of our own */
   dsm_atomic_u32 following;     /* 1: a thread changes the mappings */
+  dsm_atomic_u32 pin_hint;      /* where a pin of ours may be free */
+  uint32_t pin_floor;           /* ours begin here (dsm_pin_copy), */
+  uint32_t pin_floor_of_child;  /* and those of a child that is being forked */
   uint32_t parted_count;
-  uint32_t builds[DSM_NODES_MAX]; /* of the segments in `nodes` */
+  uint32_t segment_numbers[DSM_NODES_MAX]; /* of the segments in `nodes` */
   /* Copied once it was verified: what is damaged in the segments afterwards misleads nobody. */
   dsm_config_shm config;
   dsm_os_segment *parted; /* segments whose node is gone or has another; mapped until the close */
@@ -47,13 +51,13 @@ typedef struct dsm_fault {
   int64_t stripe;   /* or -1 */
   uint64_t left, right;
   dsm_os_process process; /* whom we waited for, if pid is not 0 */
-  bool mended;            /* told by a check: not what is wrong, but what was put right */
+  bool repaired;          /* told by a check: not what is wrong, but what was put right */
 } dsm_fault;
 
 typedef struct dsm_call {
   dsm_space *space;
   uint32_t wait_ms; /* how long a lock may be waited for; 0: a brief spin only */
-  bool prefetched;  /* the caller has asked for the lines of this change (store/prefetch.h) */
+  bool prefetched;  /* the caller has asked for the lines of this change (stripe/prefetch.h) */
   dsm_fault fault;
 } dsm_call;
 
@@ -96,8 +100,8 @@ static inline bool dsm_space_current(const dsm_space *space, uint64_t epoch) {
   return dsm_load_relaxed_u64(&dsm_space_control(space)->epoch) == epoch;
 }
 
-static inline dsm_atomic_u64 *dsm_space_strays(const dsm_space *space, uint32_t stripe) {
-  return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.strays) + stripe;
+static inline dsm_atomic_u64 *dsm_space_leftovers(const dsm_space *space, uint32_t stripe) {
+  return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.leftovers) + stripe;
 }
 
 static inline dsm_balance_shm *dsm_space_balance(const dsm_space *space) {
@@ -136,23 +140,24 @@ static inline dsm_decision_shm *dsm_space_decision(const dsm_space *space, uint3
   return (dsm_decision_shm *)(void *)(space->control.base + space->layout.decisions) + index;
 }
 
-static inline dsm_hold_shm *dsm_space_holds(const dsm_space *space, uint32_t decision) {
-  return (dsm_hold_shm *)(void *)(space->control.base + space->layout.holds) +
-         (uint64_t)decision * DSM_HOLDS_MAX;
+static inline dsm_pending_extent_shm *dsm_space_pending_extents(const dsm_space *space,
+                                                                uint32_t decision) {
+  return (dsm_pending_extent_shm *)(void *)(space->control.base + space->layout.pending_extents) +
+         (uint64_t)decision * DSM_PENDING_EXTENTS_MAX;
 }
 
 static inline dsm_intent_entry_shm *dsm_space_decision_log(const dsm_space *space,
                                                            uint32_t decision) {
   return (dsm_intent_entry_shm *)(void *)(space->control.base + space->layout.decision_logs) +
-         (uint64_t)decision * DSM_HOLDS_MAX * DSM_HOLD_ENTRIES;
+         (uint64_t)decision * DSM_PENDING_EXTENTS_MAX * DSM_PENDING_EXTENT_ENTRIES;
 }
 
-static inline dsm_atomic_u32 *dsm_space_bell(const dsm_space *space, uint32_t stripe) {
-  return (dsm_atomic_u32 *)(void *)(space->control.base + space->layout.bells) + stripe;
+static inline dsm_atomic_u32 *dsm_space_change_notify(const dsm_space *space, uint32_t stripe) {
+  return (dsm_atomic_u32 *)(void *)(space->control.base + space->layout.notify_words) + stripe;
 }
 
-static inline dsm_recovery_shm *dsm_space_recovery(const dsm_space *space) {
-  return (dsm_recovery_shm *)(void *)(space->control.base + space->layout.recovery);
+static inline dsm_repair_counts_shm *dsm_space_repair_counts(const dsm_space *space) {
+  return (dsm_repair_counts_shm *)(void *)(space->control.base + space->layout.recovery);
 }
 
 /* How many objects of the stripe were lost with their keys; sealed, or 0 for none. */
@@ -166,6 +171,19 @@ static inline dsm_events_shm *dsm_space_events(const dsm_space *space) {
 
 static inline dsm_participant_shm *dsm_space_participant(const dsm_space *space, uint32_t index) {
   return (dsm_participant_shm *)(void *)(space->control.base + space->layout.participants) + index;
+}
+
+static inline dsm_link_shm *dsm_space_links(const dsm_space *space) {
+  return (dsm_link_shm *)(void *)(space->control.base + space->layout.links);
+}
+
+/* Whether a living process has that slot, and which. */
+static inline bool dsm_space_living(const dsm_space *space, uint32_t index, dsm_os_process *out) {
+  const dsm_participant_shm *slot = dsm_space_participant(space, index);
+  uint32_t kind = dsm_load_acquire_u32(&slot->kind);
+  *out = (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
+                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+  return kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD && dsm_os_process_alive(out);
 }
 
 static inline dsm_region_shm *dsm_space_region(const dsm_space *space, uint32_t index) {
@@ -186,29 +204,42 @@ static inline dsm_atomic_u64 *dsm_space_region_count(const dsm_space *space, uin
          (uint64_t)region * space->stripe_count + stripe;
 }
 
-static inline dsm_atomic_u64 *dsm_space_pins(const dsm_space *space, uint32_t participant) {
+/* The first pins of all participants lie together, so that everybody has some from the start; the
+ * others have a table for each. */
+static inline uint64_t dsm_space_pin_index(uint32_t participant, uint32_t pin) {
+  return pin < DSM_PINS_BLOCK
+             ? (uint64_t)participant * DSM_PINS_BLOCK + pin
+             : DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK + (uint64_t)participant * DSM_PINS_MAX + pin;
+}
+
+static inline dsm_atomic_u64 *dsm_space_pin(const dsm_space *space, uint32_t participant,
+                                            uint32_t pin) {
   return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.pins) +
-         (uint64_t)participant * DSM_PINS_MAX;
+         dsm_space_pin_index(participant, pin);
 }
 
 static inline dsm_mailboxes_shm *dsm_space_mailboxes(const dsm_space *space) {
   return (dsm_mailboxes_shm *)(void *)(space->control.base + space->layout.mailboxes);
 }
 
-static inline dsm_cut_shm *dsm_space_cut(const dsm_space *space) {
-  return (dsm_cut_shm *)(void *)(space->control.base + space->layout.cut);
+static inline dsm_snapshot_shm *dsm_space_snapshot(const dsm_space *space) {
+  return (dsm_snapshot_shm *)(void *)(space->control.base + space->layout.snapshot);
 }
 
-static inline dsm_cut_stripe_shm *dsm_space_cut_stripe(const dsm_space *space, uint32_t stripe) {
-  return (dsm_cut_stripe_shm *)(void *)(space->control.base + space->layout.cut_stripes) + stripe;
+static inline dsm_snapshot_stripe_shm *dsm_space_snapshot_stripe(const dsm_space *space,
+                                                                 uint32_t stripe) {
+  return (dsm_snapshot_stripe_shm *)(void *)(space->control.base + space->layout.snapshot_stripes) +
+         stripe;
 }
 
-static inline dsm_atomic_u64 *dsm_space_cut_pins(const dsm_space *space) {
-  return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.cut_pins);
+static inline dsm_atomic_u64 *dsm_space_snapshot_pins(const dsm_space *space) {
+  return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.snapshot_pins);
 }
 
-static inline dsm_sub_shm *dsm_space_sub(const dsm_space *space, unsigned node, uint32_t stripe) {
-  return (dsm_sub_shm *)(void *)(space->nodes[node].base + space->layout.subs) + stripe;
+static inline dsm_stripe_copy_shm *dsm_space_stripe_copy(const dsm_space *space, unsigned node,
+                                                         uint32_t stripe) {
+  return (dsm_stripe_copy_shm *)(void *)(space->nodes[node].base + space->layout.stripe_copies) +
+         stripe;
 }
 
 static inline dsm_page_shm *dsm_space_page(const dsm_space *space, unsigned node, uint64_t page) {
@@ -226,9 +257,9 @@ static inline dsm_region_shm *dsm_space_node_region(const dsm_space *space, unsi
   return (dsm_region_shm *)(void *)(space->nodes[node].base + space->layout.node_regions) + region;
 }
 
-static inline dsm_atomic_u64 *dsm_space_unsettled(const dsm_space *space, unsigned node,
-                                                  uint32_t stripe) {
-  return (dsm_atomic_u64 *)(void *)(space->nodes[node].base + space->layout.node_unsettled) +
+static inline dsm_atomic_u64 *dsm_space_checksums_owed(const dsm_space *space, unsigned node,
+                                                       uint32_t stripe) {
+  return (dsm_atomic_u64 *)(void *)(space->nodes[node].base + space->layout.node_checksums_owed) +
          stripe / 64;
 }
 
@@ -295,6 +326,18 @@ static inline uint32_t dsm_route_place(const dsm_route *route, unsigned node) {
 
 static inline bool dsm_route_names(const dsm_route *route, unsigned node) {
   return dsm_route_place(route, node) < DSM_REPLICAS_MAX;
+}
+
+/* An intent's words are 8-byte words inside a mapped segment, and never a lock or an intent. */
+static inline bool dsm_intent_word_fits(const dsm_space *space, dsm_locator locator) {
+  unsigned segment = dsm_locator_segment(locator);
+  uint64_t offset = dsm_locator_offset(locator);
+  if (offset % 8 != 0) return false;
+  if (segment == DSM_CONTROL_SEGMENT)
+    return offset >= space->layout.region_counts && offset < space->layout.decision_logs;
+  if (segment > DSM_NODES_MAX || !dsm_space_present(space, segment - 1)) return false;
+  bool arena = offset >= offsetof(dsm_node_shm, arena) && offset < sizeof(dsm_node_shm);
+  return arena || (offset >= space->layout.stripe_copies && offset + 8 <= space->layout.node_bytes);
 }
 
 #endif

@@ -8,8 +8,8 @@
 #include "../mem/lock.h"
 #include "../mem/nodes.h"
 #include "../proto/placement.h"
-#include "../store/route.h"
-#include "birth.h"
+#include "../stripe/route.h"
+#include "node_lifecycle.h"
 #include "event.h"
 
 #define BUSY_US 20000u     /* somebody else has the journal */
@@ -163,7 +163,7 @@ static bool same_nodes(const dsm_route *left, const dsm_route *right) {
 
 /* Nodes whose surplus somebody is to erase: on the ring. Who drains takes its own along. */
 static bool untidy(dsm_call *call, uint32_t stripe) {
-  for (uint64_t left = dsm_strays_read(call->space, stripe); left; left &= left - 1) {
+  for (uint64_t left = dsm_leftovers_read(call->space, stripe); left; left &= left - 1) {
     dsm_node_entry entry;
     if (dsm_nodes_read(call, (unsigned)__builtin_ctzll(left), &entry) == DSM_OK &&
         entry.state == DSM_NODE_UP)
@@ -295,8 +295,8 @@ static uint32_t part(dsm_call *call, dsm_balancer *self) {
   else
     dsm_store_release_u64(&dsm_space_balance(call->space)->blocked, 0);
   self->blocked = self->unfinished = 0;
-  /* Who runs its process looks at once. */
-  if (status == DSM_OK) dsm_doorbell_ring_second(&dsm_space_mailboxes(call->space)->bell);
+  /* Who runs its process, and who sends it tasks, looks at once. */
+  if (status == DSM_OK) dsm_mailboxes_call(dsm_space_mailboxes(call->space));
   return status == DSM_OK ? 0 : LEAVING_US;
 }
 
@@ -318,6 +318,7 @@ uint32_t dsm_balancer_step(dsm_call *call, dsm_balancer *self) {
   bool must_repair;
   if (!dsm_balance_due(call->space)) return DSM_BALANCE_IDLE;
   dsm_call quick = dsm_call_make(call->space, 0);
+  if (dsm_nodes_whole(&quick) != DSM_OK) return BUSY_US;
   if (dsm_lock_take(&quick, lock, &must_repair) != DSM_OK) return BUSY_US;
   /* What the one before had in hand is found by the walk, from the beginning. */
   if (must_repair) {

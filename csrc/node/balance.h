@@ -17,7 +17,7 @@
 #ifndef DSM_NODE_BALANCE_H
 #define DSM_NODE_BALANCE_H
 
-#include "../store/move.h"
+#include "../object/move.h"
 
 #define DSM_BALANCE_BYTES_PER_S (100ull << 20)
 #define DSM_BALANCE_IDLE UINT32_MAX

@@ -1,4 +1,5 @@
 /* Attaching to a cluster, references, leaving. Creation is in creation.c. */
+#define INSIDE (1ull << 32) /* of a cluster's references */
 #define _GNU_SOURCE
 #include "cluster.h"
 
@@ -6,16 +7,17 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "../array/array_directory.h"
 #include "../base/crash.h"
 #include "../mem/headers.h"
 #include "../mem/lock.h"
 #include "../mem/pin.h"
-#include "../store/array_directory.h"
-#include "adopt.h"
+#include "takeover.h"
+#include "lifetime.h"
 #include "registry.h"
 #include "report.h"
 #include "service.h"
-#include "starter.h"
+#include "spawner.h"
 
 #define FOLLOW_LOOKS 60
 #define FOLLOW_PAUSE_US 50000u
@@ -33,36 +35,12 @@ void dsm_cluster_unlink(const char *name) {
   dsm_os_segment_unlink(segment);
 }
 
-void dsm_cluster_unlink_own(dsm_cluster *cluster) {
-  char segment[DSM_SEGMENT_NAME_BYTES];
-  dsm_space *space = &cluster->space;
-  dsm_call call = dsm_call_make(space, UNLINK_WAIT_MS);
-  dsm_lock_shm *lock = &dsm_space_control(space)->registry;
-  bool must_repair = false;
-  /* Under the lock nobody of this cluster removes a name between our look and our removal, and
-   * nobody else may while we hold the segment. Without it, if its holder is stopped, we go on: the
-   * gap is some microseconds wide. */
-  bool locked = dsm_lock_take(&call, lock, &must_repair) == DSM_OK;
-  if (locked && must_repair) dsm_lock_repaired(lock, DSM_OK);
-  /* All nodes there are, also those that came since this process last looked. */
-  dsm_nodes_catch_up(&call);
-  for (uint32_t node = 0; node < space->node_count; node++) {
-    if (!space->nodes[node].base) continue;
-    dsm_segment_name(segment, cluster->name, (int)node);
-    dsm_os_segment_unlink_own(segment, &space->nodes[node]);
-    DSM_CRASH_POINT("cluster.unlinked");
-  }
-  dsm_array_unlink_all(space);
-  dsm_segment_name(segment, cluster->name, -1);
-  dsm_os_segment_unlink_own(segment, &space->control);
-  if (locked) dsm_lock_drop(lock);
-}
-
 static void unmap(dsm_cluster *cluster) {
   dsm_nodes_close(&cluster->space);
   dsm_os_segment_close(&cluster->space.control);
   dsm_os_fork_flag_close(cluster->fork_flag);
-  dsm_starter_free(cluster->starter);
+  dsm_spawner_take(cluster);
+  dsm_spawner_free(cluster->spawner);
   free(cluster);
 }
 
@@ -72,12 +50,11 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   /* A creator may have been killed, or be about, to ask for this page: looking at it would raise
    * SIGBUS where the file system is full (I-9). */
   DSM_TRY(dsm_os_segment_back(&space->control, 0, DSM_PAGE_BYTES));
-  if (control->magic != 0 && !dsm_headers_control_holds(control))
-    dsm_headers_control_restore(name, control);
-  if (dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic) !=
-      DSM_CONTROL_MAGIC)
-    return dsm_fail(call, control->magic == 0 ? DSM_NO_CLUSTER : DSM_CORRUPT,
-                    "magic of the control segment", -1, -1, control->magic, DSM_CONTROL_MAGIC);
+  if (!dsm_headers_control_valid(control)) dsm_headers_control_restore(name, control);
+  uint64_t magic = dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic);
+  if (magic != DSM_CONTROL_MAGIC)
+    return dsm_fail(call, magic == DSM_MAKING_MAGIC ? DSM_NO_CLUSTER : DSM_CORRUPT,
+                    "magic of the control segment", -1, -1, magic, DSM_CONTROL_MAGIC);
   if (control->layout_version != DSM_LAYOUT_VERSION || control->word_bytes != sizeof(void *))
     return dsm_fail(call, DSM_LAYOUT, "layout version", -1, -1, control->layout_version,
                     DSM_LAYOUT_VERSION);
@@ -110,7 +87,15 @@ static dsm_status retire_dead(dsm_call *call) {
   return DSM_OK;
 }
 
-/* True if the owner or a node lives, one of whom is the keeper. */
+/* What a process of its own does for each node's segment, nobody does while there is none. */
+static void take_up(dsm_call *call) {
+  dsm_space *space = call->space;
+  retire_dead(call);
+  for (uint32_t node = 0; node < space->node_count; node++)
+    if (dsm_space_present(space, node)) dsm_takeover(call, node);
+}
+
+/* True if the owner or a node lives, one of whom is the coordinator. */
 static bool is_kept(const dsm_space *space) {
   for (uint32_t i = 0; i <= DSM_NODES_MAX; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
@@ -124,7 +109,7 @@ static bool is_kept(const dsm_space *space) {
   return false;
 }
 
-/* A segment that lost its name is being replaced, if there is a keeper: the table will name
+/* A segment that lost its name is being replaced, if there is a coordinator: the table will name
  * another.
  */
 static dsm_status follow_patiently(dsm_call *call) {
@@ -137,16 +122,31 @@ static dsm_status follow_patiently(dsm_call *call) {
   return status == DSM_RETRY ? DSM_CORRUPT : status;
 }
 
+/* A control segment that is not whole yet is being made, or its maker was killed. */
+static dsm_status look_at_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
+  dsm_status status = check_control(call, cluster, name);
+  if (status == DSM_NO_CLUSTER && dsm_os_segment_claimed(&call->space->control, 0))
+    return dsm_fail(call, DSM_RETRY, "the cluster is being made", -1, -1, 0, 0);
+  return status;
+}
+
 static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name, int node) {
-  DSM_TRY(check_control(call, cluster, name));
+  bool alone = false;
+  if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
+  DSM_TRY(look_at_control(call, cluster, name));
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "cluster is stopping", -1, -1, 0, 0);
   DSM_TRY(follow_patiently(call));
+  if (dsm_lifetime_orphaned(cluster)) {
+    dsm_cluster_stop(cluster);
+    dsm_cluster_unlink_own(cluster);
+    return dsm_fail(call, DSM_NO_CLUSTER, "its owner was killed", -1, -1, 0, 0);
+  }
   if (state != DSM_STATE_RUNNING && state != DSM_STATE_STARTING) {
     if (!is_kept(call->space))
       return dsm_fail(call, DSM_CORRUPT, "state of the cluster", -1, -1, state, DSM_STATE_RUNNING);
-    dsm_vigil_state(&cluster->vigil, call->space);
+    dsm_header_guard_state(&cluster->guard, call->space);
   }
   if (node >= (int)DSM_NODES_MAX || (node >= 0 && !dsm_space_present(call->space, (unsigned)node)))
     return dsm_fail(call, DSM_USAGE, "there is no such node", node, -1, 0, 0);
@@ -159,6 +159,8 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   }
   DSM_TRY(status);
   call->space->participant = participant;
+  if (alone && !is_kept(call->space)) take_up(call);
+  if (node == DSM_CLIENT) dsm_lifetime_begin(cluster);
   return DSM_OK;
 }
 
@@ -168,6 +170,7 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
   dsm_cluster *cluster = calloc(1, sizeof *cluster);
   if (!cluster) return DSM_OS;
   cluster->space.participant = DSM_NOBODY;
+  cluster->heir = -1;
   dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
   dsm_segment_name(segment, name, -1);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
@@ -182,7 +185,7 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
     unmap(cluster);
     return status;
   }
-  dsm_store_relaxed_u32(&cluster->references, 1);
+  dsm_store_relaxed_u64(&cluster->references, 1);
   *out = cluster;
   return DSM_OK;
 }
@@ -190,24 +193,41 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
 uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   dsm_space *space = &cluster->space;
   uint32_t slot = DSM_NOBODY;
+  space->pin_floor_of_child = 0;
+  if (cluster->keeps && dsm_header_guard_detached(&cluster->guard, space))
+    cluster->heir = dsm_os_segment_bequeath(&space->control, 0);
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
     return DSM_NOBODY;
   dsm_call call = dsm_call_make(space, ATTACH_WAIT_MS);
-  if (dsm_registry_join(&call, DSM_PARTICIPANT_FORKING, -1, &slot) != DSM_OK) return DSM_NOBODY;
-  dsm_pin_copy(space, space->participant, slot);
+  if (dsm_registry_join(&call, DSM_PARTICIPANT_FORKING, -1, &slot) != DSM_OK) slot = DSM_NOBODY;
+  space->pin_floor_of_child = dsm_pin_copy(space, slot);
   return slot;
 }
 
-dsm_status dsm_cluster_fork_adopt(dsm_cluster *cluster, uint32_t slot, dsm_fault *fault) {
+void dsm_cluster_fork_end(dsm_cluster *cluster) {
+  bool heir = cluster->heir >= 0;
+  if (dsm_cluster_forked(cluster)) {
+    if (heir) dsm_os_segment_inherit(&cluster->space.control, cluster->heir);
+    cluster->keeps = heir; /* otherwise the claim is the parent's */
+  } else if (heir) {
+    dsm_os_heir_close(cluster->heir);
+  }
+  cluster->heir = -1;
+}
+
+dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault *fault) {
   dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
   dsm_os_fork_flag_close(cluster->fork_flag);
   cluster->fork_flag = dsm_os_fork_flag_open();
   dsm_nodes_forked(&cluster->space);
-  cluster->vigil = (dsm_vigil){0};
+  if (cluster->space.pin_floor_of_child)
+    cluster->space.pin_floor = cluster->space.pin_floor_of_child;
+  cluster->guard = (dsm_header_guard){0};
   cluster->service = NULL; /* the thread is the parent's; here there never was one */
+  dsm_store_relaxed_u64(&cluster->references, dsm_load_relaxed_u64(&cluster->references) % INSIDE);
   dsm_status status = cluster->fork_flag ? DSM_OK : DSM_OS;
-  if (slot != DSM_NOBODY)
-    dsm_registry_adopt(&cluster->space, slot);
+  if (slot != DSM_NOBODY && status == DSM_OK)
+    status = dsm_registry_fill(&cluster->space, slot);
   else if (status == DSM_OK)
     status = dsm_registry_join(&call, DSM_PARTICIPANT_CLIENT, -1, &slot);
   *fault = call.fault;
@@ -215,10 +235,62 @@ dsm_status dsm_cluster_fork_adopt(dsm_cluster *cluster, uint32_t slot, dsm_fault
   return status;
 }
 
-void dsm_cluster_stop(dsm_cluster *cluster) {
-  dsm_store_relaxed_u32(&cluster->vigil.stopped, 1);
-  dsm_store_release_u32(&dsm_space_control(&cluster->space)->state, DSM_STATE_STOPPING);
-  dsm_registry_knock(&cluster->space);
+/* What a killed maker has left: nobody but us looks at it. */
+static dsm_status clear_half_made(const dsm_space *space, const char *name) {
+  char segment[DSM_SEGMENT_NAME_BYTES];
+  bool removed;
+  for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
+    dsm_segment_name(segment, name, (int)node);
+    dsm_os_segment_sweep(segment, &removed);
+    DSM_CRASH_POINT("clear.swept");
+  }
+  dsm_segment_name(segment, name, -1);
+  return dsm_os_segment_unlink_own(segment, &space->control);
+}
+
+static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool deserted,
+                        dsm_clearing which) {
+  const dsm_space *space = call->space;
+  bool sole = dsm_os_segment_claim(&space->control, 0, DSM_OS_SOLE);
+  dsm_status status = check_control(call, cluster, name);
+  if (status == DSM_NO_CLUSTER) return sole ? clear_half_made(space, name) : DSM_RETRY;
+  if (status == DSM_CORRUPT || status == DSM_LAYOUT || status == DSM_USAGE) {
+    /* Damaged, of another version or PID namespace: only the presence lock tells. */
+    if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
+    if (which == DSM_CLEAR_ANY) return DSM_OK;
+    return deserted ? clear_half_made(space, name) : DSM_EXISTS;
+  }
+  DSM_TRY(status); /* our own trouble, which says nothing of it */
+  bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
+  bool used = !sole || is_kept(space);
+  if (runs && which != DSM_CLEAR_ANY &&
+      (used || (which == DSM_CLEAR_EXPIRED && !dsm_lifetime_expired(cluster))))
+    return DSM_EXISTS;
+  dsm_nodes_follow(call);
+  dsm_cluster_stop(cluster);
+  DSM_CRASH_POINT("clear.stopped");
+  dsm_cluster_unlink_own(cluster);
+  return DSM_OK;
+}
+
+dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
+  char segment[DSM_SEGMENT_NAME_BYTES];
+  bool deserted, removed = false;
+  dsm_segment_name(segment, name, -1);
+  DSM_TRY(dsm_os_segment_alone(segment, &deserted));
+  dsm_cluster *cluster = calloc(1, sizeof *cluster);
+  if (!cluster) return DSM_OS;
+  cluster->space.participant = DSM_NOBODY;
+  dsm_call call = dsm_call_make(&cluster->space, UNLINK_WAIT_MS);
+  dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
+  if (status == DSM_OK) {
+    status = clear(&call, cluster, name, deserted, which);
+  } else if (status == DSM_CORRUPT) { /* cut short */
+    dsm_os_segment_sweep(segment, &removed);
+    status = removed ? DSM_OK : DSM_EXISTS;
+  }
+  unmap(cluster);
+  return status;
 }
 
 void dsm_cluster_detach(dsm_cluster *cluster) {
@@ -232,14 +304,14 @@ static uint32_t take_over(dsm_space *space) {
   if (dsm_load_relaxed_u32(&slot->kind) != DSM_PARTICIPANT_NODE || node >= DSM_NODES_MAX ||
       dsm_load_relaxed_u32(&slot->incarnation) == 1)
     return 0;
-  dsm_scrub_shm *record = &dsm_space_recovery(space)->scrubs[node];
+  dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
   uint64_t began_ns = dsm_os_monotonic_ns();
-  uint32_t mended = dsm_adopt(&call, node);
-  dsm_store_relaxed_u64(&record->adopt_ns, dsm_os_monotonic_ns() - began_ns);
-  dsm_store_relaxed_u32(&record->adopt_mended, mended);
-  dsm_fetch_add_relaxed_u64(&record->adoptions, 1);
-  return mended;
+  uint32_t repaired = dsm_takeover(&call, node);
+  dsm_store_relaxed_u64(&record->takeover_ns, dsm_os_monotonic_ns() - began_ns);
+  dsm_store_relaxed_u32(&record->takeover_repaired, repaired);
+  dsm_fetch_add_relaxed_u64(&record->takeovers, 1);
+  return repaired;
 }
 
 void dsm_cluster_ready(dsm_cluster *cluster) {
@@ -248,18 +320,39 @@ void dsm_cluster_ready(dsm_cluster *cluster) {
   dsm_report_serving(&call, take_over(space));
   DSM_CRASH_POINT("cluster.serving");
   dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, 1);
+  dsm_mailboxes_tell(dsm_space_mailboxes(space));
 }
 
-void dsm_cluster_hold(dsm_cluster *cluster) {
-  dsm_fetch_add_relaxed_u32(&cluster->references, 1);
+void dsm_cluster_ref(dsm_cluster *cluster) {
+  dsm_fetch_add_relaxed_u64(&cluster->references, 1);
 }
 
-void dsm_cluster_drop(dsm_cluster *cluster) {
-  if (atomic_fetch_sub_explicit(&cluster->references, 1, memory_order_acq_rel) != 1) return;
+void dsm_cluster_enter(dsm_cluster *cluster) {
+  dsm_fetch_add_relaxed_u64(&cluster->references, INSIDE);
+}
+
+void dsm_cluster_leave(dsm_cluster *cluster) {
+  dsm_service_stop(cluster);
+  dsm_lifetime_leave(cluster);
+  dsm_cluster_unref(cluster);
+}
+
+static void drop(dsm_cluster *cluster, uint64_t references) {
+  if (atomic_fetch_sub_explicit(&cluster->references, references, memory_order_acq_rel) !=
+      references)
+    return;
   dsm_service_stop(cluster);
   if (cluster->space.participant != DSM_NOBODY && !dsm_cluster_forked(cluster)) {
     dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
     dsm_registry_leave(&call);
   }
   unmap(cluster);
+}
+
+void dsm_cluster_unref(dsm_cluster *cluster) {
+  drop(cluster, 1);
+}
+
+void dsm_cluster_exit(dsm_cluster *cluster) {
+  drop(cluster, INSIDE);
 }

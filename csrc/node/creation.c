@@ -3,15 +3,18 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "../array/array_directory.h"
 #include "../base/crash.h"
 #include "../mem/arena.h"
 #include "../mem/decision.h"
-#include "../store/array_directory.h"
-#include "../store/stripe.h"
+#include "../stripe/stripe.h"
+#include "../transaction/commit_slot.h"
+#include "../sync/sync_names.h"
 #include "balance.h"
-#include "birth.h"
+#include "node_lifecycle.h"
 #include "cluster.h"
 #include "event.h"
+#include "lifetime.h"
 #include "registry.h"
 
 #define HEARTBEAT_MS 100u
@@ -35,38 +38,69 @@ static dsm_status init_locks(const dsm_space *space) {
   return dsm_decision_init(space);
 }
 
-static dsm_status create_control(dsm_call *call, const dsm_config_shm *config) {
+/* What is needed to look, to save, to delete and to stop, also when nothing is left (I-9). */
+static dsm_status reserve(dsm_call *call) {
+  const dsm_space *space = call->space;
+  const dsm_layout *layout = &space->layout;
+  struct {
+    uint64_t offset, bytes;
+  } areas[] = {
+      {layout->pins, (uint64_t)DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK * 8},
+      {layout->snapshot, sizeof(dsm_snapshot_shm)},
+      {layout->snapshot_stripes, (uint64_t)space->stripe_count * sizeof(dsm_snapshot_stripe_shm)},
+      {layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8}};
+  for (unsigned i = 0; i < sizeof areas / sizeof *areas; i++)
+    DSM_TRY(store_full(call, dsm_os_segment_back(&space->control, areas[i].offset, areas[i].bytes),
+                       -1, areas[i].bytes));
+  dsm_status status = dsm_commit_slot_reserve(call);
+  return status == DSM_STORE_FULL ? store_full(call, status, -1, sizeof(dsm_decision_shm)) : status;
+}
+
+static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
+                                 const dsm_options *options) {
   dsm_space *space = call->space;
   dsm_control_shm *control = dsm_space_control(space);
   DSM_TRY(store_full(call, dsm_os_segment_back(&space->control, 0, space->layout.region_counts), -1,
                      space->layout.region_counts));
-  uint64_t mailbox_bytes =
-      offsetof(dsm_mailboxes_shm, nodes) + (uint64_t)space->node_count * sizeof(dsm_mailbox_shm);
+  uint64_t mailbox_bytes = offsetof(dsm_mailboxes_shm, boxes);
   DSM_TRY(store_full(call,
                      dsm_os_segment_back(&space->control, space->layout.mailboxes, mailbox_bytes),
                      -1, mailbox_bytes));
-  DSM_TRY(store_full(call,
-                     dsm_os_segment_back(&space->control, space->layout.cut, sizeof(dsm_cut_shm)),
-                     -1, sizeof(dsm_cut_shm)));
   control->layout_version = DSM_LAYOUT_VERSION;
   control->word_bytes = sizeof(void *);
   control->config = *config;
   control->config_check = dsm_config_checksum(config);
-  dsm_store_relaxed_u32(&control->detached, DSM_OWNED);
+  dsm_store_relaxed_u32(&control->detached, options->ownerless ? DSM_DETACHED : DSM_OWNED);
+  dsm_lifetime_init(space, options->ownerless ? options->linger_ms : DSM_LINGER_SERVED);
   dsm_store_relaxed_u64(&control->epoch, 1);
   dsm_store_relaxed_u64(
       &control->region_count,
       dsm_seal(0, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &control->region_count)));
-  dsm_store_relaxed_u64(
-      &control->sync_count,
-      dsm_seal(0, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &control->sync_count)));
+  dsm_sync_names_init(space);
   dsm_array_directory_init(space);
   dsm_nodes_init(space, config->node_count);
   DSM_TRY(init_locks(space));
+  DSM_TRY(reserve(call));
   return dsm_balance_first_routes(space);
 }
 
-static dsm_status create(dsm_call *call, const dsm_config_shm *config) {
+/* Of a former cluster, whose control segment has no name any more. A sweeper may hold one for some
+ * microseconds. */
+static dsm_status sweep_nodes(dsm_call *call, const char *cluster) {
+  char name[DSM_SEGMENT_NAME_BYTES];
+  for (int node = 0; node < (int)DSM_NODES_MAX; node++) {
+    bool alone, removed = false;
+    dsm_segment_name(name, cluster, node);
+    while (!removed && dsm_os_segment_alone(name, &alone) != DSM_NO_CLUSTER) {
+      if (!alone) return dsm_fail(call, DSM_EXISTS, "presence lock is held", node, -1, 0, 0);
+      dsm_os_segment_sweep(name, &removed);
+    }
+    DSM_CRASH_POINT("create.swept");
+  }
+  return DSM_OK;
+}
+
+static dsm_status create(dsm_call *call, const dsm_config_shm *config, const dsm_options *options) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = call->space;
   dsm_status status = dsm_layout_compute(config, &space->layout);
@@ -80,12 +114,17 @@ static dsm_status create(dsm_call *call, const dsm_config_shm *config) {
   space->node_count = config->node_count;
   space->replicas = config->replicas;
   dsm_segment_name(name, config->name, -1);
-  DSM_TRY(dsm_os_segment_create(name, space->layout.control_bytes, &space->control));
+  status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_MAKING_MAGIC, true,
+                                 &space->control);
+  if (status == DSM_EXISTS) return DSM_RETRY; /* somebody was faster, and is at it */
+  DSM_TRY(store_full(call, status, -1, DSM_PAGE_BYTES));
   DSM_CRASH_POINT("create.control");
-  DSM_TRY(create_control(call, config));
+  DSM_TRY(sweep_nodes(call, config->name));
+  DSM_TRY(create_control(call, config, options));
   for (uint32_t node = 0; node < space->node_count; node++) DSM_TRY(dsm_node_make(call, node, 1));
   DSM_TRY(dsm_nodes_follow(call));
-  DSM_TRY(dsm_registry_join(call, DSM_PARTICIPANT_OWNER, -1, &space->participant));
+  dsm_participant_kind kind = options->ownerless ? DSM_PARTICIPANT_CLIENT : DSM_PARTICIPANT_OWNER;
+  DSM_TRY(dsm_registry_join(call, kind, -1, &space->participant));
   dsm_control_shm *control = dsm_space_control(space);
   dsm_store_release_u32(&control->state, DSM_STATE_RUNNING);
   DSM_CRASH_POINT("create.filled");
@@ -95,22 +134,8 @@ static dsm_status create(dsm_call *call, const dsm_config_shm *config) {
 void dsm_cluster_reveal(dsm_cluster *cluster) {
   dsm_control_shm *control = dsm_space_control(&cluster->space);
   dsm_store_release_u64((dsm_atomic_u64 *)(void *)&control->magic, DSM_CONTROL_MAGIC);
-}
-
-/* Removes what a killed cluster of that name left; DSM_EXISTS if somebody is attached to it. */
-static dsm_status make_way(dsm_call *call, const char *cluster) {
-  char name[DSM_SEGMENT_NAME_BYTES];
-  bool alone, removed;
-  dsm_segment_name(name, cluster, -1);
-  dsm_status status = dsm_os_segment_alone(name, &alone);
-  if (status == DSM_OK && !alone)
-    return dsm_fail(call, DSM_EXISTS, "presence lock is held", -1, -1, 0, 0);
-  for (int node = -1; node < (int)DSM_NODES_MAX; node++) {
-    dsm_segment_name(name, cluster, node);
-    dsm_os_segment_sweep(name, &removed);
-    DSM_CRASH_POINT("create.swept");
-  }
-  return DSM_OK;
+  DSM_CRASH_POINT("create.revealed");
+  dsm_lifetime_begin(cluster);
 }
 
 static void configure(dsm_config_shm *config, const dsm_options *options) {
@@ -131,13 +156,19 @@ static void configure(dsm_config_shm *config, const dsm_options *options) {
     config->detection = (dsm_detection_shm){.heartbeat_ms = HEARTBEAT_MS,
                                             .suspect_ms = SUSPECT_MS,
                                             .timeout_ms = TIMEOUT_MS,
-                                            .recovery = DSM_RECOVERY_ADOPT};
+                                            .recovery = DSM_ON_DEATH_TAKEOVER};
   strncpy(config->name, options->name, sizeof config->name - 1);
 }
 
+/* Removes what we have made, and nothing else that has such a name. */
 static void destroy(dsm_cluster *cluster, const char *name) {
+  char segment[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = &cluster->space;
-  if (space->control.base) dsm_cluster_unlink(name);
+  for (int node = DSM_NODES_MAX - 1; node >= -1; node--) {
+    const dsm_os_segment *made = &space->segments[1 + node];
+    dsm_segment_name(segment, name, node);
+    if (made->base) dsm_os_segment_unlink_own(segment, made);
+  }
   dsm_nodes_close(space);
   dsm_os_segment_close(&space->control);
   dsm_os_fork_flag_close(cluster->fork_flag);
@@ -149,13 +180,15 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
   dsm_cluster *cluster = calloc(1, sizeof *cluster);
   if (!cluster) return DSM_OS;
   cluster->space.participant = DSM_NOBODY;
+  cluster->heir = -1;
   dsm_call call = dsm_call_make(&cluster->space, 0);
   dsm_config_shm config;
   configure(&config, options);
-  dsm_status status = make_way(&call, config.name);
-  if (status == DSM_OK) {
+  dsm_status status = dsm_cluster_clear(config.name, DSM_CLEAR_UNUSED);
+  if (status == DSM_EXISTS) dsm_fail(&call, status, "presence lock is held", -1, -1, 0, 0);
+  if (status == DSM_OK || status == DSM_NO_CLUSTER) {
     cluster->fork_flag = dsm_os_fork_flag_open();
-    status = cluster->fork_flag ? create(&call, &config) : DSM_OS;
+    status = cluster->fork_flag ? create(&call, &config, options) : DSM_OS;
   }
   if (status != DSM_OK) {
     *fault = call.fault;
@@ -163,7 +196,7 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
     return status;
   }
   memcpy(cluster->name, config.name, sizeof cluster->name);
-  dsm_store_relaxed_u32(&cluster->references, 1);
+  dsm_store_relaxed_u64(&cluster->references, 1);
   if (!options->hash_seed) dsm_cluster_reveal(cluster);
   *out = cluster;
   return DSM_OK;

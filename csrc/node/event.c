@@ -107,7 +107,7 @@ static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
   DSM_CRASH_POINT("event.published");
   note_fact(space, event);
   DSM_CRASH_POINT("event.noted");
-  dsm_fetch_add_relaxed_u32(&events->bell, 1);
+  dsm_fetch_add_relaxed_u32(&events->wakeup, 1);
 }
 
 dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
@@ -124,7 +124,7 @@ dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
     post_locked(call, event, head + 1);
   dsm_lock_drop(&events->lock);
   /* Also when nothing was posted: whoever recorded it may have been killed before it rang. */
-  if (event->sequence || must_repair) dsm_os_word_wake(&events->bell, INT32_MAX);
+  if (event->sequence || must_repair) dsm_os_word_wake(&events->wakeup, INT32_MAX);
   return DSM_OK;
 }
 
@@ -138,6 +138,6 @@ dsm_event_outcome dsm_event_read(const dsm_space *space, uint64_t sequence, dsm_
 
 void dsm_event_wait(const dsm_space *space, uint64_t sequence, uint32_t wait_us) {
   const dsm_events_shm *events = dsm_space_events(space);
-  uint32_t seen = dsm_load_acquire_u32(&events->bell);
-  if (dsm_event_latest(space) == sequence) dsm_os_word_wait(&events->bell, seen, wait_us);
+  uint32_t seen = dsm_load_acquire_u32(&events->wakeup);
+  if (dsm_event_latest(space) == sequence) dsm_os_word_wait(&events->wakeup, seen, wait_us);
 }

@@ -11,10 +11,10 @@
  *   I  readers may look at the latest DSM_EVENTS_MAX - 1 records; who is slower is told that it
  *      missed some, and how many follows from the sequences
  *
- * operation        by           blocks            killed
- * dsm_event_post   any process  ≤ call->wait_ms   the record is in with its fact, or not at all
- * dsm_event_read   any process  no                –
- * dsm_event_wait   any process  ≤ wait_us         –
+ * operation       by           blocks           killed
+ * dsm_event_post  any process  ≤ call->wait_ms  the record is in with its fact, or not at all
+ * dsm_event_read  any process  no               –
+ * dsm_event_wait  any process  ≤ wait_us        –
  */
 #ifndef DSM_NODE_EVENT_H
 #define DSM_NODE_EVENT_H
@@ -30,7 +30,7 @@ typedef enum dsm_event_kind {
   DSM_EVENT_REPAIRED = 6,  /* what it held was repaired: `amount` locks */
   DSM_EVENT_EXITED = 7,    /* its parent learned how it had ended: `status` */
   DSM_EVENT_REPLACED =
-      8, /* the next incarnation serves: `incarnation`, `pid`, `recovery_ns`, parts mended */
+      8, /* the next incarnation serves: `incarnation`, `pid`, `recovery_ns`, parts repaired */
   DSM_EVENT_CLIENT_DEAD = 9,
   DSM_EVENT_OWNER_DEAD = 10,
   DSM_EVENT_DRAINING = 11,     /* a node is being removed */
@@ -42,15 +42,15 @@ typedef enum dsm_event_kind {
   DSM_EVENT_REBALANCE_DONE = 17,  /* `amount` stripes, `bytes` */
   DSM_EVENT_CHECKPOINT_DONE = 18, /* `amount` objects, `bytes` */
   DSM_EVENT_DAMAGE_FOUND = 19,    /* `amount` objects that did not verify */
-  DSM_EVENT_DAMAGE_MENDED = 20,   /* `amount` objects taken from a replica */
-  DSM_EVENT_FILLED = 21,   /* `amount` lost objects of `stripes` stripes came from a checkpoint */
-  DSM_EVENT_UNFILLED = 22, /* … could not come from it; they stay lost */
-  DSM_EVENT_ARRAY_MENDED = 23, /* `amount` copies of arrays were made anew */
-  DSM_EVENT_ARRAY_LOST = 24,   /* no copy is left of `amount` arrays */
+  DSM_EVENT_DAMAGE_REPAIRED = 20, /* `amount` objects taken from a replica */
+  DSM_EVENT_FILLED = 21, /* `amount` lost objects of `stripes` stripes came from a checkpoint */
+  DSM_EVENT_ARRAY_REPAIRED = 23, /* `amount` copies of arrays were made anew */
+  DSM_EVENT_ARRAY_LOST = 24,     /* no copy is left of `amount` arrays */
   DSM_EVENT_KIND_END
 } dsm_event_kind;
 
-/* What makes a record unique, beside its subject. Values grow: an incarnation, a build, an epoch.
+/* What makes a record unique, beside its subject. Values grow: an incarnation, a segment number, an
+ * epoch.
  */
 typedef enum dsm_fact {
   DSM_FACT_NONE = 0,      /* recorded as often as posted */
@@ -61,9 +61,9 @@ typedef enum dsm_fact {
   DSM_FACT_EXIT = 5,      /* by participant: incarnation */
   DSM_FACT_SERVING = 6,   /* by participant: incarnation */
   DSM_FACT_DRAINING = 7,  /* by node: epoch */
-  DSM_FACT_LEFT = 8,      /* by node: build */
-  DSM_FACT_LOST = 9,      /* by node: build that was lost */
-  DSM_FACT_REBUILD = 10,  /* by node: build << 1, | 1 when done */
+  DSM_FACT_LEFT = 8,      /* by node: segment number */
+  DSM_FACT_LOST = 9,      /* by node: segment number that was lost */
+  DSM_FACT_REBUILD = 10,  /* by node: segment number << 1, | 1 when done */
   DSM_FACT_REBALANCE = 11 /* by 0: epoch << 1, | 1 when done */
 } dsm_fact;
 _Static_assert(DSM_FACT_REBALANCE < DSM_FACTS_MAX, "facts fit their table");
@@ -75,6 +75,7 @@ typedef enum dsm_finding {
   DSM_FINDING_PARENT = 3,    /* who started it ended it: a task's time-out, a vain start */
   DSM_FINDING_CHECKSUM = 4,  /* bytes did not verify */
   DSM_FINDING_INJECTED = 5,  /* cluster.faults did it */
+  DSM_FINDING_RESTART = 6,   /* it was asked to make room for a new process */
 } dsm_finding;
 
 /* A record as it is posted and read. Zero what does not apply; node -1 for no node. */

@@ -5,11 +5,12 @@
 #include "../mem/arena.h"
 #include "../mem/headers.h"
 #include "../mem/lock.h"
-#include "../store/heal.h"
-#include "../store/move.h"
-#include "birth.h"
+#include "../object/move.h"
+#include "../repair/repair.h"
+#include "node_lifecycle.h"
 #include "event.h"
 #include "registry.h"
+#include "../object/repair.h"
 
 #define STEPS_MAX 1000000u /* of one stripe's move */
 
@@ -17,8 +18,8 @@ static bool damaged(dsm_call *call, unsigned node, bool deep) {
   const dsm_space *space = call->space;
   dsm_node_shm *header = dsm_space_node(space, node);
   if (dsm_os_segment_truncated(&space->nodes[node])) return true;
-  if (!dsm_headers_node_holds(space, header, node) &&
-      !dsm_headers_node_restore(space, header, node, space->builds[node]))
+  if (!dsm_headers_node_valid(space, header, node) &&
+      !dsm_headers_node_restore(space, header, node, space->segment_numbers[node]))
     return true;
   if (!deep) return false;
   dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
@@ -31,8 +32,8 @@ static bool damaged(dsm_call *call, unsigned node, bool deep) {
 /* The process of this incarnation has ended, and the segment is still the one that it had. */
 static bool asked(const dsm_space *space, unsigned node) {
   uint64_t dead = dsm_event_known(space, DSM_FACT_DEATH, 1 + node);
-  return space->config.detection.recovery == DSM_RECOVERY_REBUILD &&
-         dead > dsm_load_relaxed_u64(&dsm_space_recovery(space)->scrubs[node].rebuilt) &&
+  return space->config.detection.recovery == DSM_ON_DEATH_REBUILD &&
+         dead > dsm_load_relaxed_u64(&dsm_space_repair_counts(space)->scrubs[node].rebuilt) &&
          (dsm_load_relaxed_u32(&dsm_space_participant(space, 1 + node)->incarnation) != dead ||
           dsm_registry_ended(space, 1 + node));
 }
@@ -42,11 +43,11 @@ dsm_loss dsm_loss_look(dsm_call *call, unsigned node, bool deep) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_node_entry entry;
   if (!dsm_space_present(space, node) || dsm_nodes_read(call, node, &entry) != DSM_OK ||
-      entry.state != DSM_NODE_UP || entry.build != space->builds[node])
+      entry.state != DSM_NODE_UP || entry.segment_number != space->segment_numbers[node])
     return DSM_LOSS_NONE;
   if (damaged(call, node, deep)) return DSM_LOSS_DAMAGED;
   dsm_segment_name(name, space->config.name, (int)node);
-  if (!dsm_os_segment_named(name, &space->nodes[node])) return DSM_LOSS_UNNAMED;
+  if (dsm_os_segment_named(name, &space->nodes[node]) == DSM_NO_CLUSTER) return DSM_LOSS_UNNAMED;
   return asked(space, node) ? DSM_LOSS_ASKED : DSM_LOSS_NONE;
 }
 
@@ -94,7 +95,7 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
   if (loss != DSM_LOSS_UNNAMED && (kept == 0 || loss == DSM_LOSS_ASKED)) {
     /* What can be found there is; the loss of the rest is noted. */
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
-    if (dsm_heal(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
+    if (dsm_stripe_repair(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
   }
   dsm_move move;
   bool arrived = false, sole = kept == 0 && loss != DSM_LOSS_UNNAMED;
@@ -153,7 +154,7 @@ static dsm_status call_helper(dsm_call *call, unsigned node, uint64_t lost) {
   unsigned other;
   for (other = 0; other < call->space->node_count; other++)
     if (takes_stripes(call, other, lost | 1ull << node)) return DSM_OK;
-  DSM_TRY(dsm_node_lend(call, &other));
+  DSM_TRY(dsm_node_add_temporary(call, &other));
   DSM_CRASH_POINT("rebuild.helped");
   return dsm_nodes_follow(call);
 }
@@ -161,35 +162,37 @@ static dsm_status call_helper(dsm_call *call, unsigned node, uint64_t lost) {
 void dsm_rebuild_dismiss(dsm_call *call) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
-    if (dsm_nodes_read(call, node, &entry) != DSM_OK || entry.state != DSM_NODE_UP || !entry.lent)
+    if (dsm_nodes_read(call, node, &entry) != DSM_OK || entry.state != DSM_NODE_UP ||
+        !entry.temporary)
       continue;
-    dsm_node_return(call, node); /* or at the next look */
+    dsm_node_remove_temporary(call, node); /* or at the next look */
     DSM_CRASH_POINT("rebuild.dismissed");
   }
 }
 
 dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss) {
   dsm_space *space = call->space;
-  dsm_scrub_shm *record = &dsm_space_recovery(space)->scrubs[node];
+  dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   dsm_lock_shm *journal = &dsm_space_balance(space)->lock;
-  uint64_t build = space->builds[node], began_ns = dsm_os_monotonic_ns();
+  uint64_t segment_number = space->segment_numbers[node], began_ns = dsm_os_monotonic_ns();
   uint64_t dead = dsm_event_known(space, DSM_FACT_DEATH, 1 + node);
   dsm_event done = {0};
   dsm_os_segment old;
   bool must_repair;
-  tell(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, build, node, &done);
+  DSM_TRY(dsm_nodes_whole(call));
+  tell(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
   uint64_t lost = lost_nodes(call, node, loss);
   DSM_TRY(call_helper(call, node, lost));
   DSM_TRY(dsm_lock_take(call, journal, &must_repair));
   if (must_repair) dsm_lock_repaired(journal, DSM_OK);
-  tell(call, DSM_EVENT_REBUILD_STARTED, DSM_FACT_REBUILD, build << 1, node, &done);
+  tell(call, DSM_EVENT_REBUILD_STARTED, DSM_FACT_REBUILD, segment_number << 1, node, &done);
   dsm_status status = rebuild(call, node, loss, lost, &done, &old);
   dsm_lock_drop(journal);
   DSM_TRY(status);
   dsm_store_release_u64(&record->rebuilt, dead);
   dsm_fetch_add_relaxed_u64(&record->rebuilds, 1);
   done.recovery_ns = dsm_os_monotonic_ns() - began_ns;
-  tell(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, build << 1 | 1, node, &done);
+  tell(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, segment_number << 1 | 1, node, &done);
   dsm_node_give_back(call, node, &old);
   return DSM_OK;
 }

@@ -1,18 +1,19 @@
 /* A node's segment that is lost, and another one in its place.
  *
- *   lost      its name is gone or means another file; or what lies in it cannot be mended in place,
- *             since the chain of its arena's runs is broken (zeroed, or damaged at large); or its
- *             process has died and the cluster was made with recovery "rebuild"
+ *   lost      its name is gone or means another file; or what lies in it cannot be repaired in
+ *             place, since the chain of its arena's runs is broken (zeroed, or damaged at large);
+ *             or its process has died and the cluster was made with recovery "rebuild"
  *   vacate    stripe by stripe, whatever route names the node is moved to others, from the best
  *             replica: an unlinked segment is a source like any other, a damaged one is none. If
  *             no whole node is left to take its place, that ends with the move; if none is left at
  *             all, as in a cluster of one, a node is made for the time being
- *   replace   no route names it: a new file, a new build; every process maps it by the epoch
+ *   replace   no route names it: a new file, a new segment number; every process maps it by the
+ *             epoch
  *   return    whoever rebalances moves the stripes back (node/balance.h)
  *
  * All of it lies in shared memory: routes and node table say how far it has come, so whoever begins
  * anew goes on. The journal's lock of a rebalance keeps rebalancing away meanwhile.
- * The keeper's alone, in one thread.
+ * The coordinator's alone, in one thread.
  */
 #ifndef DSM_NODE_REBUILD_H
 #define DSM_NODE_REBUILD_H

@@ -1,12 +1,15 @@
 /* Regions: names, settings and sizes. */
 #include "registry.h"
 
+#include <stdio.h>
 #include <string.h>
 
 #include "../base/crash.h"
 #include "../mem/nodes.h"
-#include "../store/heal.h"
-#include "../store/region_record.h"
+#include "../mem/region_record.h"
+#include "../mem/room.h"
+#include "../repair/repair.h"
+#include "../object/repair.h"
 
 /* Index of the region of that name, or `count` if there is none. */
 static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, uint64_t count,
@@ -22,14 +25,17 @@ static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, ui
   return DSM_OK;
 }
 
-static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint32_t name_bytes,
-                         const dsm_region_settings *settings) {
+/* A record that nobody can see yet, and its counters. */
+static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32_t name_bytes,
+                       const dsm_region_settings *settings) {
   dsm_space *space = call->space;
   uint64_t bytes = (uint64_t)space->stripe_count * 8;
-  if (region >= DSM_REGIONS_MAX)
-    return dsm_fail(call, DSM_TOO_MANY, "regions of the cluster", -1, -1, DSM_REGIONS_MAX, 0);
+  if (region >= space->layout.region_max)
+    return dsm_fail(call, DSM_TOO_MANY, "regions of the cluster", -1, -1, space->layout.region_max,
+                    0);
   dsm_status status =
-      dsm_os_segment_back(&space->control, space->layout.region_counts + region * bytes, bytes);
+      dsm_room_take(call, &space->control, space->layout.region_counts + region * bytes, bytes);
+  if (status == DSM_OK) status = dsm_region_record_back(call, region);
   if (status == DSM_STORE_FULL)
     return dsm_fail(call, status, "no room for a region's counters", -1, -1, bytes, 0);
   DSM_TRY(status);
@@ -41,14 +47,38 @@ static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint
   dsm_region_shm *record = dsm_space_region(space, region);
   *record = (dsm_region_shm){.replicas = settings->replicas,
                              .allow_pickle = settings->allow_pickle,
-                             .name_bytes = name_bytes};
+                             .name_bytes = name_bytes,
+                             .level = settings->level,
+                             .seat_count = settings->seat_count,
+                             .conflict = settings->conflict,
+                             .protocol = settings->protocol,
+                             .chooser_bytes = settings->chooser_bytes};
   memcpy(record->name, name, name_bytes);
+  memcpy(record->seat_nodes, settings->seat_nodes, sizeof record->seat_nodes);
+  memcpy(record->chooser, settings->chooser, sizeof record->chooser);
   record->check = dsm_region_checksum(record);
   dsm_region_record_copy(space, region);
   DSM_CRASH_POINT("region.filled");
+  return DSM_OK;
+}
+
+/* A replicated region comes with those behind it (replica/group.h): one for long records, and the
+ * copy of each seat. One store makes them all. */
+static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint32_t name_bytes,
+                         const dsm_region_settings *settings) {
+  const dsm_space *space = call->space;
+  dsm_region_settings own = {.replicas = settings->replicas, .allow_pickle = 1};
+  uint32_t behind = settings->level ? 1u + settings->seat_count : 0;
+  for (uint32_t i = behind; i > 0; i--) {
+    char hidden[DSM_REGION_NAME_BYTES] = {0}; /* names of our own regions begin with a zero */
+    int bytes = snprintf(hidden + 1, sizeof hidden - 1, "replica.%u.%u", region, i);
+    DSM_TRY(fill(call, region + i, hidden, (uint32_t)bytes + 1, &own));
+  }
+  DSM_TRY(fill(call, region, name, name_bytes, settings));
   dsm_atomic_u64 *count = &dsm_space_control(space)->region_count;
-  dsm_store_release_u64(count,
-                        dsm_seal(region + 1, dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
+  dsm_store_release_u64(
+      count, dsm_seal(region + 1 + behind, dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
+  if (settings->protocol) dsm_registry_wake(space); /* its members are to be driven */
   return DSM_OK;
 }
 
@@ -59,11 +89,20 @@ static dsm_status open_locked(dsm_call *call, const char *name, uint32_t name_by
   DSM_TRY(dsm_region_count(call, &count));
   DSM_TRY(find(call, name, name_bytes, count, region));
   if (*region == count) {
+    dsm_nodes_catch_up(call); /* every node is to have a copy of the record */
     *actual = *settings;
     return create(call, *region, name, name_bytes, settings);
   }
   const dsm_region_shm *record = dsm_space_region(call->space, *region);
-  *actual = (dsm_region_settings){record->replicas, record->allow_pickle};
+  *actual = (dsm_region_settings){.replicas = record->replicas,
+                                  .allow_pickle = record->allow_pickle,
+                                  .level = record->level,
+                                  .seat_count = record->seat_count,
+                                  .conflict = record->conflict,
+                                  .protocol = record->protocol,
+                                  .chooser_bytes = record->chooser_bytes};
+  memcpy(actual->seat_nodes, record->seat_nodes, sizeof actual->seat_nodes);
+  memcpy(actual->chooser, record->chooser, sizeof actual->chooser);
   if (match && actual->replicas != settings->replicas)
     return dsm_fail(call, DSM_USAGE, "replication_factor", -1, -1, settings->replicas,
                     actual->replicas);
@@ -86,7 +125,10 @@ dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes
 }
 
 bool dsm_region_name(const dsm_space *space, uint32_t region, char *name, uint32_t *name_bytes) {
-  const dsm_region_shm *record = region < DSM_REGIONS_MAX ? dsm_region_record(space, region) : NULL;
+  dsm_call call = dsm_call_make((dsm_space *)(uintptr_t)space, 0);
+  uint64_t count;
+  if (dsm_region_count(&call, &count) != DSM_OK || region >= count) return false;
+  const dsm_region_shm *record = dsm_region_record(space, region);
   if (!record) return false;
   memcpy(name, record->name, record->name_bytes);
   *name_bytes = record->name_bytes;
@@ -103,7 +145,7 @@ dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length) 
     uint64_t word = dsm_load_relaxed_u64(count), objects = dsm_unseal(word, locator, &ok);
     if (DSM_UNLIKELY(!ok)) {
       dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
-      dsm_heal(&own, stripe);
+      dsm_stripe_repair(&own, stripe);
       word = dsm_load_relaxed_u64(count);
       objects = dsm_unseal(word, locator, &ok);
     }

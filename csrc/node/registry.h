@@ -16,7 +16,7 @@
 dsm_status dsm_registry_join(dsm_call *call, dsm_participant_kind kind, int node,
                              uint32_t *participant);
 /* Fills a slot that fork preparation took with this process's identity. */
-void dsm_registry_adopt(dsm_space *space, uint32_t participant);
+dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant);
 /* Leaves: pins and slot are free afterwards. For this process only. */
 dsm_status dsm_registry_leave(dsm_call *call);
 
@@ -30,25 +30,30 @@ bool dsm_registry_ended(const dsm_space *space, uint32_t participant);
  * pins, frees its slot (a node's slot stays, as dead). *retired tells. Safe from many processes. */
 dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retired);
 
-/* The number of the door at which a service thread listens (os.h). */
-uint64_t dsm_registry_door(const dsm_space *space, uint32_t participant);
+/* The number of the wakeup socket at which a service thread listens (os.h). */
+uint64_t dsm_registry_wakeup_socket(const dsm_space *space, uint32_t participant);
 /* Wakes the service threads of all others: somebody has joined, or the cluster stops. */
-void dsm_registry_knock(const dsm_space *space);
+void dsm_registry_wake(const dsm_space *space);
 
 /* What a participant's slot says, for listings; every field may be stale by the time it is read. */
 typedef struct dsm_participant_info {
   uint32_t kind, incarnation, pid, node, ready, pins;
   uint64_t start_ticks, beat_ns;
   uint64_t died_ns; /* of the latest process that served; 0: none of this node has died */
+  uint32_t awaits[DSM_AWAITS_MAX]; /* 1 + index of objects of synchronisation; 0: nothing */
 } dsm_participant_info;
 
 /* False if the slot is free or the index is out of range. */
 bool dsm_participant_read(const dsm_space *space, uint32_t index, dsm_participant_info *out);
-/* Objects at a node: live slots of its subs, without a lock, as of about now. */
+/* Objects at a node: live slots of its copies, without a lock, as of about now. */
 uint64_t dsm_node_objects(const dsm_space *space, unsigned node);
 
 typedef struct dsm_region_settings {
   uint32_t replicas, allow_pickle;
+  uint8_t level, seat_count, conflict, chooser_bytes; /* as in dsm_region_shm */
+  uint8_t seat_nodes[DSM_SEATS_MAX];
+  uint8_t protocol;
+  char chooser[DSM_CHOOSER_BYTES];
 } dsm_region_settings;
 
 /* Opens or creates the region. DSM_USAGE with the other setting in the fault if they conflict. */

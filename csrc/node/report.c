@@ -23,13 +23,13 @@ static uint64_t since(uint64_t then_ns) {
 }
 
 static void find(const dsm_participant_shm *slot, uint64_t noticed_ns, dsm_event *event) {
-  uint32_t why = dsm_load_acquire_u32(&slot->struck_why);
+  uint32_t why = dsm_load_acquire_u32(&slot->killed_why);
   event->found = why ? why : DSM_FINDING_KERNEL;
   uint64_t from_ns = noticed_ns;
   if (why == DSM_FINDING_HEARTBEAT)
     from_ns = dsm_load_relaxed_u64(&slot->beat_ns);
   else if (why)
-    from_ns = dsm_load_relaxed_u64(&slot->struck_ns);
+    from_ns = dsm_load_relaxed_u64(&slot->killed_ns);
   event->detection_ns = since(from_ns);
 }
 
@@ -73,14 +73,14 @@ static bool told_left(const dsm_space *space, uint32_t node) {
   return false;
 }
 
-dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t build) {
+dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_number) {
   const dsm_space *space = call->space;
   const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   if (incarnation) dsm_report_death(call, 1 + node, incarnation, 0);
   if (told_left(space, node)) return DSM_OK;
   dsm_event event = made(space, DSM_EVENT_LEFT, DSM_FACT_LEFT, node, incarnation);
-  event.value = build;
+  event.value = segment_number;
   event.node = (int32_t)node;
   event.pid = 0;
   return dsm_event_post(call, &event);
@@ -113,7 +113,7 @@ dsm_status dsm_report_exit(dsm_call *call, uint32_t node, uint32_t pid, int32_t 
   return dsm_event_post(call, &event);
 }
 
-dsm_status dsm_report_serving(dsm_call *call, uint32_t mended) {
+dsm_status dsm_report_serving(dsm_call *call, uint32_t repaired) {
   uint32_t self = call->space->participant;
   const dsm_participant_shm *slot = dsm_space_participant(call->space, self);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
@@ -122,7 +122,7 @@ dsm_status dsm_report_serving(dsm_call *call, uint32_t mended) {
   dsm_event_kind kind = first ? DSM_EVENT_JOINED : DSM_EVENT_REPLACED;
   dsm_event event = made(call->space, kind, DSM_FACT_SERVING, self, incarnation);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
-  event.amount = mended;
+  event.amount = repaired;
   return dsm_event_post(call, &event);
 }
 
@@ -154,10 +154,10 @@ dsm_status dsm_report_fence(dsm_call *call, uint32_t participant, uint32_t incar
   return dsm_event_post(call, &event);
 }
 
-void dsm_report_strike(const dsm_space *space, uint32_t participant, dsm_finding why) {
+void dsm_report_kill(const dsm_space *space, uint32_t participant, dsm_finding why) {
   dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  dsm_store_relaxed_u64(&slot->struck_ns, dsm_os_monotonic_ns());
-  dsm_store_release_u32(&slot->struck_why, why);
+  dsm_store_relaxed_u64(&slot->killed_ns, dsm_os_monotonic_ns());
+  dsm_store_release_u32(&slot->killed_why, why);
 }
 
 /* Takes what a counter has grown by since it was last told, whoever tells it. */
@@ -178,12 +178,13 @@ static void tell(dsm_call *call, int node, dsm_event_kind kind, dsm_atomic_u64 *
   dsm_fetch_add_relaxed_u64(told, 0 - event.amount); /* for the next time */
 }
 
-void dsm_report_recovery(dsm_call *call, int node) {
-  dsm_recovery_shm *recovery = dsm_space_recovery(call->space);
-  tell(call, node, DSM_EVENT_DAMAGE_MENDED, &recovery->stripes_mended, &recovery->told_mended);
+void dsm_report_repairs(dsm_call *call, int node) {
+  dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);
+  tell(call, node, DSM_EVENT_DAMAGE_REPAIRED, &recovery->stripes_repaired,
+       &recovery->told_repaired);
   tell(call, node, DSM_EVENT_DAMAGE_FOUND, &recovery->objects_lost, &recovery->told_lost);
   dsm_array_directory_shm *arrays = dsm_space_arrays(call->space);
-  tell(call, node, DSM_EVENT_ARRAY_MENDED, &arrays->mended, &arrays->told_mended);
+  tell(call, node, DSM_EVENT_ARRAY_REPAIRED, &arrays->repaired, &arrays->told_repaired);
   tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->told_lost);
 }
 
@@ -197,11 +198,11 @@ static dsm_event of_checkpoint(int node, dsm_event_kind kind, uint32_t stripes) 
 
 dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                              uint64_t checkpoint, uint64_t checkpoint_ns) {
-  dsm_recovery_shm *recovery = dsm_space_recovery(call->space);
+  dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);
   dsm_event event = of_checkpoint(node, DSM_EVENT_FILLED, stripes);
   uint32_t before = dsm_load_relaxed_u32(&recovery->told_filled);
   uint32_t now = (uint32_t)dsm_load_relaxed_u64(&recovery->objects_filled);
-  dsm_report_recovery(call, node); /* the loss comes before what followed it */
+  dsm_report_repairs(call, node); /* the loss comes before what followed it */
   event.amount = now - before;
   event.bytes = bytes;
   event.checkpoint = checkpoint;
@@ -211,10 +212,4 @@ dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_
   if (status != DSM_OK)
     dsm_fetch_add_relaxed_u32(&recovery->told_filled, 0 - (uint32_t)event.amount);
   return status;
-}
-
-dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) {
-  dsm_event event = of_checkpoint(node, DSM_EVENT_UNFILLED, stripes);
-  dsm_report_recovery(call, node);
-  return dsm_event_post(call, &event);
 }

@@ -4,12 +4,14 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
-#include "caretaker.h"
-#include "duties.h"
-#include "keeper.h"
+#include "integrity_worker.h"
+#include "background_worker.h"
+#include "driver.h"
+#include "follower.h"
+#include "coordinator.h"
 #include "registry.h"
 #include "report.h"
-#include "starter.h"
+#include "spawner.h"
 
 #define POST_WAIT_MS 1u
 
@@ -20,9 +22,12 @@ struct dsm_service {
   bool told;
   uint64_t period_ns, look_at_ns;
   dsm_os_thread *thread;
-  dsm_duties *duties;
-  dsm_caretaker *caretaker;
-  dsm_peers *peers;
+  dsm_background_worker *worker;
+  dsm_integrity_worker *integrity;
+  dsm_follower *follower; /* of a node */
+  dsm_driver *drivers[2]; /* of a node, once there is an agreed region; [1]: in Python … */
+  uint64_t regions[2];    /* … which these are not */
+  dsm_liveness *liveness;
   dsm_watch watch;
 };
 
@@ -38,7 +43,7 @@ static void handle_death(void *context, uint32_t participant, uint32_t incarnati
   if (!dsm_cluster_stopping(self->cluster))
     dsm_report_death(&call, participant, incarnation, noticed_ns);
   DSM_CRASH_POINT("service.reported");
-  if (ending == DSM_ENDING_OVER) dsm_duties_bury(self->duties, participant);
+  if (ending == DSM_ENDING_OVER) dsm_background_worker_reap(self->worker, participant);
 }
 
 static void beat(struct dsm_service *self, uint64_t now_ns) {
@@ -52,24 +57,32 @@ static void look(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = brief(self);
   self->look_at_ns = now_ns + self->period_ns;
-  dsm_vigil_look(&self->cluster->vigil, space);
-  dsm_peers_look(self->peers, space, now_ns);
-  if (dsm_keeper_judges(space, self->peers))
-    dsm_keeper_judge(&call, self->peers, &self->watch);
+  dsm_header_guard_look(&self->cluster->guard, space);
+  dsm_liveness_look(self->liveness, space, now_ns);
+  if (dsm_node_coordinator_judges(space, self->liveness))
+    dsm_node_coordinator_judge(&call, self->liveness, &self->watch);
   else
-    dsm_keeper_hear(&call);
-  bool serves = dsm_keeper_serves(space, self->peers);
-  dsm_duties_tick(self->duties, serves);
-  dsm_caretaker_serves(self->caretaker, serves);
+    dsm_node_coordinator_hear(&call);
+  bool serves = dsm_node_coordinator_serves(space, self->liveness);
+  dsm_background_worker_tick(self->worker, serves);
+  dsm_integrity_worker_serves(self->integrity, serves);
 }
 
 static void replace(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   if (self->node < 0 || !dsm_cluster_running(self->cluster) ||
-      !dsm_keeper_serves(space, self->peers))
+      !dsm_node_coordinator_serves(space, self->liveness))
     return;
   dsm_call call = brief(self);
-  dsm_starter_replace(&call, self->cluster, now_ns);
+  dsm_spawner_replace(&call, self->cluster, now_ns);
+}
+
+/* Who makes an agreed region wakes us (registry.h). */
+static void drive(struct dsm_service *self) {
+  for (unsigned custom = 0; custom < 2; custom++)
+    if (self->node >= 0 && !self->drivers[custom] &&
+        dsm_driver_wanted(&self->cluster->space, custom, &self->regions[custom]))
+      self->drivers[custom] = dsm_driver_open(self->cluster, (unsigned)self->node, custom);
 }
 
 static bool wait_for_news(struct dsm_service *self) {
@@ -86,7 +99,7 @@ static bool dismissed(const struct dsm_service *self) {
   dsm_node_entry entry;
   if (self->node < 0 || dsm_nodes_read(&call, (unsigned)self->node, &entry) != DSM_OK) return false;
   return (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE) &&
-         dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind) == DSM_PARTICIPANT_DEAD;
+         dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind) != DSM_PARTICIPANT_OWNER;
 }
 
 static void run(void *argument) {
@@ -94,29 +107,32 @@ static void run(void *argument) {
   dsm_space *space = &self->cluster->space;
   dsm_os_thread_prompt();
   dsm_registry_lives(space, 0);
-  dsm_registry_knock(space);
+  dsm_registry_wake(space);
   do {
     uint64_t now_ns = dsm_os_monotonic_ns();
     beat(self, now_ns);
     dsm_watch_refresh(&self->watch, space, handle_death, self);
     if (now_ns >= self->look_at_ns) look(self, now_ns);
     replace(self, now_ns);
+    drive(self);
     if (!self->told && (dsm_cluster_stopping(self->cluster) || dismissed(self))) {
       self->told = true;
       dsm_os_event_set(self->stopping);
     }
     /* Our own Python may sleep at its mailbox: it is to see that there will be no more tasks. */
     if (self->told && self->node >= 0)
-      dsm_doorbell_ring(&dsm_space_mailboxes(space)->nodes[self->node].bell);
+      dsm_wakeup_signal(&dsm_space_mailboxes(space)->workers[self->node].wakeup);
   } while (wait_for_news(self));
   dsm_registry_rests(space, 0);
 }
 
 static void dispose(struct dsm_service *self) {
-  dsm_caretaker_close(self->caretaker);
-  dsm_duties_close(self->duties);
+  for (unsigned custom = 0; custom < 2; custom++) dsm_driver_close(self->drivers[custom]);
+  dsm_follower_close(self->follower);
+  dsm_integrity_worker_close(self->integrity);
+  dsm_background_worker_close(self->worker);
   dsm_watch_close(&self->watch);
-  dsm_peers_close(self->peers);
+  dsm_liveness_close(self->liveness);
   dsm_os_event_close(self->stopping);
   free(self);
 }
@@ -128,12 +144,15 @@ dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) {
   self->cluster = cluster;
   self->node = node;
   self->period_ns = (uint64_t)space->config.detection.heartbeat_ms * 1000000u;
-  self->peers = dsm_peers_open(space, dsm_os_monotonic_ns());
+  self->liveness = dsm_liveness_open(space, dsm_os_monotonic_ns());
   self->stopping = dsm_os_event_open();
   dsm_status status = dsm_watch_open(&self->watch, space);
-  self->duties = dsm_duties_open(cluster, node);
-  self->caretaker = dsm_caretaker_open(cluster, node);
-  if (!self->peers || self->stopping < 0 || !self->duties || !self->caretaker) status = DSM_OS;
+  self->worker = dsm_background_worker_open(cluster, node);
+  self->integrity = dsm_integrity_worker_open(cluster, node);
+  if (node >= 0) self->follower = dsm_follower_open(cluster);
+  if (!self->liveness || self->stopping < 0 || !self->worker || !self->integrity ||
+      (node >= 0 && !self->follower))
+    status = DSM_OS;
   /* From here on our silence means something, be it that the thread never comes to run. */
   if (status == DSM_OK) beat(self, dsm_os_monotonic_ns());
   if (status == DSM_OK) status = dsm_os_thread_start(run, self, &self->thread);

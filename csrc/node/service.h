@@ -2,13 +2,14 @@
  *
  * One native thread with all signals blocked; it never calls Python and never waits for longer than
  * a millisecond, so it beats while Python computes, whatever that computes. It is joined before
- * anything is unmapped. It sleeps on the pidfds of the other participants and on a door where who
- * joins knocks (watch.h), at most until the next beat.
+ * anything is unmapped. It sleeps on the pidfds of the other participants and on a wakeup socket
+ * where who joins wakes (watch.h), at most until the next beat.
  *
  *   beat                a store into our slot
- *   a process ended     recorded (report.h); the rest is for the second thread (duties.h)
- *   somebody is silent  judged (peers.h); the keeper acts on it (keeper.h)
- *   a node is missing   the keeper of an ownerless cluster starts it (starter.h); an owner's
+ *   a process ended     recorded (report.h); the rest is for the second thread
+ *   (background_worker.h) somebody is silent  judged (liveness.h); the coordinator acts on it
+ *   (coordinator.h) a node is missing   the coordinator of an ownerless cluster starts it
+ *   (spawner.h); an owner's
  *                       scheduler does so itself, since tasks depend on it
  */
 #ifndef DSM_NODE_SERVICE_H

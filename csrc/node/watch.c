@@ -4,7 +4,7 @@
 #include "registry.h"
 
 #define STOP_TAG DSM_PARTICIPANTS_MAX
-#define DOOR_TAG (DSM_PARTICIPANTS_MAX + 1)
+#define WAKEUP_TAG (DSM_PARTICIPANTS_MAX + 1)
 #define THREADS_TAG (DSM_PARTICIPANTS_MAX + 2)
 #define TAGS_MAX 64u
 
@@ -13,10 +13,10 @@ dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space) {
     watch->participants[i] = (dsm_watched){.descriptor = -1, .threads = {-1, -1}};
   watch->stop = dsm_os_event_open();
   watch->poller = dsm_os_poller_open();
-  /* Without a door, who joins is met at the next beat. */
-  watch->door = dsm_os_door_open(dsm_registry_door(space, space->participant));
+  /* Without a wakeup socket, who joins is met at the next beat. */
+  watch->wakeup = dsm_os_wakeup_socket_open(dsm_registry_wakeup_socket(space, space->participant));
   if (watch->stop < 0 || watch->poller < 0) return DSM_OS;
-  if (watch->door >= 0) dsm_os_poller_add(watch->poller, watch->door, DOOR_TAG);
+  if (watch->wakeup >= 0) dsm_os_poller_add(watch->poller, watch->wakeup, WAKEUP_TAG);
   return dsm_os_poller_add(watch->poller, watch->stop, STOP_TAG) ? DSM_OK : DSM_OS;
 }
 
@@ -34,7 +34,7 @@ static void let_go(dsm_watch *watch, uint32_t participant) {
 void dsm_watch_close(dsm_watch *watch) {
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX && watch->poller >= 0; i++) let_go(watch, i);
   dsm_os_poller_close(watch->poller);
-  dsm_os_door_close(watch->door);
+  dsm_os_wakeup_socket_close(watch->wakeup);
   dsm_os_event_close(watch->stop);
 }
 
@@ -46,10 +46,11 @@ static dsm_os_process process_of(const dsm_participant_shm *slot) {
 static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t participant) {
   dsm_watched *entry = &watch->participants[participant];
   dsm_os_process process = process_of(slot);
+  entry->process = process;
   entry->descriptor = dsm_os_process_watch(&process);
-  entry->over = entry->descriptor < 0;
-  if (entry->over || dsm_os_poller_add(watch->poller, entry->descriptor, participant)) return;
-  /* No room in the kernel: we look for ourselves at each beat. */
+  if (entry->descriptor >= 0 && dsm_os_poller_add(watch->poller, entry->descriptor, participant))
+    return;
+  /* It has ended, or no descriptor is left: then we look for ourselves at each beat. */
   dsm_os_process_unwatch(entry->descriptor);
   entry->descriptor = -1;
   entry->over = !dsm_os_process_alive(&process);
@@ -115,7 +116,7 @@ bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
   for (unsigned i = 0; i < count; i++) {
     uint32_t tag = tags[i];
     stop |= tag == STOP_TAG;
-    if (tag == DOOR_TAG) dsm_os_door_clear(watch->door);
+    if (tag == WAKEUP_TAG) dsm_os_wakeup_socket_clear(watch->wakeup);
     if (tag >= THREADS_TAG) handle_thread(watch, space, tag, tell, context, noticed_ns);
     if (tag >= DSM_PARTICIPANTS_MAX) continue;
     watch->participants[tag].over = true;

@@ -1,4 +1,4 @@
-/* The ends of processes: pidfds of the participants, and a door for those who join.
+/* The ends of processes: pidfds of the participants, and a wakeup socket for those who join.
  *
  * The kernel wakes the service thread at the end of any participant, at once and without false
  * alarms (I-6). Descriptors belong to one incarnation, whose end is told once; a slot that was
@@ -21,7 +21,8 @@
 
 typedef struct dsm_watched {
   uint32_t incarnation;
-  int descriptor;      /* of the process; -1: none */
+  int descriptor; /* of the process; -1: none */
+  dsm_os_process process;
   int threads[2];      /* descriptors of its service threads; -1: none */
   uint32_t numbers[2]; /* of those threads; 0: not known yet */
   bool over;           /* that incarnation's end was told */
@@ -29,7 +30,7 @@ typedef struct dsm_watched {
 
 typedef struct dsm_watch {
   dsm_watched participants[DSM_PARTICIPANTS_MAX];
-  int poller, door, stop;
+  int poller, wakeup, stop;
 } dsm_watch;
 
 typedef enum dsm_ending {
@@ -46,7 +47,7 @@ void dsm_watch_close(dsm_watch *watch);
 /* Begins to watch who has joined since, and tells of who is dead by then. */
 void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *tell,
                        void *context);
-/* Waits for an end or a knock, at most wait_ms. False once the event `stop` is set. */
+/* Waits for an end or a wake, at most wait_ms. False once the event `stop` is set. */
 bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
                     dsm_watch_death *tell, void *context);
 

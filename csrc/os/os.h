@@ -5,10 +5,15 @@
  *
  *   segments    named shared memory of full reserved size; backed before use (I-9); mode 0600
  *   presence    a shared file lock on a segment, held for life; the exclusive one is the sweeper's
+ *   claims      locks by number on a mapping of a segment, shared or sole, which end with it
  *   mutex       process-shared and robust: the death of the owner is reported to the next one
  *   words       waiting for a word of a segment to change; a wake can be lost, so waits are sliced
  *   processes   identity is (pid, start time), so that a reused pid is told from the old one
  *   fork        a flag that is 1 in the process that opened it and 0 in its forked children
+ *
+ *   I  "it is not there", "it is dead", "it was cut" are said only when the kernel has said so. A
+ *      call that fails for want of descriptors, memory or permission, or is interrupted, tells
+ *      nothing about anybody else: DSM_OS, or the answer after which nothing is taken from anybody
  */
 #ifndef DSM_OS_OS_H
 #define DSM_OS_OS_H
@@ -28,26 +33,44 @@ typedef struct dsm_os_process {
 typedef struct dsm_os_segment {
   uint8_t *base;
   uint64_t bytes;
+  uint64_t file; /* identity of what the handle meant: the program may have closed it */
   int handle;
 } dsm_os_segment;
 
-/* Creates a segment of zero bytes, maps it, and takes the shared presence lock. DSM_EXISTS. */
-dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, dsm_os_segment *out);
-/* Maps an existing segment and takes the shared presence lock. DSM_NO_CLUSTER, DSM_CORRUPT. */
+/* Creates a segment of zero bytes and maps it. When its name appears we are present, its first word
+ * is `mark`, and, if wanted, we have the sole claim 0 on it. DSM_EXISTS, DSM_STORE_FULL. */
+dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool sole,
+                                 dsm_os_segment *out);
+/* Maps an existing segment and takes the shared presence lock. DSM_NO_CLUSTER if there is none of
+ * that name; DSM_CORRUPT if it was cut to nothing; DSM_OS. */
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out);
 void dsm_os_segment_close(dsm_os_segment *segment);
+
+typedef enum dsm_os_claim { DSM_OS_FREE, DSM_OS_SHARED, DSM_OS_SOLE } dsm_os_claim;
+/* Changes this mapping's claim at one instant. False, and nothing is changed, if another mapping's
+ * is in the way. Forked children share the mapping's claims, until they have an heir's. */
+bool dsm_os_segment_claim(const dsm_os_segment *segment, uint32_t number, dsm_os_claim claim);
+/* Whether another mapping has that claim; true if it cannot be told. */
+bool dsm_os_segment_claimed(const dsm_os_segment *segment, uint32_t number);
+/* Before a fork: an heir, a second presence with the shared claim, for the child; -1 if there can
+ * be none. Afterwards the child inherits: it puts the heir in the place of what it shares; the
+ * parent closes it. */
+int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number);
+void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir);
+void dsm_os_heir_close(int heir);
 dsm_status dsm_os_segment_unlink(const char *name);
 /* Gives the segment one more name. DSM_NO_CLUSTER if it has none any more, DSM_EXISTS. */
 dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name);
-/* Maps the segment that bore the name before it was unlinked, if that process still has it open:
- * DSM_NOT_FOUND if it has not, DSM_OS if we may not look. */
-dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process,
+/* Maps a segment that bore the name before it was unlinked, if that process still has it open; it
+ * may have several: `nth` counts from 0. DSM_NOT_FOUND if it has not, DSM_NOT_OWNER if we may not
+ * look, DSM_OS. */
+dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process, uint32_t nth,
                                  dsm_os_segment *out);
 /* A file that was cut gets this size again, with memory; what was cut is zero. Who has it mapped no
  * longer ends by touching it. DSM_STORE_FULL. */
 dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes);
-/* Size of the named segment's file; 0 if there is none. */
-uint64_t dsm_os_segment_size(const char *name);
+/* Size of the named segment's file. DSM_NO_CLUSTER if there is none; DSM_OS. */
+dsm_status dsm_os_segment_size(const char *name, uint64_t *bytes);
 /* The same, but only if the name still means this segment, and not a later one. */
 dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *segment);
 /* Takes memory for the range from the kernel, or fails with DSM_STORE_FULL and takes nothing. */
@@ -55,11 +78,18 @@ dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, u
 /* Gives the whole pages inside the range back to the kernel and zeroes what the range holds of its
  * first and last page. */
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
+/* Shows the range, which must not change meanwhile, in a place of its own, where the process may
+ * write and nobody else sees it: a page is copied by the first write to it. DSM_OS. */
+dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes,
+                               uint8_t **out);
+void dsm_os_private_close(uint8_t *start, uint64_t bytes);
 /* True if the file was cut below the mapped size: touching the rest would raise SIGBUS. */
 bool dsm_os_segment_truncated(const dsm_os_segment *segment);
-/* True if the name still means this segment: false once it was unlinked or replaced. */
-bool dsm_os_segment_named(const char *name, const dsm_os_segment *segment);
-/* DSM_OK and *alone if no other process holds the presence lock of the named segment. */
+/* DSM_OK if the name still means this segment, DSM_NO_CLUSTER once it was unlinked or replaced;
+ * DSM_OS. */
+dsm_status dsm_os_segment_named(const char *name, const dsm_os_segment *segment);
+/* DSM_OK and *alone if no other process holds the presence lock of the named segment.
+ * DSM_NO_CLUSTER if there is none; DSM_OS. */
 dsm_status dsm_os_segment_alone(const char *name, bool *alone);
 /* Unlinks the named segment if no process holds its presence lock; *removed tells. */
 dsm_status dsm_os_segment_sweep(const char *name, bool *removed);
@@ -89,7 +119,7 @@ void dsm_os_mutex_consistent(dsm_os_mutex_shm *mutex);
 void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex);
 /* Whether its bytes were damaged: nobody holds it, or it is of no kind. Then it is made what it
  * was, with an owner that died. One that a living thread may hold is left as it is. */
-bool dsm_os_mutex_mend(dsm_os_mutex_shm *mutex);
+bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex);
 
 /* Sleeps while the word holds `expected`, until a wake, at most wait_us microseconds; may return
  * early. Who changes the word wakes afterwards; the word tells what happened, the wake only when to
@@ -98,15 +128,20 @@ void dsm_os_word_wait(const dsm_atomic_u32 *word, uint32_t expected, uint32_t wa
 /* Wakes up to `waiters` threads of any process that sleep on the word. */
 void dsm_os_word_wake(const dsm_atomic_u32 *word, uint32_t waiters);
 
-void dsm_os_process_self(dsm_os_process *out);
-/* Identity of the process that has that pid now; start_ticks 0 if there is none. */
+/* DSM_OS if the kernel does not tell: nobody can join as a process that others would take for dead.
+ */
+dsm_status dsm_os_process_self(dsm_os_process *out);
+/* Identity of the process that has that pid now; start_ticks 0 if there is none, or unknown. */
 void dsm_os_process_of(uint32_t pid, dsm_os_process *out);
+/* False only if it has ended; true as well if it cannot be told. */
 bool dsm_os_process_alive(const dsm_os_process *process);
-/* The kernel's letter for its state: R, S, D, T (stopped), Z …; '?' if there is no such process. */
+/* The kernel's letter for its state: R, S, D, T (stopped), Z …; '?' if there is no such process, or
+ * if it cannot be told. For messages, and for sparing somebody; never for a verdict of death. */
 char dsm_os_process_state(const dsm_os_process *process);
 /* Identity of the pid namespace, since pids of two namespaces must not be compared. */
 uint64_t dsm_os_pid_namespace(void);
-/* A descriptor that becomes readable when the process ends, or -1. */
+/* A descriptor that becomes readable when the process ends; -1 if it has ended or cannot be
+ * watched, which dsm_os_process_alive tells. */
 int dsm_os_process_watch(const dsm_os_process *process);
 void dsm_os_process_unwatch(int descriptor);
 /* Asks the kernel to run this thread soon after it wakes, in exchange for short turns: for threads
@@ -124,27 +159,52 @@ typedef enum dsm_os_signal {
   DSM_OS_SIGNAL_KILL,     /* ends it, whatever it does */
   DSM_OS_SIGNAL_STOP,     /* it does nothing until … */
   DSM_OS_SIGNAL_CONTINUE, /* … this */
+  DSM_OS_SIGNAL_INTERRUPT,
 } dsm_os_signal;
 
 /* Signals the process that a descriptor watches, and never another that got its number. False if it
- * has ended or is not ours to signal. */
-bool dsm_os_process_signal(int descriptor, dsm_os_signal signal);
+ * has ended or is not ours to signal. To kill it kills the process group that it leads, too: the
+ * programs that it has started, unless they have a group or session of their own. */
+bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal);
 /* Starts a program that shares nothing with us: no descriptor but the null device, no signal mask,
  * a process group of its own. Lists end with NULL. It is our child, to be reaped. */
 dsm_status dsm_os_process_start(char *const *command, char *const *environment,
                                 dsm_os_process *out);
+/* The same as nobody's child, so that our process reaps nothing and gets no signal, and in a
+ * session of its own. As its descriptor DSM_OS_CLAIM_DESCRIPTOR the program has the sole claim
+ * `number` on the segment, until it closes that or ends. DSM_EXISTS, and nothing is started, if
+ * another process has that claim, or if by the time that we have it the word is not `expected` any
+ * more. */
+#define DSM_OS_CLAIM_DESCRIPTOR 3
+dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
+                                  const dsm_atomic_u32 *word, uint32_t expected,
+                                  char *const *command, char *const *environment);
 /* True if our child has ended; *status is its exit status, or minus the signal. */
 bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status);
 
-/* A door: others of this user knock, and who polls the descriptor looks. Nothing is left of it when
- * its process ends. -1 where there are none: then nobody is woken, and looks by himself. */
-int dsm_os_door_open(uint64_t number);
-void dsm_os_door_knock(const uint64_t *numbers, unsigned count);
-/* Takes back the knocks that have come. */
-void dsm_os_door_clear(int door);
-void dsm_os_door_close(int door);
+/* A wakeup socket: others of this user wake, and who polls the descriptor looks. Nothing is left of
+ * it when its process ends. -1 where there are none: then nobody is woken, and looks by himself. */
+int dsm_os_wakeup_socket_open(uint64_t number);
+void dsm_os_wakeup_socket_wake(const uint64_t *numbers, unsigned count);
+/* Takes back the wakes that have come. */
+void dsm_os_wakeup_socket_clear(int wakeup);
+void dsm_os_wakeup_socket_close(int wakeup);
+
+/* A pipe of messages: who made it reads, any process of this user writes. A message arrives whole
+ * or not at all, and nobody waits: one that finds no room is lost. Both ends are open here, so that
+ * writing never tells who lives; the pipe ends with this process. */
+#define DSM_OS_MESSAGE_BYTES 4096u
+bool dsm_os_pipe_open(int *reader, int *writer);
+/* The writing end of another's pipe, by the number that it has there; -1: it cannot be had. */
+int dsm_os_pipe_reach(const dsm_os_process *process, int writer);
+bool dsm_os_pipe_write(int writer, const void *message, size_t bytes);
+/* As many bytes as there are, at most `room`: messages end to end, the last one perhaps in part. */
+size_t dsm_os_pipe_read(int reader, void *bytes, size_t room);
+void dsm_os_pipe_close(int end);
 
 uint64_t dsm_os_monotonic_ns(void);
+/* What the same clock showed at most 10 ms ago, in a fifth of the time. */
+uint64_t dsm_os_recent_ns(void);
 uint64_t dsm_os_realtime_ns(void);
 uint64_t dsm_os_random_u64(void);
 void dsm_os_yield(void);

@@ -20,15 +20,19 @@
 #include <unistd.h>
 
 #include "../base/limits.h"
+#include "os_linux_file.h"
 
 #define SHM_FOLDER "/dev/shm"
 /* Never hand out the machine's last memory: the kernel would kill instead of refuse. */
 #define MEMORY_SPARE_BYTES (64ull << 20)
+#define SHM_SPARE_BYTES_MAX (1u << 20)
 #define PRESENCE_LOOKS 3
 #define PRESENCE_LOOK_US 1000
 
 /* The mapping begins at a multiple of a huge page, or none of it could be mapped by one. */
 static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
+  struct stat info;
+  if (fstat(descriptor, &info) < 0) return DSM_OS;
   uint8_t *room = mmap(NULL, bytes + DSM_HUGE_BYTES, PROT_NONE,
                        MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (room == MAP_FAILED) return DSM_OS;
@@ -43,19 +47,24 @@ static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment 
   if (aligned > room) munmap(room, (size_t)(aligned - room));
   munmap(end, (size_t)(room + bytes + DSM_HUGE_BYTES - end));
   madvise(base, bytes, MADV_DONTDUMP);
-  *out = (dsm_os_segment){.base = base, .bytes = bytes, .handle = descriptor};
+  *out =
+      (dsm_os_segment){.base = base, .bytes = bytes, .file = identity(&info), .handle = descriptor};
   return DSM_OK;
 }
 
-/* The name may have been swept between open and flock: true if it still means this file. */
-static bool still_named(int descriptor, const char *name) {
-  struct stat opened, named;
-  int other = shm_open(name, O_RDONLY | O_CLOEXEC, 0);
-  if (other < 0) return false;
-  bool same = fstat(descriptor, &opened) == 0 && fstat(other, &named) == 0 &&
-              opened.st_dev == named.st_dev && opened.st_ino == named.st_ino;
-  close(other);
-  return same;
+/* Takes no descriptor, so that it answers also where none is left. */
+static dsm_status stat_named(const char *name, struct stat *out) {
+  char path[512];
+  snprintf(path, sizeof path, SHM_FOLDER "%s", name);
+  if (stat(path, out) == 0) return DSM_OK;
+  return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
+}
+
+/* The name may have been swept between open and flock: DSM_OK if it still means this file. */
+static dsm_status still_named(uint64_t file, const char *name) {
+  struct stat named;
+  DSM_TRY(stat_named(name, &named));
+  return identity(&named) == file ? DSM_OK : DSM_NO_CLUSTER;
 }
 
 static int lock_shared(int descriptor) {
@@ -65,33 +74,55 @@ static int lock_shared(int descriptor) {
   return result;
 }
 
-/* A sweeper may find the new file before our presence lock is on it, and remove it: then the name
- * is free, or another's, and we begin again. */
-static dsm_status create_present(const char *name, int *descriptor) {
-  for (;;) {
-    *descriptor = shm_open(name, O_CREAT | O_EXCL | O_RDWR | O_CLOEXEC, 0600);
-    if (*descriptor < 0) return errno == EEXIST ? DSM_EXISTS : DSM_OS;
-    if (lock_shared(*descriptor) < 0) {
-      shm_unlink(name);
-      close(*descriptor);
-      return DSM_OS;
-    }
-    if (still_named(*descriptor, name)) return DSM_OK;
-    close(*descriptor);
-  }
+/* Without a name, so that nobody meets the file before our locks are on it. */
+static int create_nameless(uint64_t bytes) {
+  int descriptor = open(SHM_FOLDER, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
+  dsm_os_segment claimed = {.handle = descriptor};
+  if (descriptor < 0) return -1;
+  if (lock_shared(descriptor) == 0 && dsm_os_segment_claim(&claimed, 0, DSM_OS_SOLE) &&
+      ftruncate(descriptor, (off_t)bytes) == 0)
+    return descriptor;
+  int saved = errno;
+  close(descriptor);
+  errno = saved;
+  return -1;
 }
 
-dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, dsm_os_segment *out) {
-  int descriptor;
-  DSM_TRY(create_present(name, &descriptor));
+/* Others find a segment that lost its name by our descriptor, which must have been opened by it. */
+static bool reopen_by_name(const char *name, int *descriptor) {
+  int named = shm_open(name, O_RDWR | O_CLOEXEC, 0);
+  bool good = named >= 0 && lock_shared(named) == 0;
+  if (good) close(*descriptor);
+  if (good) *descriptor = named;
+  return good;
+}
+
+static dsm_status write_mark(const dsm_os_segment *file, uint64_t mark) {
+  if (mark == 0) return DSM_OK;
+  DSM_TRY(dsm_os_segment_back(file, 0, DSM_PAGE_BYTES));
+  return pwrite(file->handle, &mark, sizeof mark, 0) == (ssize_t)sizeof mark ? DSM_OK : DSM_OS;
+}
+
+dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool sole,
+                                 dsm_os_segment *out) {
+  int descriptor = create_nameless(bytes);
+  if (descriptor < 0) return DSM_OS;
+  struct stat info;
+  dsm_os_segment file = {.bytes = bytes, .handle = descriptor};
   dsm_status status = DSM_OS;
-  if (ftruncate(descriptor, (off_t)bytes) == 0) status = map_descriptor(descriptor, bytes, out);
-  if (status != DSM_OK) {
-    int saved = errno;
-    shm_unlink(name);
-    close(descriptor);
-    errno = saved;
+  if (fstat(descriptor, &info) == 0) {
+    file.file = identity(&info);
+    status = write_mark(&file, mark);
+    if (status == DSM_OK) status = dsm_os_segment_link(&file, name);
   }
+  bool named = status == DSM_OK;
+  if (named && !sole && !reopen_by_name(name, &descriptor)) status = DSM_OS;
+  if (status == DSM_OK) status = map_descriptor(descriptor, bytes, out);
+  if (status == DSM_OK) return DSM_OK;
+  int saved = errno;
+  if (named) shm_unlink(name);
+  close(descriptor);
+  errno = saved;
   return status;
 }
 
@@ -100,41 +131,51 @@ dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out) {
   if (descriptor < 0) return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
   struct stat info;
   dsm_status status = DSM_OS;
-  if (lock_shared(descriptor) == 0 && fstat(descriptor, &info) == 0) {
-    if (!still_named(descriptor, name))
-      status = DSM_NO_CLUSTER;
-    else if (info.st_size < (off_t)DSM_PAGE_BYTES)
-      status = DSM_CORRUPT;
-    else
-      status = map_descriptor(descriptor, (uint64_t)info.st_size, out);
-  }
+  if (lock_shared(descriptor) == 0 && fstat(descriptor, &info) == 0)
+    status = still_named(identity(&info), name);
+  if (status == DSM_OK)
+    status = info.st_size < (off_t)DSM_PAGE_BYTES
+                 ? DSM_CORRUPT
+                 : map_descriptor(descriptor, (uint64_t)info.st_size, out);
   if (status != DSM_OK) close(descriptor);
   return status;
 }
 
 void dsm_os_segment_close(dsm_os_segment *segment) {
+  struct stat info;
   if (segment->base) munmap(segment->base, segment->bytes);
-  if (segment->base && segment->handle >= 0) close(segment->handle);
+  if (segment->base && segment->handle >= 0 && ours(segment, &info)) close(segment->handle);
   *segment = (dsm_os_segment){.handle = -1};
 }
 
 dsm_status dsm_os_segment_unlink(const char *name) {
-  return shm_unlink(name) == 0 || errno == ENOENT ? DSM_OK : DSM_OS;
+  int before = errno; /* callers clean up with it before they tell why */
+  if (shm_unlink(name) < 0 && errno != ENOENT) return DSM_OS;
+  errno = before;
+  return DSM_OK;
 }
 
 dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name) {
   char from[64], to[512];
+  struct stat info;
+  if (!ours(segment, &info)) return DSM_OS;
   snprintf(from, sizeof from, "/proc/self/fd/%d", segment->handle);
   snprintf(to, sizeof to, SHM_FOLDER "%s", name);
   if (linkat(AT_FDCWD, from, AT_FDCWD, to, AT_SYMLINK_FOLLOW) == 0) return DSM_OK;
   return errno == ENOENT ? DSM_NO_CLUSTER : errno == EEXIST ? DSM_EXISTS : DSM_OS;
 }
 
+/* Why something of another process cannot be looked at. */
+static dsm_status unseen(void) {
+  if (errno == ENOENT || errno == ESRCH) return DSM_NOT_FOUND;
+  return errno == EACCES || errno == EPERM ? DSM_NOT_OWNER : DSM_OS;
+}
+
 /* The file behind one descriptor of another process, as a descriptor of ours. */
 static dsm_status borrow_descriptor(const char *path, dsm_os_segment *out) {
   struct stat info;
   int descriptor = open(path, O_RDWR | O_CLOEXEC);
-  if (descriptor < 0) return DSM_NOT_FOUND;
+  if (descriptor < 0) return unseen();
   dsm_status status = DSM_OS;
   if (lock_shared(descriptor) == 0 && fstat(descriptor, &info) == 0)
     status = info.st_size < (off_t)DSM_PAGE_BYTES
@@ -144,22 +185,23 @@ static dsm_status borrow_descriptor(const char *path, dsm_os_segment *out) {
   return status;
 }
 
-dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process,
+dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process, uint32_t nth,
                                  dsm_os_segment *out) {
   char folder[64], path[384], target[512], wanted[512];
   snprintf(folder, sizeof folder, "/proc/%u/fd", process->pid);
   snprintf(wanted, sizeof wanted, SHM_FOLDER "%s (deleted)", name);
   DIR *entries = opendir(folder);
-  if (!entries) return dsm_os_process_alive(process) ? DSM_OS : DSM_NOT_FOUND;
+  if (!entries) return unseen();
   dsm_status status = DSM_NOT_FOUND;
   const struct dirent *entry;
-  while (status == DSM_NOT_FOUND && (entry = readdir(entries))) {
+  while (status == DSM_NOT_FOUND && (errno = 0, entry = readdir(entries))) {
     snprintf(path, sizeof path, "%s/%s", folder, entry->d_name);
     ssize_t length = readlink(path, target, sizeof target - 1);
     if (length <= 0) continue;
     target[length] = 0;
-    if (strcmp(target, wanted) == 0) status = borrow_descriptor(path, out);
+    if (strcmp(target, wanted) == 0 && nth-- == 0) status = borrow_descriptor(path, out);
   }
+  if (status == DSM_NOT_FOUND && errno) status = unseen();
   closedir(entries);
   return status;
 }
@@ -170,7 +212,7 @@ dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes) {
   if (descriptor < 0) return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
   dsm_status status = fstat(descriptor, &info) == 0 ? DSM_OK : DSM_OS;
   if (status == DSM_OK && (uint64_t)info.st_size < bytes) {
-    dsm_os_segment file = {.bytes = bytes, .handle = descriptor};
+    dsm_os_segment file = {.bytes = bytes, .file = identity(&info), .handle = descriptor};
     status =
         ftruncate(descriptor, (off_t)bytes) == 0 ? dsm_os_segment_back(&file, 0, bytes) : DSM_OS;
   }
@@ -178,19 +220,22 @@ dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes) {
   return status;
 }
 
-uint64_t dsm_os_segment_size(const char *name) {
+dsm_status dsm_os_segment_size(const char *name, uint64_t *bytes) {
   struct stat info;
-  char path[512];
-  snprintf(path, sizeof path, SHM_FOLDER "%s", name);
-  return stat(path, &info) == 0 ? (uint64_t)info.st_size : 0;
+  DSM_TRY(stat_named(name, &info));
+  *bytes = (uint64_t)info.st_size;
+  return DSM_OK;
 }
 
-bool dsm_os_segment_named(const char *name, const dsm_os_segment *segment) {
-  return still_named(segment->handle, name);
+dsm_status dsm_os_segment_named(const char *name, const dsm_os_segment *segment) {
+  return still_named(segment->file, name);
 }
 
 dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *segment) {
-  return still_named(segment->handle, name) ? dsm_os_segment_unlink(name) : DSM_OK;
+  dsm_status status = still_named(segment->file, name);
+  return status == DSM_OK           ? dsm_os_segment_unlink(name)
+         : status == DSM_NO_CLUSTER ? DSM_OK
+                                    : status;
 }
 
 /* Reads one unsigned number that follows `label` in a small file of the kernel; false if absent. */
@@ -247,9 +292,25 @@ static uint64_t memory_room(void) {
   return room > MEMORY_SPARE_BYTES ? room - MEMORY_SPARE_BYTES : 0;
 }
 
+/* Room for the range beside what is kept for late readers of memory that was given back: who finds
+ * no page there would be ended by the kernel. */
+static bool has_room(uint64_t bytes) {
+  struct statvfs info;
+  if (bytes > memory_room()) return false;
+  if (statvfs(SHM_FOLDER, &info) < 0 || info.f_blocks == 0) return true;
+  uint64_t spare = (uint64_t)info.f_blocks * info.f_frsize / 64;
+  if (spare > SHM_SPARE_BYTES_MAX) spare = SHM_SPARE_BYTES_MAX;
+  return (uint64_t)info.f_bavail * info.f_frsize >= bytes + spare;
+}
+
 dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   if (offset > segment->bytes || bytes > segment->bytes - offset) return DSM_USAGE;
-  if (bytes > memory_room()) return DSM_STORE_FULL;
+  struct stat info;
+  if (!ours(segment, &info)) return DSM_OS;
+  /* What has its memory already needs no room. */
+  if (!has_room(bytes) &&
+      lseek(segment->handle, (off_t)offset, SEEK_HOLE) < (off_t)(offset + bytes))
+    return DSM_STORE_FULL;
   int result;
   do result = posix_fallocate(segment->handle, (off_t)offset, (off_t)bytes);
   while (result == EINTR);
@@ -259,13 +320,20 @@ dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, u
 }
 
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
-  fallocate(segment->handle, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)offset,
-            (off_t)bytes);
+  struct stat info;
+  int result = -1;
+  while (ours(segment, &info) &&
+         (result = fallocate(segment->handle, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE,
+                             (off_t)offset, (off_t)bytes)) < 0 &&
+         errno == EINTR)
+    continue;
+  /* Zeroed in any case: who takes the range next relies on it. */
+  if (result < 0 && segment->base) memset(segment->base + offset, 0, bytes);
 }
 
 bool dsm_os_segment_truncated(const dsm_os_segment *segment) {
   struct stat info;
-  return fstat(segment->handle, &info) < 0 || (uint64_t)info.st_size < segment->bytes;
+  return ours(segment, &info) && (uint64_t)info.st_size < segment->bytes;
 }
 
 dsm_status dsm_os_segment_alone(const char *name, bool *alone) {
@@ -273,19 +341,23 @@ dsm_status dsm_os_segment_alone(const char *name, bool *alone) {
   *alone = false;
   if (descriptor < 0) return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
   /* A sweeper holds the lock for some microseconds: that is no presence, so look again. */
+  dsm_status status = DSM_OK;
   for (int look = 0; look < PRESENCE_LOOKS && !*alone; look++) {
     if (look > 0) usleep(PRESENCE_LOOK_US);
     *alone = flock(descriptor, LOCK_EX | LOCK_NB) == 0;
+    status = *alone || errno == EWOULDBLOCK ? DSM_OK : DSM_OS;
   }
   close(descriptor);
-  return DSM_OK;
+  return status;
 }
 
 dsm_status dsm_os_segment_sweep(const char *name, bool *removed) {
+  struct stat info;
   int descriptor = shm_open(name, O_RDWR | O_CLOEXEC, 0);
   *removed = false;
   if (descriptor < 0) return errno == ENOENT ? DSM_OK : DSM_OS;
-  if (flock(descriptor, LOCK_EX | LOCK_NB) == 0 && still_named(descriptor, name))
+  if (flock(descriptor, LOCK_EX | LOCK_NB) == 0 && fstat(descriptor, &info) == 0 &&
+      still_named(identity(&info), name) == DSM_OK)
     *removed = shm_unlink(name) == 0;
   close(descriptor);
   return DSM_OK;

@@ -33,48 +33,59 @@ typedef struct process_stat {
   uint64_t threads, start_ticks;
 } process_stat;
 
-/* Reads what the kernel says of a pid; false if there is no such process. */
-static bool read_stat(uint32_t pid, process_stat *out) {
+/* Reads what the kernel says of a pid. DSM_NOT_FOUND if there is no such process; DSM_OS if we
+ * cannot ask: without a descriptor all that can be had is whether the number is anybody's. */
+static dsm_status read_stat(uint32_t pid, process_stat *out) {
   char path[32], text[1024];
   snprintf(path, sizeof path, "/proc/%u/stat", pid);
   int descriptor = open(path, O_RDONLY | O_CLOEXEC);
-  if (descriptor < 0) return false;
-  ssize_t length = read(descriptor, text, sizeof text - 1);
-  close(descriptor);
-  if (length <= 0) return false;
+  ssize_t length = descriptor < 0 ? -1 : read(descriptor, text, sizeof text - 1);
+  int reason = length < 0 ? errno : 0;
+  if (descriptor >= 0) close(descriptor);
+  if (length < 0 && reason != ENOENT && reason != ESRCH) {
+    bool gone = kill((pid_t)pid, 0) < 0 && errno == ESRCH;
+    errno = reason;
+    return gone ? DSM_NOT_FOUND : DSM_OS;
+  }
+  if (length <= 0) return DSM_NOT_FOUND;
   text[length] = 0;
   char *at = strrchr(text, ')'); /* the command's name may hold blanks and brackets */
-  if (!at || at[1] != ' ') return false;
+  if (!at || at[1] != ' ') return DSM_OS;
   out->state = at[2];
   for (int field = 3; field < 22 && at; field++) {
     if (field == 20) out->threads = strtoull(at, NULL, 10);
     at = strchr(at + 2, ' ');
   }
-  if (!at) return false;
+  if (!at) return DSM_OS;
   out->start_ticks = strtoull(at, NULL, 10);
-  return true;
+  return DSM_OK;
 }
 
 void dsm_os_process_of(uint32_t pid, dsm_os_process *out) {
   process_stat stat;
   *out = (dsm_os_process){.pid = pid};
-  if (read_stat(pid, &stat)) out->start_ticks = stat.start_ticks;
+  if (read_stat(pid, &stat) == DSM_OK) out->start_ticks = stat.start_ticks;
 }
 
-void dsm_os_process_self(dsm_os_process *out) {
-  dsm_os_process_of((uint32_t)getpid(), out);
+dsm_status dsm_os_process_self(dsm_os_process *out) {
+  process_stat stat = {0};
+  dsm_status status = read_stat((uint32_t)getpid(), &stat);
+  *out = (dsm_os_process){.pid = (uint32_t)getpid(), .start_ticks = stat.start_ticks};
+  return status == DSM_OK ? DSM_OK : DSM_OS;
 }
 
 char dsm_os_process_state(const dsm_os_process *process) {
   process_stat stat;
-  bool found = read_stat(process->pid, &stat) && stat.start_ticks == process->start_ticks;
+  bool found = read_stat(process->pid, &stat) == DSM_OK && stat.start_ticks == process->start_ticks;
   return found ? stat.state : '?';
 }
 
 /* A zombie with threads is one whose first thread has ended before the others. */
 bool dsm_os_process_alive(const dsm_os_process *process) {
   process_stat stat;
-  if (!read_stat(process->pid, &stat) || stat.start_ticks != process->start_ticks) return false;
+  dsm_status status = process->pid ? read_stat(process->pid, &stat) : DSM_NOT_FOUND;
+  if (status != DSM_OK) return status == DSM_OS;
+  if (stat.start_ticks != process->start_ticks) return false;
   return (stat.state != 'Z' && stat.state != 'X') || stat.threads > 1;
 }
 
@@ -120,7 +131,8 @@ uint32_t dsm_os_thread_number(void) {
 bool dsm_os_thread_exists(uint32_t number) {
   char path[32];
   snprintf(path, sizeof path, "/proc/%u", number);
-  return kill((pid_t)number, 0) == 0 || errno != ESRCH || access(path, F_OK) == 0;
+  return kill((pid_t)number, 0) == 0 || errno != ESRCH || access(path, F_OK) == 0 ||
+         errno != ENOENT;
 }
 
 int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
@@ -146,6 +158,10 @@ static uint64_t now_ns(clockid_t clock) {
 
 uint64_t dsm_os_monotonic_ns(void) {
   return now_ns(CLOCK_MONOTONIC);
+}
+
+uint64_t dsm_os_recent_ns(void) {
+  return now_ns(CLOCK_MONOTONIC_COARSE);
 }
 
 uint64_t dsm_os_realtime_ns(void) {

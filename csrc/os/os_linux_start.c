@@ -5,9 +5,12 @@
 #define _GNU_SOURCE
 #include "os.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <spawn.h>
+#include <stdio.h>
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -15,11 +18,21 @@
 #ifndef SYS_pidfd_send_signal
 #define SYS_pidfd_send_signal 424
 #endif
+#ifndef SYS_close_range
+#define SYS_close_range 436
+#endif
 
-bool dsm_os_process_signal(int descriptor, dsm_os_signal signal) {
+bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
   static const int numbers[] = {[DSM_OS_SIGNAL_KILL] = SIGKILL,
                                 [DSM_OS_SIGNAL_STOP] = SIGSTOP,
-                                [DSM_OS_SIGNAL_CONTINUE] = SIGCONT};
+                                [DSM_OS_SIGNAL_CONTINUE] = SIGCONT,
+                                [DSM_OS_SIGNAL_INTERRUPT] = SIGINT};
+  pid_t pid = (pid_t)process->pid;
+  bool leads = signal == DSM_OS_SIGNAL_KILL && pid > 1 && getpgid(pid) == pid;
+  /* It has that number as long as it can be signalled, and its group keeps it for longer. */
+  if (leads && syscall(SYS_pidfd_send_signal, descriptor, 0, NULL, 0u) == 0 &&
+      kill(-pid, SIGKILL) == 0)
+    return true;
   return syscall(SYS_pidfd_send_signal, descriptor, numbers[signal], NULL, 0u) == 0;
 }
 
@@ -39,29 +52,97 @@ static int prepare(posix_spawnattr_t *attributes, posix_spawn_file_actions_t *ac
   return failed;
 }
 
-dsm_status dsm_os_process_start(char *const *command, char *const *environment,
-                                dsm_os_process *out) {
+typedef struct program {
+  char *const *command, *const *environment;
   posix_spawnattr_t attributes;
   posix_spawn_file_actions_t actions;
-  pid_t pid = 0;
-  if (posix_spawnattr_init(&attributes) != 0) return DSM_OS;
-  if (posix_spawn_file_actions_init(&actions) != 0) {
-    posix_spawnattr_destroy(&attributes);
-    return DSM_OS;
+} program;
+
+static bool program_open(program *self, char *const *command, char *const *environment) {
+  self->command = command;
+  self->environment = environment;
+  if (posix_spawnattr_init(&self->attributes) != 0) return false;
+  if (posix_spawn_file_actions_init(&self->actions) == 0) {
+    if (prepare(&self->attributes, &self->actions) == 0) return true;
+    posix_spawn_file_actions_destroy(&self->actions);
   }
-  int failed = prepare(&attributes, &actions);
-  if (!failed) failed = posix_spawn(&pid, command[0], &actions, &attributes, command, environment);
-  posix_spawn_file_actions_destroy(&actions);
-  posix_spawnattr_destroy(&attributes);
+  posix_spawnattr_destroy(&self->attributes);
+  return false;
+}
+
+static void program_close(program *self) {
+  posix_spawn_file_actions_destroy(&self->actions);
+  posix_spawnattr_destroy(&self->attributes);
+}
+
+static int program_run(const program *self, pid_t *pid) {
+  return posix_spawn(pid, self->command[0], &self->actions, &self->attributes, self->command,
+                     self->environment);
+}
+
+dsm_status dsm_os_process_start(char *const *command, char *const *environment,
+                                dsm_os_process *out) {
+  program next;
+  pid_t pid = 0;
+  if (!program_open(&next, command, environment)) return DSM_OS;
+  int failed = program_run(&next, &pid);
+  program_close(&next);
   if (failed) return DSM_OS;
   dsm_os_process_of((uint32_t)pid, out);
   return DSM_OK;
 }
 
+/* Closes all but one, so that a process without free descriptors has room here as well. */
+static void close_others(unsigned kept) {
+  if (kept > DSM_OS_CLAIM_DESCRIPTOR)
+    syscall(SYS_close_range, (unsigned)DSM_OS_CLAIM_DESCRIPTOR, kept - 1, 0u);
+  syscall(SYS_close_range, kept + 1, ~0u, 0u);
+}
+
+/* In a copy of our process that has one thread: nothing but system calls. Its exit status. */
+static int claim_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
+                         uint32_t expected) {
+  char path[32];
+  pid_t pid;
+  snprintf(path, sizeof path, "/proc/self/fd/%d", file);
+  close_others((unsigned)file);
+  int own = open(path, O_RDWR | O_CLOEXEC); /* the claim is the descriptor's, not the process's */
+  if (own < 0) return DSM_OS;
+  dsm_os_segment claimed = {.handle = own};
+  if (!dsm_os_segment_claim(&claimed, number, DSM_OS_SOLE) ||
+      dsm_load_acquire_u32(word) != expected)
+    return DSM_EXISTS;
+  if (own == DSM_OS_CLAIM_DESCRIPTOR ? fcntl(own, F_SETFD, 0) < 0
+                                     : dup2(own, DSM_OS_CLAIM_DESCRIPTOR) < 0)
+    return DSM_OS;
+  setsid();
+  return program_run(next, &pid) == 0 ? DSM_OK : DSM_OS;
+}
+
+dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
+                                  const dsm_atomic_u32 *word, uint32_t expected,
+                                  char *const *command, char *const *environment) {
+  program next;
+  sigset_t all, before;
+  int code = 0;
+  if (!program_open(&next, command, environment)) return DSM_OS;
+  sigfillset(&all);
+  pthread_sigmask(SIG_SETMASK, &all, &before);
+  /* Its end sends no signal, and who waits for any child does not see it. */
+  long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
+  if (between == 0) _exit(claim_and_run(&next, segment->handle, number, word, expected));
+  pid_t ended;
+  do ended = between < 0 ? -1 : waitpid((pid_t)between, &code, __WALL);
+  while (ended < 0 && errno == EINTR && between > 0);
+  pthread_sigmask(SIG_SETMASK, &before, NULL);
+  program_close(&next);
+  return ended > 0 && WIFEXITED(code) ? (dsm_status)WEXITSTATUS(code) : DSM_OS;
+}
+
 bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status) {
   int code = 0;
   pid_t ended = waitpid((pid_t)process->pid, &code, WNOHANG);
-  if (ended == 0) return false;
+  if (ended == 0 || (ended < 0 && errno != ECHILD)) return false;
   *status = INT32_MIN;
   if (ended > 0) *status = WIFSIGNALED(code) ? -WTERMSIG(code) : WEXITSTATUS(code);
   return true; /* somebody else may have reaped it: it has ended, and nobody knows how */

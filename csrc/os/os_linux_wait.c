@@ -80,8 +80,8 @@ void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex) {
 }
 
 /* Since the kernel marks the locks of a thread before its number becomes free, the number of no
- * thread in a lock means damage. glibc's layout; with another library nothing is mended. */
-bool dsm_os_mutex_mend(dsm_os_mutex_shm *mutex) {
+ * thread in a lock means damage. glibc's layout; with another library nothing is repaired. */
+bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
 #ifdef __GLIBC__
   dsm_os_mutex_shm whole = {0};
   pthread_mutex_t *real = as_mutex(mutex);

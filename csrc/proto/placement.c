@@ -1,24 +1,21 @@
 /* Filling holes and levelling excess, place by place. */
 #include "placement.h"
 
+#include "../base/hash.h"
+
 enum { NODES = DSM_PLACEMENT_NODES_MAX, COPIES = DSM_PLACEMENT_COPIES_MAX };
 
 typedef struct plan {
   const dsm_placement *of;
   dsm_placement_list *lists;
-  dsm_ring ring;
-  uint8_t *ranks; /* per stripe: place of the receiver in the stripe's ring order */
+  uint8_t *ranks; /* per stripe: place of the receiver in the stripe's order */
   uint32_t copies;
   uint32_t low[NODES], high[NODES]; /* share of a place, rounded down and up */
   uint32_t load[COPIES][NODES];
 } plan;
 
-static size_t ring_bytes(void) {
-  return dsm_ring_bytes(NODES, NODES * DSM_RING_POINTS_DEFAULT);
-}
-
 size_t dsm_placement_bytes(uint32_t stripe_count) {
-  return ring_bytes() + stripe_count;
+  return stripe_count;
 }
 
 /* Shares in stripes of one place: whoever would have more than every stripe over all places has
@@ -74,26 +71,31 @@ static void keep(plan *self) {
   }
 }
 
-static uint32_t order_of(const plan *self, uint32_t stripe, uint16_t *order) {
-  return dsm_ring_prefer(&self->ring, dsm_hash64(&stripe, sizeof stripe, self->of->seed), NODES,
-                         order);
+/* Of two nodes the one with the greater number comes first in the stripe's order. */
+static uint64_t preference(const plan *self, uint32_t stripe, uint32_t node) {
+  uint32_t pair[2] = {stripe, node};
+  return dsm_hash64(pair, sizeof pair, self->of->seed);
 }
 
-/* The first in ring order that is below its share; else the one that is least above it. */
+/* The first in the stripe's order that is below its share; else the one that is least above it. */
 static uint32_t choose(const plan *self, uint32_t stripe, uint32_t place) {
-  uint16_t order[NODES];
-  uint32_t count = order_of(self, stripe, order), best = DSM_PLACEMENT_NOBODY;
-  uint64_t best_load = UINT64_MAX;
-  for (uint32_t i = 0; i < count; i++) {
-    uint32_t node = order[i];
-    if (place_of(self, stripe, node) < COPIES) continue;
-    if (self->load[place][node] < self->high[node]) return node;
+  uint32_t first = DSM_PLACEMENT_NOBODY, least = DSM_PLACEMENT_NOBODY;
+  uint64_t greatest = 0, least_load = UINT64_MAX;
+  for (uint32_t node = 0; node < NODES; node++) {
+    if (self->of->weights[node] == 0 || place_of(self, stripe, node) < COPIES) continue;
+    if (self->load[place][node] < self->high[node]) {
+      uint64_t number = preference(self, stripe, node);
+      if (first != DSM_PLACEMENT_NOBODY && number <= greatest) continue;
+      greatest = number;
+      first = node;
+      continue;
+    }
     uint64_t load = ((uint64_t)self->load[place][node] << 32) / (self->high[node] + 1);
-    if (load >= best_load) continue;
-    best_load = load;
-    best = node;
+    if (load >= least_load) continue;
+    least_load = load;
+    least = node;
   }
-  return best;
+  return first != DSM_PLACEMENT_NOBODY ? first : least;
 }
 
 static void fill(plan *self) {
@@ -109,10 +111,11 @@ static void fill(plan *self) {
 
 static void rank(plan *self, uint32_t node) {
   for (uint32_t stripe = 0; stripe < self->of->stripe_count; stripe++) {
-    uint16_t order[NODES];
-    uint32_t count = order_of(self, stripe, order), place = 0;
-    while (place < count && order[place] != node) place++;
-    self->ranks[stripe] = (uint8_t)place;
+    uint64_t own = preference(self, stripe, node);
+    uint8_t place = 0;
+    for (uint32_t other = 0; other < NODES; other++)
+      place += self->of->weights[other] != 0 && preference(self, stripe, other) > own;
+    self->ranks[stripe] = place;
   }
 }
 
@@ -180,11 +183,7 @@ dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
       placement->stripe_count == 0)
     return DSM_USAGE;
   self.copies = placement->copies < usable ? placement->copies : usable;
-  self.ranks = (uint8_t *)scratch + ring_bytes();
-  DSM_TRY(
-      dsm_ring_init(&self.ring, scratch, NODES, NODES * DSM_RING_POINTS_DEFAULT, placement->seed));
-  for (uint32_t node = 0; node < NODES; node++)
-    if (placement->weights[node]) DSM_TRY(dsm_ring_add(&self.ring, node, DSM_RING_POINTS_DEFAULT));
+  self.ranks = scratch;
   share(&self);
   keep(&self);
   fill(&self);

@@ -1,17 +1,18 @@
 /* Where stripes are to be, given where they are: even shares by weight, with as few moves as can
  * be.
  *
- * The ring proposes and loads are bounded, as in consistent hashing with bounded loads (Mirrokni,
- * Thorup and Zadimoghaddam 2016); but what is somewhere already stays unless its node is over its
- * share or no longer to be used. So a node that is added gets its share and nothing else moves, and
- * of a node that goes only what it had moves. Each place of the preference lists is balanced for
- * itself: primaries are as even as copies, and a node keeps its place in a list.
+ * Each stripe has an order of all nodes, by hash (Thaler and Ravishankar 1998), and loads are
+ * bounded (Mirrokni, Thorup and Zadimoghaddam 2016); but what is somewhere already stays unless its
+ * node is over its share or no longer to be used. So a node that is added gets its share and
+ * nothing else moves, and of a node that goes only what it had moves. Each place of the preference
+ * lists is balanced for itself: primaries are as even as copies, and a node keeps its place in a
+ * list.
  *
  *   share   of a place: stripes × weight / weights of all; nobody is in one list twice, so a node
  *           that would get more than one copy of every stripe gets one of every stripe
  *   hole    a place whose node is not to be used, or that has none: filled by the first node of
- *           the stripe's ring order that is below its share
- *   excess  above its share, rounded up: given to who is below, those stripes first in whose ring
+ *           the stripe's order that is below its share
+ *   excess  above its share, rounded up: given to who is below, those stripes first in whose
  *           order the receiver comes first
  *
  * Pure, no allocation; the caller brings scratch memory. A plan depends on what is there, so it is
@@ -20,11 +21,15 @@
 #ifndef DSM_PROTO_PLACEMENT_H
 #define DSM_PROTO_PLACEMENT_H
 
-#include "ring.h"
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "../base/status.h"
 
 enum {
   DSM_PLACEMENT_NODES_MAX = 63,
-  DSM_PLACEMENT_COPIES_MAX = DSM_RING_STRIPE_COPIES_MAX,
+  DSM_PLACEMENT_COPIES_MAX = 5,
   DSM_PLACEMENT_NOBODY = 0xFF,
 };
 

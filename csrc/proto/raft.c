@@ -32,22 +32,17 @@ void dsm__raft_input_begin(dsm_raft *raft, uint64_t now) {
   raft->after_box.count = 0;
   raft->persist_first = 0;
   raft->self_acknowledge = 0;
-  raft->apply_first = raft->applied + 1;
-  raft->apply_last = raft->applied;
+  raft->apply_first = raft->commit + 1;
+  raft->apply_last = raft->commit;
   raft->reads_done_count = 0;
-  raft->dropped_count = 0;
   raft->vote_changed = raft->vote_unsaved;
   raft->vote_unsaved = false;
-  raft->commit_changed = false;
   raft->snapshot_changed = false;
   raft->snapshot_restored = false;
 }
 
 static bool put(dsm_raft *raft, dsm__raft_outbox *box, const dsm_raft_message *message) {
-  if (box->count == raft->config.message_capacity) {
-    raft->dropped_count++;
-    return false;
-  }
+  if (box->count == raft->config.message_capacity) return false;
   dsm_raft_message *slot = &box->messages[box->count++];
   *slot = *message;
   slot->source = raft->config.node;
@@ -93,19 +88,19 @@ void dsm__raft_become_follower(dsm_raft *raft, uint64_t term, uint8_t leader) {
   raft->leader = leader;
 }
 
-bool dsm__raft_promised(const dsm_raft *raft) {
-  return raft->config.check_quorum && raft->now < raft->promised_until;
+/* What is committed is applied at once, by whoever takes the outputs. */
+void dsm__raft_commit_to(dsm_raft *raft, uint64_t index) {
+  if (index <= raft->commit) return;
+  DSM_ASSERT(index <= raft->log.last);
+  raft->commit = raft->apply_last = index;
 }
 
-bool dsm__raft_promotable(const dsm_raft *raft) {
-  return (dsm__raft_voters(&raft->membership) & dsm__raft_bit(raft->config.node)) != 0;
-}
-
-/* A node that heard from a leader a moment ago lets nobody disturb it (6, end; leases need it).
+/* A node that heard from a leader a moment ago lets nobody disturb it (6, end).
  * The term makes no difference: an old reply can have raised it since the promise was given. */
 static bool promise_forbids(const dsm_raft *raft, const dsm_raft_message *m) {
   bool vote = m->kind == DSM_RAFT_VOTE || m->kind == DSM_RAFT_PRE_VOTE;
-  return vote && !m->force && m->term >= raft->term && dsm__raft_promised(raft);
+  bool promised = raft->config.check_quorum && raft->now < raft->promised_until;
+  return vote && !m->force && m->term >= raft->term && promised;
 }
 
 static bool only_leaders_send(uint8_t kind) {
@@ -138,8 +133,8 @@ static bool message_well_formed(const dsm_raft *raft, const dsm_raft_message *m)
   if (m->target != raft->config.node) return false;
   if (m->term == 0 || m->term > DSM_RAFT_TERM_MAX) return false;
   if (m->entry_count > 0 && m->entries == NULL) return false;
-  if (m->kind == DSM_RAFT_SNAPSHOT && (m->snapshot == NULL || m->snapshot->term > m->term))
-    return false;
+  if (m->kind == DSM_RAFT_SNAPSHOT && (m->log_term > m->term || m->index >= UINT64_MAX / 2))
+    return false; /* or the log after it would pass the end of numbers */
   uint64_t term = m->log_term;
   for (uint32_t i = 0; i < m->entry_count; i++) {
     const dsm_raft_entry *entry = &m->entries[i];
@@ -173,7 +168,6 @@ dsm_status dsm_raft_step(dsm_raft *raft, const dsm_raft_message *message, uint64
   dsm__raft_input_begin(raft, now);
   if (!message_well_formed(raft, message)) return DSM_CORRUPT;
   if (promise_forbids(raft, message)) return DSM_OK;
-  dsm__raft_learn_commit(raft, message);
   if (message->term > raft->term) meet_newer_term(raft, message);
   if (message->term < raft->term) {
     answer_older_term(raft, message);
@@ -189,21 +183,8 @@ dsm_status dsm_raft_tick(dsm_raft *raft, uint64_t now) {
   dsm__raft_input_begin(raft, now);
   if (raft->role == DSM_RAFT_LEADER)
     dsm__raft_leader_tick(raft);
-  else if (raft->now >= raft->election_at) {
-    if (dsm__raft_promotable(raft))
-      dsm__raft_campaign(raft, raft->config.pre_vote, false);
-    else
-      dsm__raft_reset_election_timer(raft);
-  }
-  return DSM_OK;
-}
-
-dsm_status dsm_raft_campaign(dsm_raft *raft, uint64_t now) {
-  dsm__raft_input_begin(raft, now);
-  if (!dsm__raft_promotable(raft)) return DSM_USAGE;
-  /* Its own vote would break its promise to the leader it hears from. */
-  if (raft->role == DSM_RAFT_FOLLOWER && dsm__raft_promised(raft)) return DSM_RETRY;
-  if (raft->role != DSM_RAFT_LEADER) dsm__raft_campaign(raft, raft->config.pre_vote, false);
+  else if (raft->now >= raft->election_at)
+    dsm__raft_campaign(raft, raft->config.pre_vote, false);
   return DSM_OK;
 }
 
@@ -226,16 +207,34 @@ const dsm_raft_outputs *dsm_raft_outputs_get(dsm_raft *raft) {
       .send_after_persist_count = raft->after_box.count,
       .reads = raft->reads_done,
       .read_count = raft->reads_done_count,
-      .dropped_count = raft->dropped_count,
       .persist_first = raft->persist_first,
       .persist_last = raft->log.last,
       .persist_entries = raft->persist_first != 0,
       .persist_vote = raft->vote_changed,
-      .persist_commit = raft->commit_changed,
       .persist_snapshot = raft->snapshot_changed,
       .apply_first = raft->apply_first,
       .apply_last = raft->apply_last,
       .apply_snapshot = raft->snapshot_restored,
   };
   return &raft->outputs;
+}
+
+void dsm_raft_state_get(const dsm_raft *raft, dsm_raft_state *out) {
+  *out = (dsm_raft_state){
+      .term = raft->term,
+      .commit = raft->commit,
+      .first_index = raft->log.first,
+      .election_at = raft->election_at,
+      .vote = raft->vote,
+      .leader = raft->leader,
+      .role = raft->role,
+  };
+}
+
+bool dsm_raft_entry_at(const dsm_raft *raft, uint64_t index, dsm_raft_entry *out) {
+  return dsm__raft_log_entry(&raft->log, index, out);
+}
+
+bool dsm_raft_term_at(const dsm_raft *raft, uint64_t index, uint64_t *out) {
+  return dsm__raft_log_term(&raft->log, index, out);
 }

@@ -14,8 +14,7 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
       .log_term = dsm__raft_log_last_term(&raft->log),
       .force = force,
   };
-  uint64_t voters = dsm__raft_voters(&raft->membership);
-  for (uint64_t rest = voters; rest != 0; rest &= rest - 1) {
+  for (uint64_t rest = raft->config.voters; rest != 0; rest &= rest - 1) {
     ask.target = (uint8_t)__builtin_ctzll(rest);
     if (ask.target == raft->config.node) {
       /* Its own vote comes back to it like any other, once it is durable. */
@@ -42,18 +41,6 @@ void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
   ask_for_votes(raft, pre_vote, force);
 }
 
-/* That an entry is committed is true for ever, and whoever has the same entry may know it, whatever
- * the terms of now. Without this a membership could get stuck: a leader that was removed steps
- * down, its last commit message is lost, and those who stay still ask for its vote, which its
- * longer log makes it refuse. */
-void dsm__raft_learn_commit(dsm_raft *raft, const dsm_raft_message *m) {
-  uint64_t term;
-  if (m->kind != DSM_RAFT_PRE_VOTE_REPLY && m->kind != DSM_RAFT_VOTE_REPLY) return;
-  if (raft->role == DSM_RAFT_LEADER || m->commit <= raft->commit || m->log_term == 0) return;
-  if (dsm__raft_log_term(&raft->log, m->commit, &term) && term == m->log_term)
-    dsm__raft_commit_to(raft, m->commit);
-}
-
 void dsm__raft_candidate_step(dsm_raft *raft, const dsm_raft_message *m) {
   bool pre_vote = raft->role == DSM_RAFT_PRE_CANDIDATE;
   if (m->kind != (pre_vote ? DSM_RAFT_PRE_VOTE_REPLY : DSM_RAFT_VOTE_REPLY)) return;
@@ -63,8 +50,7 @@ void dsm__raft_candidate_step(dsm_raft *raft, const dsm_raft_message *m) {
     raft->votes_refused |= bit;
   else
     raft->votes_granted |= bit;
-  dsm_quorum quorum = dsm__raft_quorum(&raft->membership);
-  switch (dsm_quorum_vote(&quorum, raft->votes_granted, raft->votes_refused)) {
+  switch (dsm_quorum_vote(raft->config.voters, raft->votes_granted, raft->votes_refused)) {
   case DSM_VOTE_WON:
     if (pre_vote)
       dsm__raft_campaign(raft, false, false);

@@ -20,10 +20,7 @@ void dsm__raft_answer_vote(dsm_raft *raft, const dsm_raft_message *m) {
       .target = m->source,
       .term = raft->term,
       .reject = !free || !up_to_date(raft, m),
-      .commit = raft->commit,
   };
-  /* What is committed is told along: see dsm__raft_learn_commit. */
-  (void)dsm__raft_log_term(&raft->log, raft->commit, &reply.log_term);
   if (!reply.reject) {
     reply.term = m->term;
     if (!pre_vote) {
@@ -123,12 +120,13 @@ dsm_status dsm__raft_follower_step(dsm_raft *raft, const dsm_raft_message *m) {
     return take_heartbeat(raft, m);
   case DSM_RAFT_SNAPSHOT:
     hear_leader(raft, m->source);
-    return dsm__raft_snapshot_receive(raft, m);
+    dsm__raft_snapshot_receive(raft, m);
+    return DSM_OK;
   case DSM_RAFT_TIMEOUT_NOW:
-    if (dsm__raft_promotable(raft)) dsm__raft_campaign(raft, false, true);
+    dsm__raft_campaign(raft, false, true);
     return DSM_OK;
   case DSM_RAFT_READ_INDEX_REPLY:
-    dsm__raft_read_done(raft, raft->config.node, m->context, m->index, 0);
+    dsm__raft_read_done(raft, raft->config.node, m->context, m->index);
     return DSM_OK;
   default:
     return DSM_OK; /* answers to what this node asked in another role */

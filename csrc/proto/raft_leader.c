@@ -6,7 +6,7 @@
 #include "raft_state.h"
 
 static uint64_t peers(const dsm_raft *raft) {
-  return dsm__raft_members(&raft->membership) & ~dsm__raft_bit(raft->config.node);
+  return raft->config.voters & ~dsm__raft_bit(raft->config.node);
 }
 
 /* Whether an entry of this term is committed: only then does a leader know all that is (8). */
@@ -25,7 +25,6 @@ void dsm__raft_become_leader(dsm_raft *raft) {
   dsm__raft_reset_role(raft, raft->term);
   raft->role = DSM_RAFT_LEADER;
   raft->leader = raft->config.node;
-  raft->lease_fenced = false;
   raft->round = 0;
   for (uint32_t i = 0; i < DSM_RAFT_NODES_MAX; i++) {
     raft->round_confirmed[i] = 0;
@@ -38,8 +37,6 @@ void dsm__raft_become_leader(dsm_raft *raft) {
   raft->heartbeat_at = raft->now + raft->config.heartbeat_us;
   raft->quorum_check_at = raft->now + raft->config.election_timeout_us;
   raft->promised_until = raft->quorum_check_at;
-  /* A membership change may be among the entries whose fate is not known yet. */
-  raft->change_index = raft->log.last;
   dsm__raft_leader_append(raft, &empty, 1);
   dsm__raft_leader_broadcast_append(raft);
 }
@@ -103,7 +100,6 @@ void dsm__raft_leader_broadcast_append(dsm_raft *raft) {
 
 void dsm__raft_leader_broadcast_heartbeat(dsm_raft *raft) {
   raft->round++;
-  raft->round_sent_at[raft->round % DSM__RAFT_ROUNDS_KEPT] = raft->now;
   raft->round_confirmed[raft->config.node] = raft->round;
   for (uint64_t rest = peers(raft); rest != 0; rest &= rest - 1) {
     uint8_t node = (uint8_t)__builtin_ctzll(rest);
@@ -119,13 +115,11 @@ void dsm__raft_leader_broadcast_heartbeat(dsm_raft *raft) {
 
 static bool may_commit(const dsm_raft *raft, uint64_t *index) {
   uint64_t match[DSM_RAFT_NODES_MAX];
-  uint64_t voters = dsm__raft_voters(&raft->membership);
-  for (uint64_t rest = voters; rest != 0; rest &= rest - 1) {
+  for (uint64_t rest = raft->config.voters; rest != 0; rest &= rest - 1) {
     uint32_t node = (uint32_t)__builtin_ctzll(rest);
     match[node] = raft->progress[node].match;
   }
-  dsm_quorum quorum = dsm__raft_quorum(&raft->membership);
-  *index = dsm_quorum_committed(&quorum, match);
+  *index = dsm_quorum_committed(raft->config.voters, match);
   uint64_t term;
   if (*index <= raft->commit) return false;
   /* An older term's entry on a majority can still be lost: section 5.4.2, figure 8. */
@@ -135,21 +129,14 @@ static bool may_commit(const dsm_raft *raft, uint64_t *index) {
 void dsm__raft_leader_maybe_commit(dsm_raft *raft) {
   bool first = !dsm__raft_leader_owns_commit(raft);
   uint64_t index;
-  bool advanced = false;
-  /* A change of membership changes what a majority is, so more may be committed after it. */
-  while (raft->role == DSM_RAFT_LEADER && may_commit(raft, &index)) {
-    dsm__raft_commit_to(raft, index);
-    advanced = true;
-  }
-  if (!advanced || raft->role != DSM_RAFT_LEADER) return;
+  if (!may_commit(raft, &index)) return;
+  dsm__raft_commit_to(raft, index);
   dsm__raft_leader_broadcast_append(raft);
   if (first) dsm__raft_read_first_commit(raft);
 }
 
 static void hand_over_if_ready(dsm_raft *raft, uint8_t node) {
   if (raft->transfer_target != node || raft->progress[node].match != raft->log.last) return;
-  /* From now on another node may lead without waiting for promises: leases end with this term. */
-  raft->lease_fenced = true;
   dsm__raft_send(
       raft, &(dsm_raft_message){.kind = DSM_RAFT_TIMEOUT_NOW, .target = node, .term = raft->term});
 }
@@ -175,7 +162,7 @@ static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
   bool snapshot_done = p->mode == DSM_RAFT_SENDING_SNAPSHOT && p->match + 1 >= raft->log.first;
   if (p->mode == DSM_RAFT_PROBE || snapshot_done) dsm__raft_progress_replicate(p);
   dsm__raft_leader_maybe_commit(raft);
-  if (raft->role != DSM_RAFT_LEADER || !(peers(raft) & dsm__raft_bit(m->source))) return;
+  if (m->source == raft->config.node) return;
   /* The window may have opened for more than one message. */
   while (dsm__raft_leader_send_append(raft, m->source, false)) {
   }
@@ -203,8 +190,7 @@ void dsm__raft_leader_step(dsm_raft *raft, const dsm_raft_message *m) {
     dsm__raft_read_request(raft, m->source, m->context);
     return;
   }
-  /* A node that is no longer a member has no progress to record. */
-  if (!(dsm__raft_members(&raft->membership) & dsm__raft_bit(m->source))) return;
+  if (!(raft->config.voters & dsm__raft_bit(m->source))) return;
   raft->progress[m->source].recently_active = true;
   if (m->kind == DSM_RAFT_APPEND_REPLY && m->reject)
     take_refusal(raft, m);
@@ -221,8 +207,7 @@ static bool still_has_quorum(dsm_raft *raft) {
     if (raft->progress[i].recently_active) active |= UINT64_C(1) << i;
     if (i != raft->config.node) raft->progress[i].recently_active = false;
   }
-  dsm_quorum quorum = dsm__raft_quorum(&raft->membership);
-  return dsm_quorum_reached(&quorum, active);
+  return dsm_quorum_reached(raft->config.voters, active);
 }
 
 void dsm__raft_leader_tick(dsm_raft *raft) {
@@ -244,11 +229,8 @@ void dsm__raft_leader_tick(dsm_raft *raft) {
 dsm_status dsm_raft_propose(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count, uint64_t now) {
   dsm__raft_input_begin(raft, now);
   if (raft->role != DSM_RAFT_LEADER || raft->transfer_target != DSM_RAFT_NONE) return DSM_RETRY;
-  /* A leader that was removed lets its successor take what comes. */
-  if (!(dsm__raft_members(&raft->membership) & dsm__raft_bit(raft->config.node))) return DSM_RETRY;
   for (uint32_t i = 0; i < count; i++)
-    if (entries[i].kind == DSM_RAFT_CONFIG || entries[i].kind >= DSM_RAFT_ENTRY_KINDS)
-      return DSM_USAGE;
+    if (entries[i].kind >= DSM_RAFT_ENTRY_KINDS) return DSM_USAGE;
   if (!dsm__raft_log_fits(&raft->log, entries, count, DSM__RAFT_SLOTS_RESERVED))
     return DSM_STORE_FULL;
   dsm__raft_leader_append(raft, entries, count);
@@ -259,22 +241,12 @@ dsm_status dsm_raft_propose(dsm_raft *raft, dsm_raft_entry *entries, uint32_t co
 dsm_status dsm_raft_transfer(dsm_raft *raft, uint8_t target, uint64_t now) {
   dsm__raft_input_begin(raft, now);
   if (raft->role != DSM_RAFT_LEADER) return DSM_RETRY;
-  uint64_t others = dsm__raft_voters(&raft->membership) & ~dsm__raft_bit(raft->config.node);
-  if (target >= DSM_RAFT_NODES_MAX || !(others & dsm__raft_bit(target))) return DSM_USAGE;
+  if (target >= DSM_RAFT_NODES_MAX || !(peers(raft) & dsm__raft_bit(target))) return DSM_USAGE;
   raft->transfer_target = target;
   raft->transfer_until = raft->now + raft->config.election_timeout_us;
   if (raft->progress[target].match == raft->log.last)
     hand_over_if_ready(raft, target);
   else
     dsm__raft_leader_send_append(raft, target, false);
-  return DSM_OK;
-}
-
-dsm_status dsm_raft_report_unreachable(dsm_raft *raft, uint8_t node, uint64_t now) {
-  dsm__raft_input_begin(raft, now);
-  if (node >= DSM_RAFT_NODES_MAX) return DSM_USAGE;
-  if (raft->role != DSM_RAFT_LEADER) return DSM_OK;
-  if (raft->progress[node].mode == DSM_RAFT_REPLICATE)
-    dsm__raft_progress_probe(&raft->progress[node]);
   return DSM_OK;
 }

@@ -49,8 +49,6 @@ bool dsm__raft_log_append(dsm__raft_log *log, const dsm_raft_entry *entry) {
   log->payload_tail = at + entry->payload_bytes;
   *dsm__raft_log_slot(log, log->last) = (dsm__raft_slot){
       .term = entry->term,
-      .session = entry->session,
-      .sequence = entry->sequence,
       .payload_at = at,
       .payload_bytes = entry->payload_bytes,
       .kind = entry->kind,
@@ -86,12 +84,9 @@ bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entr
   *out = (dsm_raft_entry){
       .index = index,
       .term = slot->term,
-      .session = slot->session,
-      .sequence = slot->sequence,
       .payload = log->payloads + slot->payload_at % log->payload_capacity_bytes,
       .payload_bytes = slot->payload_bytes,
       .kind = slot->kind,
-      .verdict = slot->verdict,
   };
   return true;
 }
@@ -110,18 +105,4 @@ uint64_t dsm__raft_log_agreement(const dsm__raft_log *log, uint64_t index, uint6
       return at;
     }
   }
-}
-
-bool dsm__raft_log_valid(const dsm__raft_log *log) {
-  if (log->last + 1 < log->first || log->last + 1 - log->first > log->slot_capacity) return false;
-  uint64_t term = log->base_term;
-  uint64_t end = log->payload_head;
-  for (uint64_t index = log->first; index <= log->last; index++) {
-    const dsm__raft_slot *slot = dsm__raft_log_slot(log, index);
-    if (slot->term < term || slot->payload_at < end) return false;
-    term = slot->term;
-    end = slot->payload_at + slot->payload_bytes;
-  }
-  return end <= log->payload_tail &&
-         log->payload_tail - log->payload_head <= log->payload_capacity_bytes;
 }

@@ -11,12 +11,9 @@
 
 typedef struct dsm__raft_slot {
   uint64_t term;
-  uint64_t session;
-  uint64_t sequence;
   uint64_t payload_at; /* grows without end; modulo the capacity it is a place in the byte ring */
   uint32_t payload_bytes;
   uint8_t kind;
-  uint8_t verdict;
 } dsm__raft_slot;
 
 typedef struct dsm__raft_log {
@@ -44,7 +41,6 @@ bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entr
  * fast backing-up at the end of section 5.3). */
 uint64_t dsm__raft_log_agreement(const dsm__raft_log *log, uint64_t index, uint64_t term,
                                  uint64_t *agreed_term);
-bool dsm__raft_log_valid(const dsm__raft_log *log);
 
 static inline dsm__raft_slot *dsm__raft_log_slot(const dsm__raft_log *log, uint64_t index) {
   return &log->slots[index & (log->slot_capacity - 1)];

@@ -8,14 +8,13 @@ from dsm_native._native.core cimport (
 from dsm_native._native.handle cimport Handle
 
 
-cdef extern from "store/array.h" nogil:
+cdef extern from "array/array.h" nogil:
     enum:
         DSM_ARRAYS_MAX
         DSM_ARRAY_DIMENSIONS_MAX
         DSM_ARRAY_DESCRIPTION_MAX
-        DSM_ARRAY_BYTES_MAX
     ctypedef struct dsm_array_geometry_shm:
-        uint64_t build
+        uint64_t segment_number
         uint64_t data_bytes
         uint64_t item_bytes
         uint64_t tile_bytes
@@ -37,7 +36,7 @@ cdef extern from "store/array.h" nogil:
         uint32_t unnamed
     dsm_status dsm_array_create(dsm_call *call, const dsm_array_geometry_shm *geometry,
                                 const char *description, dsm_array *out) noexcept
-    dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t build,
+    dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t segment_number,
                               dsm_array *out) noexcept
     dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number,
                               dsm_array *out) noexcept
@@ -48,22 +47,22 @@ cdef extern from "store/array.h" nogil:
     cbool dsm_array_is_raw(const dsm_array *array) noexcept
 
 
-cdef extern from "store/array_directory.h" nogil:
+cdef extern from "array/array_directory.h" nogil:
     dsm_status dsm_array_find(dsm_call *call, const char *name, uint32_t name_bytes,
-                              uint32_t *entry, uint64_t *build) noexcept
+                              uint32_t *entry, uint64_t *segment_number) noexcept
     dsm_status dsm_array_reserve_new(dsm_call *call, const char *name, uint32_t name_bytes,
-                                     uint32_t *entry, uint64_t *build) noexcept
+                                     uint32_t *entry, uint64_t *segment_number) noexcept
     dsm_status dsm_array_reserve(dsm_call *call, uint32_t entry, uint64_t current,
-                                 uint64_t *build) noexcept
-    dsm_status dsm_array_publish(dsm_call *call, uint32_t entry, uint64_t build) noexcept
-    dsm_status dsm_array_settle(dsm_call *call, uint32_t entry) noexcept
+                                 uint64_t *segment_number) noexcept
+    dsm_status dsm_array_publish(dsm_call *call, uint32_t entry, uint64_t segment_number) noexcept
+    dsm_status dsm_array_complete(dsm_call *call, uint32_t entry) noexcept
     uint64_t dsm_array_current(const dsm_space *space, uint32_t entry) noexcept
     uint32_t dsm_array_entries(const dsm_space *space) noexcept
     cbool dsm_array_entry_name(const dsm_space *space, uint32_t entry, char *name,
                                uint32_t *name_bytes) noexcept
 
 
-cdef extern from "store/array_session.h" nogil:
+cdef extern from "array/array_session.h" nogil:
     ctypedef struct dsm_array_block:
         uint32_t session
         cbool accepts_torn
@@ -85,7 +84,7 @@ cdef extern from "store/array_session.h" nogil:
     void dsm_array_replicate(const dsm_array *array) noexcept
 
 
-cdef extern from "store/array_read.h" nogil:
+cdef extern from "array/array_read.h" nogil:
     dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,
                                       uint64_t high, void *target) noexcept
     uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile) noexcept
@@ -97,33 +96,24 @@ cdef extern from "store/array_read.h" nogil:
     void dsm_array_usage_read(const dsm_array *array, dsm_array_usage *out) noexcept
 
 
-cdef extern from "store/array_check.h" nogil:
+cdef extern from "array/array_check.h" nogil:
     dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, cbool repair,
                                dsm_check_tell *tell, void *context,
                                dsm_check_report *report) noexcept
 
 
-cdef extern from "store/array_heal.h" nogil:
-    ctypedef struct dsm_array_healed:
+cdef extern from "array/array_repair.h" nogil:
+    ctypedef struct dsm_array_repaired:
         uint32_t copies
         uint64_t bytes
-    dsm_status dsm_array_heal(dsm_call *call, uint32_t entry, uint64_t number,
-                              dsm_array_healed *done) noexcept
+    dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
+                                dsm_array_repaired *done) noexcept
 
 
-cdef extern from "store/page_diff.h" nogil:
+cdef extern from "array/page_diff.h" nogil:
     uint64_t dsm_page_diff_copy(void *target, const void *source, uint64_t bytes) noexcept
     uint64_t dsm_page_diff_count(const void *left, const void *right, uint64_t bytes) noexcept
     const char *dsm_page_diff_unit() noexcept
-
-
-cdef class Patience:
-    cdef Handle handle
-    cdef uint64_t start
-    cdef double limit
-
-    cdef uint32_t slice_ms(self) noexcept
-    cdef int go_on(self, dsm_status status, const dsm_fault *fault, object subject) except -1
 
 
 cdef class ArrayMap:
@@ -136,4 +126,4 @@ cdef class ArrayMap:
     @staticmethod
     cdef ArrayMap make(Handle handle, str name)
     cdef bint copied(self, dsm_status status, const dsm_fault *fault) except -1
-    cdef bint healed(self, dsm_status status, const dsm_fault *fault) except -1
+    cdef bint repaired(self, dsm_status status, const dsm_fault *fault) except -1

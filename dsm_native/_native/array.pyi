@@ -5,12 +5,6 @@ from typing_extensions import disjoint_base
 from dsm_native._native.handle import Handle
 
 @disjoint_base
-class Patience:
-    """How long a call may still wait: slices, signals, the cluster's end."""
-
-    def __new__(cls, handle: Handle, timeout: float | None) -> Self: ...
-
-@disjoint_base
 class ArrayMap:
     """One build of an array, mapped. A buffer of all its bytes, writable."""
 
@@ -21,7 +15,7 @@ class ArrayMap:
     @property
     def current(self) -> bool: ...
     @property
-    def build(self) -> int: ...
+    def segment_number(self) -> int: ...
     @property
     def shape(self) -> tuple[int, ...]: ...
     @property

@@ -1,4 +1,4 @@
-# Arrays: mappings and open blocks, each a thin skin over csrc/store/array*.h.
+# Arrays: mappings and open blocks, each a thin skin over csrc/array/array*.h.
 #
 # A mapping holds a reference on the C cluster, and every buffer taken from it holds the mapping: so
 # elements stay where they are after delete(), resize(), close() and the end of the cluster. Waiting
@@ -8,61 +8,27 @@ from cpython.buffer cimport (
     PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_FillInfo, PyBuffer_Release, PyObject_GetBuffer,
 )
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.exc cimport PyErr_CheckSignals
 
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NO_REPLICAS, DSM_OK, DSM_RETRY, DSM_TORN,
-    dsm_call, dsm_call_make, dsm_cluster_drop, dsm_cluster_hold, dsm_fault,
-    dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
+    dsm_call, dsm_call_make, dsm_cluster_unref, dsm_cluster_ref, dsm_fault, dsm_status, uint32_t,
+    uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, lost_error
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.members cimport dsm__config
+from dsm_native._native.waiting cimport Patience, lock_error
 
 import os
 from threading import get_ident
 
-from dsm_native.exceptions import (
-    CorruptError, ForkedError, LockTimeoutError, TornWriteError, UsageError,
-)
+from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
 
 cdef enum:
     SNAPSHOT_TRIES = 32
 
 # Which thread has a block open on which build: a second one would wait for the first.
 cdef dict opened = {}
-
-
-cdef class Patience:
-    """How long a call may still wait: slices, signals, the cluster's end."""
-
-    def __cinit__(self, Handle handle, timeout):
-        self.handle = handle
-        self.limit = handle.lock_timeout if timeout is None else float(timeout)
-        self.start = dsm_os_monotonic_ns()
-
-    cdef uint32_t slice_ms(self) noexcept:
-        cdef double left = self.limit - (dsm_os_monotonic_ns() - self.start) * 1e-9
-        if left <= 0:
-            return 0
-        return min(<uint32_t>DSM_LOCK_SLICE_MS, <uint32_t>(left * 1000) + 1)
-
-    cdef int go_on(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
-        # After a slice without success: raises if the call must end.
-        PyErr_CheckSignals()
-        if (dsm_os_monotonic_ns() - self.start) * 1e-9 >= self.limit:
-            raise lock_error(fault, subject, self.limit)
-        handle_ready(self.handle)
-        return 0
-
-
-cdef object lock_error(const dsm_fault *fault, object subject, double waited):
-    error = fault_error(DSM_LOCK_TIMEOUT, fault, subject, waited)
-    if fault.what == NULL:
-        return error
-    holder = str(error).partition("it is held by ")[2].partition(". Nothing")[0]
-    return LockTimeoutError(
-        f"{subject!r}: {fault.what.decode()} (tile or entry {fault.left}), and was not granted "
-        f"within {waited:.3g} s; by {holder}. Nothing was changed")
 
 
 cdef class ArrayMap:
@@ -76,7 +42,7 @@ cdef class ArrayMap:
         if self.mapped:
             dsm_array_close(&self.array)
         if self.cluster != NULL:
-            dsm_cluster_drop(self.cluster)
+            dsm_cluster_unref(self.cluster)
 
     @staticmethod
     cdef ArrayMap make(Handle handle, str name):
@@ -85,7 +51,7 @@ cdef class ArrayMap:
         self.handle = handle
         self.name = name
         self.cluster = handle.cluster
-        dsm_cluster_hold(self.cluster)
+        dsm_cluster_ref(self.cluster)
         return self
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
@@ -102,8 +68,8 @@ cdef class ArrayMap:
         return dsm_array_current(&self.cluster.space, self.array.entry) == self.array.number
 
     @property
-    def build(self):
-        """Number by which the name means it: another one after each resize and each healing."""
+    def segment_number(self):
+        """Number by which the name means it: another one after each resize and each repair."""
         return self.array.number
 
     @property
@@ -248,18 +214,18 @@ cdef class ArrayMap:
         # Whether a snapshot is there; False if it is to be made again.
         if status == DSM_TORN:
             raise self.torn_error()
-        if status != DSM_OK and not self.healed(status, fault):
+        if status != DSM_OK and not self.repaired(status, fault):
             raise fault_error(status, fault, self.name, 0)
         return status == DSM_OK
 
-    cdef bint healed(self, dsm_status status, const dsm_fault *fault) except -1:
-        # Whether what a call has met is mended by now, so that the call is to be made again.
+    cdef bint repaired(self, dsm_status status, const dsm_fault *fault) except -1:
+        # Whether what a call has met is repaired by now, so that the call is to be made again.
         cdef dsm_call call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_array_healed done
+        cdef dsm_array_repaired done
         if status != DSM_CORRUPT or self.array.entry >= DSM_ARRAYS_MAX:
             return False
         with nogil:
-            status = dsm_array_heal(&call, self.array.entry, self.array.number, &done)
+            status = dsm_array_repair(&call, self.array.entry, self.array.number, &done)
         if status == DSM_NO_REPLICAS:
             raise lost_error(self.name)
         if status == DSM_LOCK_TIMEOUT:
@@ -305,7 +271,8 @@ cdef class ArrayBlock:
         self.writes = writes
         self.pid = os.getpid()
         self.block = dsm_array_block_make(&map.array, low, high)
-        self.key = (self.pid, get_ident(), map.handle.name, map.build)
+        self.key = (self.pid, get_ident(), dsm__config(&map.cluster.space).cluster_id,
+                    map.segment_number)
         if self.key in opened:
             self.map = None
             raise UsageError(

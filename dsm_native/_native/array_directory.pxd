@@ -2,4 +2,5 @@
 from dsm_native._native.array cimport ArrayMap
 from dsm_native._native.core cimport dsm_call, dsm_status, uint32_t, uint64_t
 
-cdef dsm_status look_up(ArrayMap map, dsm_call *call, uint32_t *entry, uint64_t *build) except *
+cdef dsm_status look_up(ArrayMap map, dsm_call *call, uint32_t *entry,
+                        uint64_t *segment_number) except *

@@ -1,14 +1,14 @@
-# Finding, making, replacing and removing arrays: csrc/store/array_directory.h under Python.
+# Finding, making, replacing and removing arrays: csrc/array/array_directory.h under Python.
 #
 # Waits are sliced as in array.pyx. Whoever became the worker of an entry settles it in any case, so
 # that nothing half-made outlives an exception.
 from libc.string cimport memset
 
 from dsm_native._native.array cimport (
-    ArrayMap, DSM_ARRAY_DESCRIPTION_MAX, DSM_ARRAY_DIMENSIONS_MAX, Patience, dsm_array_create,
-    dsm_array_entries, dsm_array_entry_name, dsm_array_find,
-    dsm_array_geometry_shm, dsm_array_heal, dsm_array_healed, dsm_array_open,
-    dsm_array_publish, dsm_array_reserve, dsm_array_reserve_new, dsm_array_settle,
+    ArrayMap, DSM_ARRAY_DESCRIPTION_MAX, DSM_ARRAY_DIMENSIONS_MAX, dsm_array_create,
+    dsm_array_entries, dsm_array_entry_name, dsm_array_find, dsm_array_geometry_shm,
+    dsm_array_repair, dsm_array_repaired, dsm_array_open, dsm_array_publish, dsm_array_reserve,
+    dsm_array_reserve_new, dsm_array_complete,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NO_REPLICAS, DSM_NOT_FOUND, DSM_OK,
@@ -16,6 +16,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lost_error
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Patience
 
 from time import sleep
 
@@ -32,23 +33,23 @@ def find_array(Handle handle, str name, timeout=None):
     cdef dsm_call call
     cdef dsm_status status
     cdef uint32_t entry = 0
-    cdef uint64_t build = 0
+    cdef uint64_t segment_number = 0
     cdef bint usable
     while True:
         found = ArrayMap.make(handle, name)
         call = dsm_call_make(&found.cluster.space, DSM_LOCK_SLICE_MS)
-        status = look_up(found, &call, &entry, &build)
+        status = look_up(found, &call, &entry, &segment_number)
         if status == DSM_OK:
             with nogil:
-                status = dsm_array_open(&call, entry, build, &found.array)
+                status = dsm_array_open(&call, entry, segment_number, &found.array)
             found.mapped = status == DSM_OK
         if status == DSM_OK and found.sound:
             return found
         if status == DSM_NOT_FOUND:
             return None
-        if status in (DSM_OK, DSM_CORRUPT, DSM_NO_REPLICAS) and build:
+        if status in (DSM_OK, DSM_CORRUPT, DSM_NO_REPLICAS) and segment_number:
             usable = status == DSM_OK
-            status = mend(found, &call, entry, build)
+            status = repair(found, &call, entry, segment_number)
             if status != DSM_OK and usable:
                 return found
             if status == DSM_NO_REPLICAS:
@@ -60,25 +61,27 @@ def find_array(Handle handle, str name, timeout=None):
             pause(status)
 
 
-cdef dsm_status mend(ArrayMap map, dsm_call *call, uint32_t entry, uint64_t build) except *:
-    cdef dsm_array_healed done
+cdef dsm_status repair(ArrayMap map, dsm_call *call, uint32_t entry,
+                       uint64_t segment_number) except *:
+    cdef dsm_array_repaired done
     cdef dsm_status status
     with nogil:
-        status = dsm_array_heal(call, entry, build, &done)
+        status = dsm_array_repair(call, entry, segment_number, &done)
     return status
 
 
-cdef dsm_status look_up(ArrayMap map, dsm_call *call, uint32_t *entry, uint64_t *build) except *:
+cdef dsm_status look_up(ArrayMap map, dsm_call *call, uint32_t *entry,
+                        uint64_t *segment_number) except *:
     # What the map's name means now.
     encoded = map.name.encode()
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
     with nogil:
-        return dsm_array_find(call, text, length, entry, build)
+        return dsm_array_find(call, text, length, entry, segment_number)
 
 
 def array_is_lost(Handle handle, str name):
-    """Whether no copy is left of it. What can be mended is mended."""
+    """Whether no copy is left of it. What can be repaired is repaired."""
     try:
         find_array(handle, name)
     except NoReplicasAvailableError:
@@ -89,21 +92,22 @@ def array_is_lost(Handle handle, str name):
 
 
 def give_up_array(Handle handle, str name):
-    """Removes an array of which nothing is left; whether it did."""
+    """Removes an array if nothing is left of it, as of now; whether it did."""
     cdef ArrayMap seen = ArrayMap.make(handle, name)
     cdef dsm_call call = dsm_call_make(&seen.cluster.space, DSM_LOCK_SLICE_MS)
     cdef uint32_t entry = 0
-    cdef uint64_t build = 0, unused = 0
-    cdef dsm_status status = look_up(seen, &call, &entry, &build)
-    if status == DSM_OK:
-        with nogil:
-            status = dsm_array_reserve(&call, entry, build, &unused)
+    cdef uint64_t segment_number = 0, unused = 0
+    cdef dsm_status status = look_up(seen, &call, &entry, &segment_number)
+    if status != DSM_OK or repair(seen, &call, entry, segment_number) != DSM_NO_REPLICAS:
+        return False
+    with nogil:
+        status = dsm_array_reserve(&call, entry, segment_number, &unused)
     if status != DSM_OK:
         return False
     try:
         publish_entry(seen, entry, 0)
     finally:
-        settle_entry(seen, entry)
+        complete_entry(seen, entry)
     return True
 
 
@@ -113,7 +117,8 @@ cdef int pause(dsm_status status) except -1:
     return 0
 
 
-cdef int fill_geometry(dsm_array_geometry_shm *out, object asked, uint64_t build) except -1:
+cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
+                       uint64_t segment_number) except -1:
     cdef uint32_t i
     memset(out, 0, sizeof(dsm_array_geometry_shm))
     shape = asked["shape"]
@@ -121,7 +126,7 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked, uint64_t build
         raise UsageError(f"an array has at most {DSM_ARRAY_DIMENSIONS_MAX} dimensions")
     if len(asked["description"].encode()) > DSM_ARRAY_DESCRIPTION_MAX:
         raise UsageError(f"the dtype takes more than {DSM_ARRAY_DESCRIPTION_MAX:,} bytes to tell")
-    out.build = build
+    out.segment_number = segment_number
     out.data_bytes = asked["data_bytes"]
     out.item_bytes = asked["item_bytes"]
     out.tile_bytes = asked["tile_bytes"]
@@ -135,11 +140,11 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked, uint64_t build
     return 0
 
 
-cdef object create_build(ArrayMap made, uint32_t entry, uint64_t build, object asked):
+cdef object create_segments(ArrayMap made, uint32_t entry, uint64_t segment_number, object asked):
     cdef dsm_array_geometry_shm geometry
     cdef dsm_call call = dsm_call_make(&made.cluster.space, DSM_LOCK_SLICE_MS)
     cdef dsm_status status
-    fill_geometry(&geometry, asked, build)
+    fill_geometry(&geometry, asked, segment_number)
     description = asked["description"].encode()
     cdef const char *text = description
     with nogil:
@@ -150,14 +155,14 @@ cdef object create_build(ArrayMap made, uint32_t entry, uint64_t build, object a
     made.array.entry = entry
 
 
-cdef int settle_entry(ArrayMap map, uint32_t entry) except -1:
+cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
     # Patient in any case: what is not settled would lie about until this process ends.
     cdef dsm_call call
     cdef dsm_status status = DSM_LOCK_TIMEOUT
     while status == DSM_LOCK_TIMEOUT:
         call = dsm_call_make(&map.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_settle(&call, entry)
+            status = dsm_array_complete(&call, entry)
         if status == DSM_LOCK_TIMEOUT:
             handle_ready(map.handle)
     if status != DSM_OK:
@@ -165,14 +170,14 @@ cdef int settle_entry(ArrayMap map, uint32_t entry) except -1:
     return 0
 
 
-cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t build) except -1:
+cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) except -1:
     cdef dsm_call call
     cdef dsm_status status = DSM_LOCK_TIMEOUT
     cdef Patience patience = Patience(map.handle, None)
     while True:
         call = dsm_call_make(&map.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_publish(&call, entry, build)
+            status = dsm_array_publish(&call, entry, segment_number)
         if status == DSM_OK:
             return 0
         if status != DSM_LOCK_TIMEOUT:
@@ -187,14 +192,14 @@ def create_array(Handle handle, str name, asked, timeout=None):
     cdef dsm_call call
     cdef dsm_status status
     cdef uint32_t entry = 0
-    cdef uint64_t build = 0
+    cdef uint64_t segment_number = 0
     encoded = name.encode()
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
     while True:
         call = dsm_call_make(&made.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_reserve_new(&call, text, length, &entry, &build)
+            status = dsm_array_reserve_new(&call, text, length, &entry, &segment_number)
         if status == DSM_OK:
             break
         if status == DSM_RETRY:
@@ -204,10 +209,10 @@ def create_array(Handle handle, str name, asked, timeout=None):
         patience.go_on(status, &call.fault, name)
         pause(status)
     try:
-        create_build(made, entry, build, asked)
-        publish_entry(made, entry, build)
+        create_segments(made, entry, segment_number, asked)
+        publish_entry(made, entry, segment_number)
     finally:
-        settle_entry(made, entry)
+        complete_entry(made, entry)
     return made
 
 
@@ -219,12 +224,12 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
     cdef Patience patience = Patience(old.handle, timeout)
     cdef dsm_call call
     cdef dsm_status status
-    cdef uint64_t build = 0, current = old.array.number
+    cdef uint64_t segment_number = 0, current = old.array.number
     cdef uint32_t entry = old.array.entry
     while True:
         call = dsm_call_make(&old.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_reserve(&call, entry, current, &build)
+            status = dsm_array_reserve(&call, entry, current, &segment_number)
         if status == DSM_OK:
             break
         if status == DSM_RETRY:
@@ -237,13 +242,13 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
     try:
         block = old.begin(0, old.data_bytes, True, timeout, holds=True)
         if asked is not None:
-            create_build(made, entry, build, asked)
+            create_segments(made, entry, segment_number, asked)
             fill(made)
             made.replicate()
-        publish_entry(old, entry, build if asked is not None else 0)
+        publish_entry(old, entry, segment_number if asked is not None else 0)
     finally:
         try:
-            settle_entry(old, entry)
+            complete_entry(old, entry)
         finally:
             if block is not None:
                 block.cancel()

@@ -11,9 +11,9 @@ cdef enum:
 cdef extern from *:
     """
     #include "mem/space.h"
-    static inline bool dsm__mended(const dsm_fault *fault) { return fault->mended; }
+    static inline bool dsm__repaired(const dsm_fault *fault) { return fault->repaired; }
     """
-    bint dsm__mended(const dsm_fault *fault) noexcept nogil
+    bint dsm__repaired(const dsm_fault *fault) noexcept nogil
 
 
 cdef struct Faults:
@@ -25,7 +25,7 @@ cdef struct Faults:
 
 cdef inline void keep_fault(void *context, const dsm_fault *told) noexcept nogil:
     cdef Faults *faults = <Faults *>context
-    if dsm__mended(told):
+    if dsm__repaired(told):
         if faults.repairs < FAULTS_KEPT:
             faults.repaired[faults.repairs] = told[0]
             faults.repairs += 1

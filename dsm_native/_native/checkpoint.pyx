@@ -2,15 +2,15 @@
 #
 # Everything per object happens in C and without the GIL; Python moves whole buffers.
 from cpython.bytes cimport PyBytes_AS_STRING
-from dsm_native._native.array cimport Patience
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_drop, dsm_cluster_forked, dsm_cluster_hold, dsm_space, dsm_status, uint32_t,
+    dsm_cluster_unref, dsm_cluster_forked, dsm_cluster_ref, dsm_space, dsm_status, uint32_t,
     uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.frames cimport FrameBuffer, dsm_frames
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Patience
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
 
@@ -19,15 +19,15 @@ import time
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 
 
-cdef extern from "store/cut.h" nogil:
-    dsm_status dsm_cut_begin(dsm_call *call, uint64_t *number) noexcept
-    dsm_status dsm_cut_open(dsm_call *call, uint64_t number, uint64_t arrays_sum) noexcept
-    void dsm_cut_back(dsm_call *call) noexcept
-    void dsm_cut_end(dsm_call *call, uint64_t number, cbool clean) noexcept
-    cbool dsm_cut_spoiled(const dsm_space *space, uint64_t number) noexcept
+cdef extern from "checkpoint/snapshot_point.h" nogil:
+    dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) noexcept
+    dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_sum) noexcept
+    void dsm_preimage_reserve(dsm_call *call) noexcept
+    void dsm_snapshot_end(dsm_call *call, uint64_t number, cbool clean) noexcept
+    cbool dsm_snapshot_invalid(const dsm_space *space, uint64_t number) noexcept
 
 
-cdef extern from "store/array_directory.h" nogil:
+cdef extern from "array/array_directory.h" nogil:
     uint64_t dsm_array_directory_sum(const dsm_space *space) noexcept
 
 
@@ -47,17 +47,19 @@ cdef extern from *:
     const dsm_config_shm *dsm__config(const dsm_space *space) noexcept nogil
 
 
-cdef extern from "store/walk.h" nogil:
-    ctypedef struct dsm_walk:
+cdef extern from "checkpoint/scan.h" nogil:
+    ctypedef struct dsm_checkpoint_scan:
         uint32_t stripe
         uint64_t objects
         uint64_t value_bytes
         uint64_t stripes
-    void dsm_walk_init(const dsm_space *space, dsm_walk *walk, uint64_t number,
-                       const uint64_t *gens_before, uint64_t *gens) noexcept
-    dsm_status dsm_walk_fill(dsm_call *call, dsm_walk *walk, dsm_frames *frames,
-                             cbool *done) noexcept
-    void dsm_walk_drop(dsm_space *space, dsm_walk *walk) noexcept
+    void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan,
+                                  uint64_t number,
+                                  const uint64_t *gens_before, uint64_t *gens) noexcept
+    dsm_status dsm_checkpoint_scan_fill(dsm_call *call, dsm_checkpoint_scan *scan,
+                                        dsm_frames *frames,
+                                        cbool *done) noexcept
+    void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan) noexcept
 
 
 BUSY_PAUSE_S = 0.005
@@ -68,7 +70,7 @@ cdef class Cut:
 
     cdef Handle handle
     cdef dsm_cluster *cluster
-    cdef dsm_walk *walk
+    cdef dsm_checkpoint_scan *scan
     cdef uint64_t *gens
     cdef object before
     cdef readonly uint64_t number
@@ -78,17 +80,17 @@ cdef class Cut:
         handle_ready(handle)
         self.handle = handle
         self.cluster = handle.cluster
-        dsm_cluster_hold(self.cluster)
-        self.walk = <dsm_walk *>calloc(1, sizeof(dsm_walk))
+        dsm_cluster_ref(self.cluster)
+        self.scan = <dsm_checkpoint_scan *>calloc(1, sizeof(dsm_checkpoint_scan))
         self.gens = <uint64_t *>calloc(handle.space.stripe_count, sizeof(uint64_t))
-        if self.walk == NULL or self.gens == NULL:
+        if self.scan == NULL or self.gens == NULL:
             raise MemoryError
 
     def __dealloc__(self):
         if self.cluster != NULL:
             self.end()
-            dsm_cluster_drop(self.cluster)
-        free(self.walk)
+            dsm_cluster_unref(self.cluster)
+        free(self.scan)
         free(self.gens)
 
     def begin(self, timeout=None):
@@ -99,7 +101,7 @@ cdef class Cut:
         while True:
             call = dsm_call_make(&self.cluster.space, patience.slice_ms())
             with nogil:
-                status = dsm_cut_begin(&call, &self.number)
+                status = dsm_snapshot_begin(&call, &self.number)
             if status == DSM_OK:
                 self.taken = True
                 return
@@ -139,7 +141,7 @@ cdef class Cut:
         while True:
             call = dsm_call_make(&self.cluster.space, patience.slice_ms())
             with nogil:
-                status = dsm_cut_open(&call, self.number, arrays_sum)
+                status = dsm_snapshot_open(&call, self.number, arrays_sum)
             if status == DSM_RETRY:
                 return False
             if status == DSM_OK:
@@ -148,7 +150,8 @@ cdef class Cut:
                 raise fault_error(status, &call.fault, "checkpoint", patience.limit)
             patience.go_on(status, &call.fault, "checkpoint")
         # Regions of before the cut are all known after it.
-        dsm_walk_init(&self.cluster.space, self.walk, self.number, gens_before, self.gens)
+        dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
+                                 self.gens)
         return True
 
     def fill(self, FrameBuffer buffer):
@@ -161,8 +164,8 @@ cdef class Cut:
             handle_ready(self.handle)
             call = dsm_call_make(&self.cluster.space, patience.slice_ms())
             with nogil:
-                dsm_cut_back(&call)
-                status = dsm_walk_fill(&call, self.walk, &buffer.frames, &done)
+                dsm_preimage_reserve(&call)
+                status = dsm_checkpoint_scan_fill(&call, self.scan, &buffer.frames, &done)
             if status == DSM_OK:
                 break
             if status != DSM_LOCK_TIMEOUT:
@@ -180,7 +183,7 @@ cdef class Cut:
 
     def check(self):
         """StoreFullError if something that was replaced could not be kept."""
-        if dsm_cut_spoiled(&self.cluster.space, self.number):
+        if dsm_snapshot_invalid(&self.cluster.space, self.number):
             raise StoreFullError(
                 f"checkpoint of cluster {self.handle.name!r}: there was no room in /dev/shm, or in "
                 f"the reserved segment, to keep what writers replaced meanwhile. Nothing of the "
@@ -194,7 +197,7 @@ cdef class Cut:
     @property
     def totals(self):
         """(objects, bytes of values, stripes) that were written."""
-        return self.walk.objects, self.walk.value_bytes, self.walk.stripes
+        return self.scan.objects, self.scan.value_bytes, self.scan.stripes
 
     def end(self):
         """Lets go of everything that was kept. Idempotent."""
@@ -206,5 +209,5 @@ cdef class Cut:
             return  # it goes on in the parent
         call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            dsm_walk_drop(&self.cluster.space, self.walk)
-            dsm_cut_end(&call, self.number, self.done)
+            dsm_checkpoint_scan_drop(&self.cluster.space, self.scan)
+            dsm_snapshot_end(&call, self.number, self.done)

@@ -14,6 +14,8 @@ cdef enum:
     CODEC_ARRAY = 8
     CODEC_PICKLE = 9
     CODEC_PICKLE_BUFFERS = 10
+    CODEC_SIBLINGS = 251  # as in csrc/replica/merge.h
+    CODEC_COUNTED = 252
 
 # An encoded value: parts that borrow memory from the objects in `keep`, or from `scratch`.
 cdef struct Encoded:
@@ -43,6 +45,11 @@ cdef inline bint encode_ascii_key(object key, const dsm_space *space, uint16_t r
 # Encodes the key; what it returns must be kept alive as long as the key is used.
 cdef object encode_key(object key, unsigned char *scratch, const dsm_space *space,
                        uint16_t region, dsm_key *out)
+# The same for who only looks: what could not be a key is absent, but what a dict refuses raises.
+cdef object encode_sought_key(object key, unsigned char *scratch, const dsm_space *space,
+                              uint16_t region, dsm_key *out)
+# Something for a dict: equal for keys that are one, as what they are stored as is.
+cdef object plain_key(const dsm_key *key)
 cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length)
 
 # Encodes values without an own object (numbers, text, bytes); returns what must be kept alive, or
@@ -51,9 +58,16 @@ cdef object encode_plain(object value, Encoded *out)
 # Anything else: the encoded bytes as a list of buffers, and the codec.
 cdef tuple encode_object(object value, bint allow_pickle)
 
+# Takes off what a copy of a replicated region keeps behind the value: returns the codec of the
+# value proper, with its length, and the stamp as the version.
+cdef uint8_t strip_stamp(uint8_t codec, const unsigned char *text, uint64_t *length,
+                         uint64_t *version) except? 0
+
 # Decodes what fits into `scratch`-sized values and text; NotImplemented if decode_object is needed.
 cdef object decode_plain(uint8_t codec, const unsigned char *text, uint64_t length)
 # Decodes from a writable buffer that nobody else refers to.
 cdef object decode_object(uint8_t codec, object buffer)
-# A read-only object on a buffer that stays as it is: memoryview, or ndarray.
-cdef object decode_view(uint8_t codec, object buffer)
+
+# Values that can be shown where they lie: read-only, on a buffer that stays as it is.
+cdef inline bint has_view(uint8_t codec) noexcept:
+    return codec == CODEC_BYTES or codec == CODEC_ARRAY or codec == CODEC_PICKLE_BUFFERS

@@ -2,27 +2,31 @@
 #
 # Keys: str as UTF-8, bytes, int as two's complement little-endian, tuples as (tag, length, bytes)
 # of their items; the kind is hashed with the bytes, so 1, "1" and b"1" are three keys.
-# Values: exact built-in types and numpy arrays have codecs without pickle; all else is pickle 5
-# with out-of-band buffers laid out 64-byte aligned behind the pickle.
+# Values: exact built-in types and numpy arrays have codecs without pickle; all else is pickled
+# (pickles.pyx).
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromLongLong
 from cpython.unicode cimport PyUnicode_DecodeUTF8
 from dsm_native._native.core cimport (
-    DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_TEXT, DSM_KEY_TUPLE, dsm_key, dsm_key_hash,
-    dsm_space, int64_t, uint8_t, uint16_t, uint32_t, uint64_t,
+    DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
+    dsm_key, dsm_key_hash, dsm_space, int64_t, uint16_t, uint32_t, uint64_t, uint8_t,
 )
+from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_SEATS_MAX, dsm_sums_shm
+from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
 from libc.string cimport memcpy
 
-import ast
-import pickle
 import struct
 import sys
+from operator import itemgetter
 
+from dsm_native._native.dtypes import dtype_of, key_of, text_of
+from dsm_native._native.keys import SHOWN_AS_BOOL, decoded, encoded
 from dsm_native.exceptions import CorruptError, KeyTypeError, ValueTypeError
 
 cdef object numpy = None  # imported when the first array is met: it costs a tenth of a second
-cdef dict dtypes = {}     # description -> dtype
+cdef dict dtypes = {}     # text -> dtype
+cdef dict texts = {}      # dtype, or its key_of -> text
 cdef dict heads = {}      # first 64 bytes of an array -> what they say
 cdef int64_t ALIGNMENT = 64
 
@@ -58,17 +62,13 @@ cdef bytes tuple_bytes(object key):
         elif kind is tuple:
             tag, data = DSM_KEY_TUPLE, tuple_bytes(item)
         else:
-            raise key_error(item)
+            tag, data = encoded(item)
+            if tag & DSM_KEY_KINDS == 0:  # how it is shown is not kept here
+                parts.append(tuple_bytes((data,)))
+                continue
         parts.append(struct.pack("<BI", tag, len(data)))
         parts.append(data)
     return b"".join(parts)
-
-
-cdef object key_error(object key):
-    return KeyTypeError(
-        f"a key must be exactly a str, bytes, int or a tuple of these, not "
-        f"{type(key).__module__}.{type(key).__qualname__}; convert it first, for example with "
-        f"str() or int()")
 
 
 cdef object encode_key(object key, unsigned char *scratch, const dsm_space *space,
@@ -108,11 +108,44 @@ cdef object encode_key(object key, unsigned char *scratch, const dsm_space *spac
         out.bytes = PyBytes_AS_STRING(keep)
         length = PyBytes_GET_SIZE(keep)
     else:
-        raise key_error(key)
+        shown, plain = encoded(key)
+        if shown & DSM_KEY_KINDS == 0:
+            keep = encode_key(plain, scratch, space, region, out), plain
+            out.kind |= <uint8_t>shown
+            return keep
+        keep = plain
+        out.kind = <uint8_t>shown
+        out.bytes = PyBytes_AS_STRING(keep)
+        length = PyBytes_GET_SIZE(keep)
     out.length = <uint32_t>length if length < 0xFFFFFFFF else <uint32_t>0xFFFFFFFF
     out.region = region
     out.hash = dsm_key_hash(space, out.bytes, out.length, out.kind, region)
     return keep
+
+
+cdef object encode_sought_key(object key, unsigned char *scratch, const dsm_space *space,
+                              uint16_t region, dsm_key *out):
+    try:
+        return encode_key(key, scratch, space, region, out)
+    except KeyTypeError as error:
+        try:
+            hash(key)
+        except TypeError:
+            raise error from None
+    out.kind = DSM_KEY_OTHER
+    out.bytes = scratch
+    out.length = 0
+    out.region = region
+    out.hash = dsm_key_hash(space, scratch, 0, DSM_KEY_OTHER, region)
+    return None
+
+
+cdef object plain_key(const dsm_key *key):
+    cdef uint8_t kind = key.kind & <uint8_t>DSM_KEY_KINDS
+    cdef const unsigned char *text = <const unsigned char *>key.bytes
+    if kind <= DSM_KEY_INTEGER:
+        return decode_key(kind, text, key.length)
+    return kind, text[:key.length]
 
 
 cdef tuple decode_tuple(bytes data):
@@ -132,11 +165,14 @@ cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length)
         return data.decode("utf-8", "surrogatepass")
     if kind == DSM_KEY_BYTES:
         return data
-    if kind == DSM_KEY_INTEGER:
-        return int.from_bytes(data, "little", signed=True)
+    if kind & DSM_KEY_KINDS == DSM_KEY_INTEGER:
+        number = int.from_bytes(data, "little", signed=True)
+        if kind == DSM_KEY_INTEGER:
+            return number
+        return bool(number) if kind & SHOWN_AS_BOOL else float(number)
     if kind == DSM_KEY_TUPLE:
         return decode_tuple(data)
-    raise CorruptError(f"key of unknown kind {kind}")
+    return decoded(kind, data)
 
 
 # ---- values -----------------------------------------------------------------------------------
@@ -194,24 +230,31 @@ cdef object encode_plain(object value, Encoded *out):
     return keep
 
 
-cdef bytes dtype_text(object dtype):
-    from numpy.lib.format import dtype_to_descr
-    return repr(dtype_to_descr(dtype)).encode()
+cdef object dtype_text(object dtype):
+    # None if it has none.
+    key = dtype if dtype.names is None and dtype.metadata is None else key_of(dtype)
+    if key is not None and key in texts:
+        return texts[key]
+    text = text_of(dtype)
+    known = None if text is None else text.encode()
+    if key is not None:
+        if len(texts) == 1000:
+            texts.clear()
+        texts[key] = known
+    return known
 
 
-cdef object dtype_of(bytes text):
+cdef object dtype_known(bytes text):
     found = dtypes.get(text)
     if found is None:
-        from numpy.lib.format import descr_to_dtype
-        found = descr_to_dtype(ast.literal_eval(text.decode()))
+        found = dtype_of(text.decode())
         if len(dtypes) < 1000:
             dtypes[text] = found
     return found
 
 
-cdef tuple encode_array(object array):
+cdef tuple encode_array(object array, bytes text):
     fortran = array.ndim > 1 and array.flags.f_contiguous and not array.flags.c_contiguous
-    text = dtype_text(array.dtype)
     head = struct.pack(f"<BBH{array.ndim}q", array.ndim, fortran, len(text), *array.shape) + text
     head += bytes(-len(head) % ALIGNMENT)
     laid = array.T if fortran else numpy.ascontiguousarray(array)
@@ -221,25 +264,16 @@ cdef tuple encode_array(object array):
 cdef tuple encode_object(object value, bint allow_pickle):
     if type(value).__module__ == "numpy" and "numpy" in sys.modules:
         load_numpy()
-        # A dtype of records is told from a plain one by its type alone, which no description keeps.
-        if (type(value) is numpy.ndarray and not value.dtype.hasobject
-                and value.dtype.type is not numpy.record):
-            return encode_array(value)
+        text = dtype_text(value.dtype) if type(value) is numpy.ndarray else None
+        if text is not None:
+            return encode_array(value, text)
     if not allow_pickle:
         raise ValueTypeError(
             f"values of type {type(value).__module__}.{type(value).__qualname__} need pickle, "
             f"which this region refuses (allow_pickle=False); store None, bool, int, float, str, "
             f"bytes or a numpy array without objects")
-    buffers = []
-    pickled = pickle.dumps(value, 5, buffer_callback=buffers.append)
-    if not buffers:
-        return [pickled], CODEC_PICKLE
-    raws = [buffer.raw() for buffer in buffers]
-    head = struct.pack(f"<{len(raws) + 2}q", len(raws), len(pickled), *(raw.nbytes for raw in raws))
-    parts = [head, pickled, bytes(-(len(head) + len(pickled)) % ALIGNMENT)]
-    for raw in raws:
-        parts += [raw, bytes(-raw.nbytes % ALIGNMENT)]
-    return parts, CODEC_PICKLE_BUFFERS
+    parts = pickled_parts(value)
+    return parts, CODEC_PICKLE if len(parts) == 1 else CODEC_PICKLE_BUFFERS
 
 
 cdef object decode_plain(uint8_t codec, const unsigned char *text, uint64_t length):
@@ -264,6 +298,47 @@ cdef object decode_plain(uint8_t codec, const unsigned char *text, uint64_t leng
     return NotImplemented
 
 
+cdef uint8_t strip_stamp(uint8_t codec, const unsigned char *text, uint64_t *length,
+                         uint64_t *version) except? 0:
+    cdef dsm_sums_shm sums
+    if length[0] < sizeof(uint64_t):
+        raise CorruptError(f"value of {length[0]} bytes cannot end with a stamp")
+    length[0] -= sizeof(uint64_t)
+    memcpy(version, text + length[0], sizeof(uint64_t))
+    if codec != CODEC_COUNTED:
+        return codec
+    if length[0] < sizeof(sums):
+        raise CorruptError(f"value of {length[0]} bytes cannot end with sums")
+    length[0] -= sizeof(sums)
+    memcpy(&sums, text + length[0], sizeof(sums))
+    return <uint8_t>sums.codec
+
+
+def without_stamp(uint8_t codec, bytes data):
+    """(codec, bytes, stamp) of a value as it was put, from a copy of a replicated region; None for
+    a deletion that the copy remembers."""
+    cdef uint64_t length = len(data), stamp = 0
+    if codec == DSM_CODEC_ABSENT:
+        return None
+    codec = strip_stamp(codec, data, &length, &stamp)
+    return codec, data[:length], stamp
+
+
+cdef object decode_siblings(object buffer):
+    # What nobody has seen yet whoever wrote: [(stamp, value)], in the order of the stamps.
+    view = memoryview(buffer)
+    found = []
+    at = DSM_SEATS_MAX * 8
+    while at < len(view):
+        stamp, codec, length = struct.unpack_from("<3Q", view, at)
+        at += 24
+        copy = bytearray(view[at:at + length])
+        value = decode_plain(codec, <unsigned char *><char *>copy, length)
+        found.append((stamp, decode_object(codec, copy) if value is NotImplemented else value))
+        at += length
+    return sorted(found, key=itemgetter(0))
+
+
 cdef tuple array_head(const unsigned char *text, uint64_t length):
     # (shape, dtype, offset of the data, None, order): the arguments of numpy.ndarray
     cdef uint64_t ndim = text[0], described = text[2] | text[3] << 8
@@ -271,7 +346,7 @@ cdef tuple array_head(const unsigned char *text, uint64_t length):
     if length < 4 or end > length:
         raise CorruptError(f"array of {length} bytes cannot hold its head of {end} bytes")
     shape = struct.unpack(f"<{ndim}q", text[4:start])
-    dtype = dtype_of(text[start:end])
+    dtype = dtype_known(text[start:end])
     return shape, dtype, end + -end % ALIGNMENT, "F" if text[1] else "C"
 
 
@@ -286,36 +361,22 @@ cdef object decode_array(object buffer):
         known = array_head(&window[0], length)
         if known[2] == <uint64_t>ALIGNMENT and len(heads) < 1000:
             heads[key] = known
-    return numpy.ndarray(known[0], known[1], buffer, known[2], None, known[3])
+    dtype = known[1]
+    if dtype.names is not None:  # its own, since fields can be renamed in place
+        dtype = dtype.newbyteorder("|")
+    return numpy.ndarray(known[0], dtype, buffer, known[2], None, known[3])
 
 
 cdef object decode_object(uint8_t codec, object buffer):
     if codec == CODEC_ARRAY:
         return decode_array(buffer)
     if codec == CODEC_PICKLE:
-        return pickle.loads(buffer)
+        return unpickled(buffer, ())
+    if codec == CODEC_SIBLINGS:
+        return decode_siblings(buffer)
     if codec != CODEC_PICKLE_BUFFERS:
         raise CorruptError(f"value of unknown codec {codec}")
-    view = memoryview(buffer)
-    count, pickled = struct.unpack_from("<2q", view)
-    lengths = struct.unpack_from(f"<{count}q", view, 16)
-    start = 16 + 8 * count
-    at = start + pickled + -(start + pickled) % ALIGNMENT
-    buffers = []
-    for length in lengths:
-        buffers.append(view[at:at + length])
-        at += length + -length % ALIGNMENT
-    return pickle.loads(view[start:start + pickled], buffers=buffers)
-
-
-cdef object decode_view(uint8_t codec, object buffer):
-    if codec == CODEC_BYTES:
-        return memoryview(buffer)
-    if codec == CODEC_ARRAY:
-        return decode_array(buffer)
-    raise ValueTypeError(
-        "view() shows bytes and numpy arrays where they lie; this value is of another type, "
-        "use get()")
+    return unpickled_in_place(buffer)
 
 
 def key_round_trip(key):

@@ -37,12 +37,8 @@ cdef extern from "base/status.h" nogil:
 cdef extern from "base/limits.h" nogil:
     enum:
         DSM_NODES_MAX
-        DSM_REPLICAS_MAX
         DSM_PARTICIPANTS_MAX
         DSM_REGIONS_MAX
-        DSM_PINS_MAX
-        DSM_STRIPES_MAX
-        DSM_KEY_BYTES_MAX
         DSM_CLUSTER_NAME_BYTES
         DSM_REGION_NAME_BYTES
         DSM_ARENA_PAGE_BYTES
@@ -50,18 +46,19 @@ cdef extern from "base/limits.h" nogil:
 
 
 cdef extern from "os/os.h" nogil:
+    void dsm_os_private_close(uint8_t *start, uint64_t bytes) noexcept
     ctypedef struct dsm_os_process:
         uint32_t pid
         uint64_t start_ticks
     char dsm_os_process_state(const dsm_os_process *process) noexcept
     cbool dsm_os_process_alive(const dsm_os_process *process) noexcept
     uint64_t dsm_os_monotonic_ns() noexcept
+    uint64_t dsm_os_recent_ns() noexcept
     uint64_t dsm_os_random_u64() noexcept
     uint64_t dsm_os_room_bytes() noexcept
     unsigned dsm_os_user() noexcept
     dsm_status dsm_os_segment_alone(const char *name, cbool *alone) noexcept
     dsm_status dsm_os_segment_sweep(const char *name, cbool *removed) noexcept
-    void dsm_os_yield() noexcept
     void dsm_os_pause(uint32_t wait_us) noexcept
 
 
@@ -89,7 +86,7 @@ cdef extern from "mem/space.h" nogil:
     uint32_t DSM_NOBODY
 
 
-cdef extern from "store/object.h" nogil:
+cdef extern from "stripe/object.h" nogil:
     ctypedef struct dsm_key:
         const void *bytes
         uint32_t length
@@ -114,14 +111,15 @@ cdef extern from "store/object.h" nogil:
         DSM_KEY_BYTES
         DSM_KEY_INTEGER
         DSM_KEY_TUPLE
-        DSM_CODEC_INT64
+        DSM_KEY_OTHER
+        DSM_KEY_KINDS
         DSM_OBJECT_ALIGNED
     uint64_t dsm_key_hash(const dsm_space *space, const void *bytes, uint32_t length,
                           uint8_t kind, uint16_t region) noexcept
     uint32_t dsm_key_stripe(const dsm_space *space, uint64_t hash) noexcept
 
 
-cdef extern from "store/read.h" nogil:
+cdef extern from "object/read.h" nogil:
     ctypedef struct dsm_read:
         dsm_header header
         unsigned node
@@ -133,11 +131,10 @@ cdef extern from "store/read.h" nogil:
     dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) noexcept
     dsm_status dsm_read_pin(dsm_call *call, dsm_read *read) noexcept
     void dsm_read_unpin(dsm_space *space, dsm_read *read) noexcept
-    dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) noexcept
     const uint8_t *dsm_read_value(const dsm_space *space, const dsm_read *read) noexcept
 
 
-cdef extern from "store/prefetch.h" nogil:
+cdef extern from "stripe/prefetch.h" nogil:
     ctypedef struct dsm_ahead:
         pass
     void dsm_ahead_heads(dsm_ahead *ahead, const dsm_space *space, uint64_t hash) noexcept
@@ -145,7 +142,7 @@ cdef extern from "store/prefetch.h" nogil:
     void dsm_ahead_objects(const dsm_ahead *ahead, const dsm_space *space) noexcept
 
 
-cdef extern from "store/write.h" nogil:
+cdef extern from "object/write.h" nogil:
     ctypedef struct dsm_condition:
         uint32_t replicas
         uint64_t if_version
@@ -158,31 +155,35 @@ cdef extern from "store/write.h" nogil:
                        int64_t *result, uint64_t *version) noexcept
 
 
-cdef extern from "store/peek.h" nogil:
-    ctypedef struct dsm_peek:
+cdef extern from "object/fast_read.h" nogil:
+    ctypedef struct dsm_fast_read:
         const uint8_t *value
         uint32_t value_bytes
         uint64_t version
-    uint8_t dsm_peek_codec(const dsm_peek *peek) noexcept
-    void dsm_peek_head(const dsm_space *space, const dsm_key *key, dsm_peek *out) noexcept
-    void dsm_peek_table(const dsm_space *space, const dsm_key *key, dsm_peek *out) noexcept
-    void dsm_peek_slot(const dsm_space *space, const dsm_key *key, dsm_peek *out) noexcept
-    cbool dsm_peek_object(const dsm_space *space, const dsm_key *key, dsm_peek *out) noexcept
-    cbool dsm_peek_find(const dsm_space *space, const dsm_key *key, dsm_peek *out) noexcept
-    cbool dsm_peek_holds(const dsm_space *space, const dsm_key *key, const dsm_peek *peek,
-                         const void *copy) noexcept
+    uint8_t dsm_fast_read_codec(const dsm_fast_read *fast_read) noexcept
+    void dsm_fast_read_head(const dsm_space *space, const dsm_key *key, dsm_fast_read *out) noexcept
+    void dsm_fast_read_table(const dsm_space *space, const dsm_key *key,
+                             dsm_fast_read *out) noexcept
+    void dsm_fast_read_slot(const dsm_space *space, const dsm_key *key, dsm_fast_read *out) noexcept
+    cbool dsm_fast_read_object(const dsm_space *space, const dsm_key *key,
+                               dsm_fast_read *out) noexcept
+    cbool dsm_fast_read_find(const dsm_space *space, const dsm_key *key,
+                             dsm_fast_read *out) noexcept
+    cbool dsm_fast_read_valid(const dsm_space *space, const dsm_key *key,
+                              const dsm_fast_read *fast_read,
+                              const void *copy) noexcept
 
 
 cdef extern from "base/copy.h" nogil:
     void dsm_copy_out(void *target, const void *shared, size_t size) noexcept
 
 
-cdef extern from "store/scan.h" nogil:
+cdef extern from "object/scan.h" nogil:
     dsm_status dsm_scan_stripe(dsm_call *call, uint16_t region, uint32_t stripe, uint8_t *buffer,
                                uint64_t capacity, uint64_t *used) noexcept
 
 
-cdef extern from "store/check.h" nogil:
+cdef extern from "object/check.h" nogil:
     ctypedef struct dsm_check_report:
         uint64_t stripes
         uint64_t objects
@@ -195,9 +196,12 @@ cdef extern from "store/check.h" nogil:
                          dsm_check_report *report) noexcept
 
 
-cdef extern from "store/heal.h" nogil:
-    dsm_status dsm_heal(dsm_call *call, uint32_t stripe) noexcept
-    void dsm_heal_ask(const dsm_space *space, uint32_t stripe) noexcept
+cdef extern from "object/repair.h" nogil:
+    dsm_status dsm_stripe_repair(dsm_call *call, uint32_t stripe) noexcept
+
+
+cdef extern from "stripe/losses.h" nogil:
+    void dsm_repair_request(const dsm_space *space, uint32_t stripe) noexcept
 
 
 cdef extern from "mem/arena.h" nogil:
@@ -215,16 +219,13 @@ cdef extern from "mem/layout.h" nogil:
         uint32_t heartbeat_ms
         uint32_t suspect_ms
         uint32_t timeout_ms
-        uint32_t accrual
-        uint32_t phi_suspect_milli
-        uint32_t phi_dead_milli
-        uint32_t pause_ms
         uint32_t recovery
         uint32_t faults
-        uint32_t reserved
 
 
 cdef extern from "mem/nodes.h" nogil:
+    dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t count,
+                                 uint8_t **out) noexcept
     cbool dsm_nodes_catch_up(dsm_call *call) noexcept
     cbool dsm_space_present(const dsm_space *space, unsigned node) noexcept
     uint64_t dsm_nodes_epoch(const dsm_space *space) noexcept
@@ -243,6 +244,17 @@ cdef extern from "node/cluster.h" nogil:
         dsm_detection_shm detection
         uint32_t scrub_kib_per_s
         uint64_t hash_seed
+        cbool ownerless
+        uint64_t linger_ms
+    uint64_t DSM_LINGER_FOREVER
+    int DSM_VISITOR
+    ctypedef enum dsm_clearing:
+        DSM_CLEAR_EXPIRED
+        DSM_CLEAR_UNUSED
+        DSM_CLEAR_ANY
+    dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) noexcept
+    void dsm_cluster_leave(dsm_cluster *cluster) noexcept
+    void dsm_cluster_fork_end(dsm_cluster *cluster) noexcept
     void dsm_cluster_reveal(dsm_cluster *cluster) noexcept
     ctypedef enum dsm_cluster_state:
         DSM_STATE_STARTING
@@ -253,10 +265,12 @@ cdef extern from "node/cluster.h" nogil:
     dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out,
                                   dsm_fault *fault) noexcept
     uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) noexcept
-    dsm_status dsm_cluster_fork_adopt(dsm_cluster *cluster, uint32_t slot,
-                                      dsm_fault *fault) noexcept
-    void dsm_cluster_hold(dsm_cluster *cluster) noexcept
-    void dsm_cluster_drop(dsm_cluster *cluster) noexcept
+    dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot,
+                                     dsm_fault *fault) noexcept
+    void dsm_cluster_enter(dsm_cluster *cluster) noexcept
+    void dsm_cluster_exit(dsm_cluster *cluster) noexcept
+    void dsm_cluster_ref(dsm_cluster *cluster) noexcept
+    void dsm_cluster_unref(dsm_cluster *cluster) noexcept
     void dsm_cluster_unlink_own(dsm_cluster *cluster) noexcept
     void dsm_cluster_stop(dsm_cluster *cluster) noexcept
     void dsm_cluster_detach(dsm_cluster *cluster) noexcept
@@ -268,13 +282,19 @@ cdef extern from "node/cluster.h" nogil:
 
 cdef extern from "node/service.h" nogil:
     dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) noexcept
-    void dsm_service_stop(dsm_cluster *cluster) noexcept
 
 
 cdef extern from "node/registry.h" nogil:
     ctypedef struct dsm_region_settings:
         uint32_t replicas
         uint32_t allow_pickle
+        uint8_t level
+        uint8_t seat_count
+        uint8_t conflict
+        uint8_t chooser_bytes
+        uint8_t seat_nodes[5]
+        uint8_t protocol
+        char chooser[128]
     dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes,
                                const dsm_region_settings *settings, cbool match,
                                uint32_t *region, dsm_region_settings *actual) noexcept
@@ -282,10 +302,8 @@ cdef extern from "node/registry.h" nogil:
                           uint32_t *name_bytes) noexcept
     dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length) noexcept
     ctypedef enum dsm_participant_kind:
-        DSM_PARTICIPANT_FREE
         DSM_PARTICIPANT_OWNER
         DSM_PARTICIPANT_NODE
-        DSM_PARTICIPANT_CLIENT
         DSM_PARTICIPANT_FORKING
         DSM_PARTICIPANT_DEAD
     ctypedef struct dsm_participant_info:
@@ -298,6 +316,11 @@ cdef extern from "node/registry.h" nogil:
         uint64_t died_ns
         uint64_t start_ticks
         uint64_t beat_ns
+        uint32_t awaits[13]
     cbool dsm_participant_read(const dsm_space *space, uint32_t index,
                                dsm_participant_info *out) noexcept
     uint64_t dsm_node_objects(const dsm_space *space, unsigned node) noexcept
+
+
+cdef extern from "sync/sync_names.h" nogil:
+    void dsm_sync_hold(const dsm_space *space, uint32_t index) noexcept

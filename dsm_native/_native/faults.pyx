@@ -1,5 +1,5 @@
 # From a status and its fault to a typed exception whose message names both sides of the relation.
-from dsm_native._native.check cimport dsm__mended
+from dsm_native._native.check cimport dsm__repaired
 from dsm_native._native.core cimport (
     DSM_ABORTED, DSM_BROKEN, DSM_CLOSED, DSM_CORRUPT, DSM_EXISTS, DSM_FORKED, DSM_KEY_TOO_LONG,
     DSM_LAYOUT, DSM_LOCK_TIMEOUT, DSM_NO_CLUSTER, DSM_NO_REPLICAS,
@@ -9,10 +9,11 @@ from dsm_native._native.core cimport (
     dsm_os_process_state, dsm_os_room_bytes, dsm_status, dsm_status_exception,
     dsm_status_message, dsm_status_name,
 )
-from libc.errno cimport errno
-from libc.stdint cimport int64_t
+from libc.errno cimport ENOMEM, errno
+from libc.stdint cimport int64_t, uint64_t
 
 import os
+import resource
 
 from dsm_native import exceptions
 
@@ -40,7 +41,7 @@ cdef str where(const dsm_fault *fault):
 cdef str fault_text(const dsm_fault *fault):
     # What is wrong; of a repair, what was put right.
     what = fault.what.decode() if fault.what != NULL else "unknown relation"
-    if dsm__mended(fault):
+    if dsm__repaired(fault):
         return f"{what} ({where(fault)})"
     return f"{what} ({where(fault)}: {fault.left:#x} against {fault.right:#x})"
 
@@ -62,6 +63,17 @@ cdef str usage_text(const dsm_fault *fault, object subject):
     return f"{subject!r}: {what} is {fault.right}, asked for was {fault.left}"
 
 
+cdef str limit_met(uint64_t asked):
+    # Which of the limits it is that leaves no room for so many bytes.
+    shm = os.statvfs("/dev/shm")
+    if shm.f_bavail * shm.f_frsize < asked:
+        return (f"the limit is the size of /dev/shm, {shm.f_blocks * shm.f_frsize:,} bytes (of a "
+                f"container: --shm-size)")
+    if dsm_os_room_bytes() < asked:
+        return "the limit is the memory of this machine or container"
+    return "the limit is the cluster's segment_bytes"
+
+
 cdef str full_text(const dsm_fault *fault, object subject):
     what = fault.what.decode() if fault.what != NULL else "no room"
     if fault.stripe >= 0:
@@ -73,25 +85,25 @@ cdef str full_text(const dsm_fault *fault, object subject):
                 f"segment_bytes")
     if fault.node < 0 and ("array" in what or "image" in what):
         return (f"{what}: {subject!r} asked for {fault.left:,} bytes; /dev/shm has "
-                f"{dsm_os_room_bytes():,} left. Nothing was changed; make it smaller, delete "
-                f"others, or give /dev/shm or the memory limit more room")
+                f"{dsm_os_room_bytes():,} left: {limit_met(fault.left)}. Nothing was changed; make "
+                f"it smaller, delete others, or raise that limit")
     whom = f"node {fault.node}" if fault.node >= 0 else "the control segment"
     used = f"it has {fault.right:,} bytes in use and " if fault.right else ""
     return (f"{what}: {whom} asked for {fault.left:,} bytes for {subject!r}; {used}/dev/shm has "
-            f"{dsm_os_room_bytes():,} left. Nothing was changed; delete objects, or give /dev/shm "
-            f"or the memory limit more room")
+            f"{dsm_os_room_bytes():,} left: {limit_met(fault.left)}. Nothing was changed; delete "
+            f"objects, or raise that limit")
 
 
 cdef object damage_error(dsm_status status, const dsm_fault *fault, object subject):
     if status == DSM_CORRUPT and fault.node < 0 and fault.stripe < 0:
         return exceptions.CorruptError(
             f"{subject!r}: {fault_text(fault)}. What else is in the cluster is unaffected; if "
-            f"Cluster.check(repair=True) does not mend this, take another name for it, or save the "
+            f"Cluster.check(repair=True) does not repair this, take another name, or save the "
             f"rest with Cluster.checkpoint() and begin anew")
     if status == DSM_CORRUPT:
         return exceptions.CorruptError(
             f"{subject!r}: {fault_text(fault)}. Other stripes are unaffected; "
-            f"Cluster.check(repair=True) mends what replicas still tell")
+            f"Cluster.check(repair=True) repairs what replicas still tell")
     if status == DSM_NO_REPLICAS:
         return exceptions.NoReplicasAvailableError(
             f"{subject!r}: {fault.what.decode()} ({where(fault)}). Other keys are unaffected; put "
@@ -105,6 +117,14 @@ cdef object lost_error(str array):
     return exceptions.NoReplicasAvailableError(
         f"array {array!r}: its files are gone or damaged, and no copy is left. Other arrays and "
         f"keys are unaffected; Cluster.accept_loss() gives it up, then it can be made anew")
+
+
+cdef str system_text(int number):
+    text = os.strerror(number)
+    if number == ENOMEM and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        text += (" in the address space that `ulimit -v` leaves: raise it to 3 GiB more than "
+                 "segment_bytes of all nodes together")
+    return text
 
 
 cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited):
@@ -131,8 +151,8 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
             f"key takes {fault.left:,} bytes encoded; at most {fault.right:,} are possible")
     if status == DSM_WRONG_TYPE:
         return exceptions.ValueTypeError(
-            f"{subject!r}: add() needs an int below 2**63 in size; the stored value is of another "
-            f"type (codec {fault.left})")
+            f"{subject!r}: add() needs an int below 2**63 in size, and the stored value "
+            "is not one")
     if status == DSM_TORN:
         return exceptions.TornWriteError(
             f"{subject!r}: tile {fault.left} was left torn by pid {fault.right}, which was killed "
@@ -153,8 +173,9 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
             f"a cluster named {subject!r} is running; attach({subject!r}) joins it, "
             f"`dsm stop {subject}` ends it")
     if status == DSM_NO_CLUSTER:
+        why = f": {fault.what.decode()}" if fault.what != NULL and fault.left == fault.right else ""
         return exceptions.ClusterNotFoundError(
-            f"no cluster named {subject!r} is running for this user; `dsm ls` lists them")
+            f"no cluster named {subject!r} is running for this user{why}; `dsm ls` lists them")
     if status == DSM_CLOSED:
         return exceptions.ClosedError(f"{subject!r} is closed")
     if status == DSM_FORKED:
@@ -167,5 +188,5 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
             f"barrier {subject!r} is broken: a party died, gave up or aborted it; reset() makes it "
             f"whole again")
     if status == DSM_OS:
-        return exceptions.SystemCallError(number, os.strerror(number), str(subject))
+        return exceptions.SystemCallError(number, system_text(number), str(subject))
     return exceptions.DSMError(f"{subject!r}: {dsm_status_message(status).decode()}")

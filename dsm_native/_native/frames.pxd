@@ -1,13 +1,11 @@
-# Mirror of csrc/store/frame.h, and the buffer that the walk of a checkpoint fills.
+# Mirror of csrc/checkpoint/frame.h, and the buffer that the walk of a checkpoint fills.
 from dsm_native._native.core cimport dsm_status, uint8_t, uint16_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 
 
-cdef extern from "store/frame.h" nogil:
+cdef extern from "checkpoint/frame.h" nogil:
     enum:
         DSM_FRAME_BYTES_MAX
-        DSM_FRAME_OBJECTS
-        DSM_FRAME_VALUE
     ctypedef struct dsm_frame:
         uint64_t check
         uint64_t file
@@ -37,7 +35,7 @@ cdef extern from "store/frame.h" nogil:
     void dsm_frame_seal(dsm_frames *frames, const dsm_frame *head) noexcept
     dsm_status dsm_frame_head(const void *bytes, uint64_t offset, uint64_t file,
                               dsm_frame *out) noexcept
-    cbool dsm_frame_holds(const void *bytes, const dsm_frame *head) noexcept
+    cbool dsm_frame_valid(const void *bytes, const dsm_frame *head) noexcept
     cbool dsm_record_next(const uint8_t *payload, uint64_t bytes, cbool whole, uint64_t *at,
                           dsm_record *record, const uint8_t **key,
                           const uint8_t **value) noexcept

@@ -15,7 +15,7 @@ cdef extern from "base/hash.h" nogil:
     uint64_t dsm_hash64(const void *bytes, size_t length, uint64_t seed) noexcept
 
 
-cdef extern from "store/reload.h" nogil:
+cdef extern from "checkpoint/reload.h" nogil:
     void dsm_marks_sort(dsm_mark *marks, uint64_t count) noexcept
 
 
@@ -136,7 +136,7 @@ def frame_holds(data):
         memcpy(&head, buffer.buf, sizeof(head))
         if head.bytes <= DSM_FRAME_BYTES_MAX and <uint64_t>buffer.len == dsm_frame_room(head.bytes):
             # Some microseconds: to hand the GIL over would take longer beside a busy thread.
-            good = dsm_frame_holds(buffer.buf, &head)
+            good = dsm_frame_valid(buffer.buf, &head)
     PyBuffer_Release(&buffer)
     return good
 

@@ -3,42 +3,52 @@
 # The handle holds one reference on the C cluster; views hold others, so mappings outlive close().
 # All methods run under the GIL but for waits; a handle may be used by any number of threads.
 from dsm_native._native.core cimport (
-    DSM_ARENA_PAGE_BYTES, DSM_CLUSTER_NAME_BYTES, DSM_CORRUPT, DSM_NOBODY, DSM_OK,
-    DSM_PARTICIPANTS_MAX,
-    DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER,
-    DSM_REGIONS_MAX, DSM_REGION_NAME_BYTES, dsm_arena_usage, dsm_arena_usage_read, dsm_call,
-    dsm_call_make, dsm_cluster, dsm_cluster_attach,
-    dsm_cluster_create, dsm_cluster_detach, dsm_cluster_drop, dsm_cluster_fork_adopt,
-    dsm_cluster_fork_prepare, dsm_cluster_forked, dsm_cluster_ready,
-    dsm_cluster_reveal,
-    dsm_cluster_running, dsm_cluster_stop, dsm_cluster_stopping, dsm_cluster_unlink_own,
-    DSM_NODES_MAX, dsm_fault, dsm_node_objects, dsm_nodes_catch_up, dsm_nodes_epoch,
-    dsm_options, dsm_os_monotonic_ns, dsm_os_process, dsm_space_present, dsm_os_process_alive,
-    dsm_os_process_state, dsm_os_room_bytes, dsm_os_segment_alone,
-    dsm_os_segment_sweep, dsm_os_user, dsm_participant_info, dsm_participant_read,
-    dsm_region_name, dsm_region_open, dsm_region_settings, dsm_service_start, dsm_service_stop,
-    dsm_status, uint32_t, uint64_t,
+    DSM_ARENA_PAGE_BYTES, DSM_CLUSTER_NAME_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY,
+    DSM_OK, DSM_PARTICIPANTS_MAX, DSM_RETRY, DSM_VISITOR, DSM_PARTICIPANT_DEAD,
+    DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX,
+    DSM_REGION_NAME_BYTES, dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make,
+    dsm_cluster, dsm_cluster_attach, dsm_cluster_create, dsm_cluster_detach, dsm_cluster_fork_join,
+    dsm_cluster_fork_end, dsm_cluster_fork_prepare, dsm_cluster_forked, dsm_cluster_leave,
+    dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
+    dsm_cluster_stopping, dsm_cluster_unlink_own, DSM_NODES_MAX, dsm_fault, dsm_node_objects,
+    dsm_nodes_catch_up, dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process,
+    dsm_space_present, dsm_os_process_alive, dsm_os_process_state, dsm_participant_info,
+    dsm_participant_read, dsm_region_name, dsm_region_open, dsm_region_settings, dsm_service_start,
+    dsm_status, dsm_sync_hold, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
+from dsm_native._native.members cimport dsm_lifetime_bequeath
 from libc.string cimport memset
-from libcpp cimport bool as cbool
-
 import os
 import threading
 import time
 import weakref
 
-from dsm_native.exceptions import ClosedError, CorruptError, UsageError
+from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
 
-cdef object handles = weakref.WeakSet()
-
+handles = weakref.WeakSet()  # those of this process that are open
 cdef bint ending = False
+cdef double PATIENCE_S = 30
+cdef double LOOK_S = 0.001
+
+VISITOR = DSM_VISITOR
+FOREVER_MS = DSM_LINGER_FOREVER
 
 
 def end_with_interpreter():
     """From now on daemon threads that still use a closed handle are held, not told."""
     global ending
     ending = True
+
+
+cdef int wait_for_maker(str name, double began) except -1:
+    # Somebody makes a cluster of that name, or ends it: that takes milliseconds.
+    if time.monotonic() - began > PATIENCE_S:
+        raise LockTimeoutError(
+            f"cluster {name!r} has been in the making, or ending, for {PATIENCE_S:g} s; if the "
+            f"process that does it is stopped, continue or kill it")
+    time.sleep(LOOK_S)
+    return 0
 
 
 cdef int hold_daemon() except -1:
@@ -57,7 +67,7 @@ cdef class Handle:
     def __cinit__(self):
         self.cluster = NULL
         self.fork_slot = DSM_NOBODY
-        self.lock_timeout = 10.0
+        self.lock_timeout, self.named, self.dropped, self.kept = 10.0, {}, [], {}
 
     def __dealloc__(self):
         if self.cluster == NULL:
@@ -66,16 +76,18 @@ cdef class Handle:
         if self.owner and not dsm_cluster_forked(self.cluster) and not self.detached:
             dsm_cluster_stop(self.cluster)
             dsm_cluster_unlink_own(self.cluster)
-        dsm_cluster_drop(self.cluster)
+        dsm_cluster_leave(self.cluster)
 
     @staticmethod
     def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
-               uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0):
+               uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0,
+               linger_ms=None):
         """Creates all segments; the caller becomes the owner. Blocks for some milliseconds.
+
+        With `linger_ms` nobody owns the cluster: it ends so long after the last has left.
 
         watching: the numbers of dsm_detection_shm (csrc/mem/layout.h), in order. With the seed of
         an earlier cluster, nobody can attach until `reveal`.
-
         """
         cdef Handle self = Handle()
         cdef dsm_options options
@@ -90,37 +102,50 @@ cdef class Handle:
         options.hash_seed = hash_seed
         options.scrub_kib_per_s = scrub_kib_per_s
         (options.detection.heartbeat_ms, options.detection.suspect_ms,
-         options.detection.timeout_ms, options.detection.accrual,
-         options.detection.phi_suspect_milli, options.detection.phi_dead_milli,
-         options.detection.pause_ms, options.detection.recovery,
+         options.detection.timeout_ms, options.detection.recovery,
          options.detection.faults) = watching
-        options.detection.reserved = 0
-        with nogil:
-            status = dsm_cluster_create(&options, &self.cluster, &fault)
+        options.ownerless = linger_ms is not None
+        options.linger_ms = linger_ms or 0
+        began = time.monotonic()
+        while True:
+            with nogil:
+                status = dsm_cluster_create(&options, &self.cluster, &fault)
+            if status != DSM_RETRY:
+                break
+            wait_for_maker(name, began)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 0)
-        self.owner = True
-        self.settle_in(name)
+        self.owner = linger_ms is None
+        self.detached = not self.owner
+        self.set_up(name)
         return self
 
     @staticmethod
     def attach(str name, int node=-1):
-        """Maps the segments of a running cluster; node >= 0 for that node's own process."""
+        """Maps the segments of a running cluster; node >= 0 for that node's own process.
+
+        VISITOR: the cluster does not live on for us. Waits while the cluster is being made.
+        """
         cdef Handle self = Handle()
         cdef dsm_fault fault
         cdef dsm_status status
         encoded = name.encode()
         cdef const char *text = encoded
-        with nogil:
-            status = dsm_cluster_attach(text, node, &self.cluster, &fault)
+        began = time.monotonic()
+        while True:
+            with nogil:
+                status = dsm_cluster_attach(text, node, &self.cluster, &fault)
+            if status != DSM_RETRY:
+                break
+            wait_for_maker(name, began)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 2.0)
-        self.settle_in(name)
+        self.set_up(name)
         return self
 
-    def settle_in(self, str name):
+    def set_up(self, str name):
         self.name = name
         self.space = &self.cluster.space
         handles.add(self)
@@ -148,19 +173,26 @@ cdef class Handle:
             return
         self.fork_slot = DSM_NOBODY
         self.owner = False
-        cdef dsm_status status = dsm_cluster_fork_adopt(self.cluster, slot, &fault)
+        cdef dsm_status status = dsm_cluster_fork_join(self.cluster, slot, &fault)
         if status != DSM_OK:
             raise fault_error(status, &fault, self.name, 2.0)
+        for index in self.named:
+            dsm_sync_hold(self.space, index)
 
     def prepare_fork(self):
         if self.cluster != NULL:
+            self.named = {index: count + 1 for index, count in self.named.items()}  # for the child
             self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
 
     def adopt_pins(self):
+        if self.cluster != NULL:
+            dsm_cluster_fork_end(self.cluster)
         if self.fork_slot != DSM_NOBODY:
             self.adopt()
 
     def forget_fork(self):
+        if self.cluster != NULL:
+            dsm_cluster_fork_end(self.cluster)
         self.fork_slot = DSM_NOBODY
 
     def close(self):
@@ -171,8 +203,7 @@ cdef class Handle:
         self.cluster = NULL
         handles.discard(self)
         with nogil:
-            dsm_service_stop(cluster)
-            dsm_cluster_drop(cluster)
+            dsm_cluster_leave(cluster)
 
     @property
     def closed(self):
@@ -198,6 +229,19 @@ cdef class Handle:
     def stripes(self):
         self.refuse()
         return self.space.stripe_count
+
+    @property
+    def participant(self):
+        """This process's place in the cluster's table; another one in a forked child."""
+        self.refuse()
+        return self.space.participant
+
+    def incarnation(self):
+        """How many processes have had this one's place in the cluster, itself included."""
+        self.refuse()
+        cdef dsm_participant_info info
+        dsm_participant_read(self.space, self.space.participant, &info)
+        return info.incarnation
 
     @property
     def forked(self):
@@ -226,6 +270,11 @@ cdef class Handle:
         if self.cluster != NULL:
             dsm_cluster_stop(self.cluster)
 
+    def bequeath(self):
+        """By an owner that ends without closing: leaves the cluster to others, if there are any."""
+        self.detached |= self.cluster != NULL and dsm_lifetime_bequeath(self.cluster)
+        return bool(self.detached)
+
     def detach(self):
         self.refuse()
         dsm_cluster_detach(self.cluster)
@@ -240,11 +289,11 @@ cdef class Handle:
         self.refuse()
         cdef dsm_call call = dsm_call_make(self.space, <uint32_t>(self.lock_timeout * 1000))
         cdef dsm_region_settings settings, actual
-        cdef uint32_t region = 0
         cdef dsm_status status
         encoded = name.encode()
         cdef const char *text = encoded
-        cdef uint32_t length = <uint32_t>len(encoded)
+        cdef uint32_t length = <uint32_t>len(encoded), region = 0
+        memset(&settings, 0, sizeof(settings))
         settings.replicas = replicas
         settings.allow_pickle = allow_pickle
         with nogil:
@@ -265,8 +314,11 @@ cdef class Handle:
             names.append(text[:length].decode())
         return names
 
-    def participants(self):
-        """One dict per attached process: index, kind, node, pid, incarnation, alive, …"""
+    def participants(self, bint clients=True):
+        """One dict per attached process: index, kind, node, pid, incarnation, alive, …
+
+        Each takes the kernel some 50 µs, so who asks again and again leaves out the clients.
+        """
         self.refuse()
         cdef dsm_participant_info info
         cdef dsm_os_process process
@@ -275,7 +327,7 @@ cdef class Handle:
         kinds = {DSM_PARTICIPANT_OWNER: "owner", DSM_PARTICIPANT_NODE: "node",
                  DSM_PARTICIPANT_FORKING: "client", DSM_PARTICIPANT_DEAD: "dead"}
         found = []
-        for i in range(DSM_PARTICIPANTS_MAX):
+        for i in range(DSM_PARTICIPANTS_MAX if clients else 1 + DSM_NODES_MAX):
             if not dsm_participant_read(self.space, i, &info):
                 continue
             process.pid = info.pid
@@ -289,6 +341,7 @@ cdef class Handle:
                 "alive": info.kind != DSM_PARTICIPANT_DEAD and bool(dsm_os_process_alive(&process)),
                 "process_state": chr(dsm_os_process_state(&process)), "pins": info.pins,
                 "ready": bool(info.ready), "unserved": not info.ready and info.died_ns == 0,
+                "awaits": [word - 1 for word in info.awaits if word],
                 "beat_age_s": max(0, <double>now - <double>info.beat_ns) / 1e9,
             })
         return found
@@ -302,7 +355,7 @@ cdef class Handle:
         if node >= DSM_NODES_MAX or not dsm_space_present(self.space, node):
             raise UsageError(f"cluster {self.name!r} has no node {node}")
         cdef dsm_status status = dsm_arena_usage_read(&call, node, &pages)
-        if status == DSM_CORRUPT:  # until it is mended or replaced
+        if status == DSM_CORRUPT:  # until it is repaired or replaced
             memset(&pages, 0, sizeof(pages))
         elif status != DSM_OK:
             raise fault_error(status, &call.fault, self.name, 0)
@@ -314,29 +367,14 @@ cdef class Handle:
                 "reserved_bytes": pages.total_pages * DSM_ARENA_PAGE_BYTES}
 
 
-def segment_alone(str segment):
-    """Whether nobody holds the presence lock of a segment ("/dsm-…"); None if it is gone."""
-    cdef cbool alone = False
-    encoded = os.fsencode(segment)
-    cdef dsm_status status = dsm_os_segment_alone(encoded, &alone)
-    return bool(alone) if status == DSM_OK else None
+def close_all():
+    """At the process's end: who keeps a cluster leaves in order, by which the last one is known.
 
-
-def segment_sweep(str segment):
-    """Removes a segment that nobody holds; returns whether it did."""
-    cdef cbool removed = False
-    encoded = os.fsencode(segment)
-    dsm_os_segment_sweep(encoded, &removed)
-    return bool(removed)
-
-
-def room_bytes():
-    """Bytes that /dev/shm and the memory limits leave."""
-    return dsm_os_room_bytes()
-
-
-def user_number():
-    return dsm_os_user()
+    What an owner forgot ends when its handle is freed.
+    """
+    for handle in list(handles):
+        if handle.detached or not handle.owner:
+            handle.close()
 
 
 NAME_BYTES_MAX = DSM_CLUSTER_NAME_BYTES - 1

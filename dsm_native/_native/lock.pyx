@@ -1,16 +1,22 @@
 # The lock: the fast path of taking and giving back is one call of the core each, with the GIL.
 from dsm_native._native.core cimport (
-    DSM_OK, cbool, dsm_call, dsm_call_make, dsm_os_process, dsm_os_process_state, dsm_status,
+    cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process, dsm_os_process_state, dsm_status,
     uint32_t,
 )
+from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
-    DSM_SYNC_LOCK, Attempt, SyncCore, dsm_sync_holder, dsm_sync_lock_depth,
-    dsm_sync_lock_depth_set, dsm_sync_lock_holder, dsm_sync_lock_mine, dsm_sync_lock_release,
-    dsm_sync_lock_spin, dsm_sync_lock_try, dsm_sync_party_self, seconds_of,
+    Attempt, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
+    dsm_sync_lock_holder, dsm_sync_lock_mine, dsm_sync_lock_release, dsm_sync_lock_spin,
+    dsm_sync_lock_try, dsm_sync_party_self, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE,
+    DSM_SYNC_SEMAPHORE_HEAP_BYTES, dsm_sync_semaphore_release, dsm_sync_semaphore_try,
+    dsm_sync_semaphore_value, dsm_sync_wake, seconds_of, SyncCore,
 )
 
+import threading
+
 from dsm_native.exceptions import ForkedError, NotOwnerError, UsageError
+
 
 cdef extern from "Python.h":
     unsigned long PyThread_get_thread_ident() noexcept nogil
@@ -71,11 +77,30 @@ cdef class LockCore(SyncCore):
                 raise UsageError("can't specify a timeout for a non-blocking call")
             if timeout < 0:
                 raise UsageError("timeout value must be a non-negative number")
+            if timeout > threading.TIMEOUT_MAX:
+                raise OverflowError("timeout value is too large")
             seconds = seconds_of(timeout)
         what.number = thread_self()
-        if self.tries(&what):
-            return True
-        return self.takes(&what, seconds) if blocking else False
+        if not self.tries(&what):
+            if not (self.takes(&what, seconds) if blocking else self.inherits(&what)):
+                return False
+        self.has()
+        return True
+
+    cdef int has(self) except -1:
+        # The lock was taken; an interrupt in what is Python here gives it back.
+        try:
+            self.takes_along(self.died)
+        except BaseException:
+            self.lets_go()
+            raise
+        return 0
+
+    cdef int lets_go(self) except -1:
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
+            raise self.not_mine("release it")
+        return 0
 
     def release(self):
         """Gives the lock back. NotOwnerError (a RuntimeError) unless this thread holds it.
@@ -83,9 +108,10 @@ cdef class LockCore(SyncCore):
         ForkedError in a child that inherited the lock's object from a process that holds it.
         """
         handle_ready(self.handle)
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
-            raise self.not_mine("release it")
+        try:
+            self.gives()
+        finally:
+            self.lets_go()
 
     cdef object not_mine(self, str what):
         cdef dsm_sync_holder holder
@@ -103,6 +129,7 @@ cdef class LockCore(SyncCore):
         what.number = thread_self()
         if not self.tries(&what):
             self.takes(&what, -1)
+        self.has()
         return True
 
     def __exit__(self, *exception):
@@ -177,3 +204,84 @@ cdef class Guarded:
 
     def __exit__(self, *exception):
         self.lock.release()
+
+
+PERMITS_MAX = DSM_SYNC_PERMITS_MAX
+
+cdef enum:
+    TAKE = 0
+    GIVE = 1
+
+
+cdef class SemaphoreCore(SyncCore):
+    """Permits, without `await`."""
+
+    def __init__(self, Handle handle, str name, uint32_t value, bint bounded):
+        self.open(handle, DSM_SYNC_SEMAPHORE, name, (value, bounded),
+                  DSM_SYNC_SEMAPHORE_HEAP_BYTES)
+
+    cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
+        if what.action == GIVE:
+            return dsm_sync_semaphore_release(call, &self.sync, what.number)
+        return dsm_sync_semaphore_try(call, &self.sync, &what.number)
+
+    def acquire(self, bint blocking=True, timeout=None):
+        """Takes a permit; whether there was one. As threading.Semaphore.acquire."""
+        cdef Attempt what
+        if not blocking and timeout is not None:
+            raise UsageError("can't specify timeout for non-blocking acquire")
+        what.action = TAKE
+        if self.tries(&what):
+            return self.has()
+        if not (self.waits(&what, 0, seconds_of(timeout)) if blocking else self.inherits(&what)):
+            return False
+        if what.number:  # releases while we were being woken did not wake others
+            dsm_sync_wake(&self.sync, 0, 1)
+        return self.has()
+
+    cdef bint has(self) except -1:
+        # A permit was taken; an interrupt in what is Python here returns it.
+        try:
+            self.takes_along(False)
+        except BaseException:
+            self.lets_go(1)
+            raise
+        return True
+
+    cdef int lets_go(self, uint32_t count) except -1:
+        cdef Attempt what
+        what.action = GIVE
+        what.number = count
+        self.does(&what)
+        return 0
+
+    def release(self, n=1):
+        """Returns n permits: those that this process holds first; the rest are added.
+
+        A bounded semaphore refuses what the process does not hold (UsageError, a ValueError).
+        """
+        if n < 1:
+            raise UsageError("n must be one or more")
+        if n > DSM_SYNC_PERMITS_MAX:
+            raise UsageError(f"n must be at most {DSM_SYNC_PERMITS_MAX}")
+        try:
+            self.gives()
+        finally:
+            self.lets_go(n)
+
+    def __enter__(self):
+        return self.acquire()
+
+    def __exit__(self, *exception):
+        self.release()
+
+    @property
+    def value(self):
+        """Permits that can be taken, as of about now."""
+        cdef uint32_t value = 0
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_status status = dsm_sync_semaphore_value(&call, &self.sync, &value)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, 0)
+        return value

@@ -1,5 +1,5 @@
 from dsm_native._native.core cimport (
-    dsm_space, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+    dsm_call, dsm_space, dsm_status, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle
 from libcpp cimport bool as cbool
@@ -7,10 +7,12 @@ from libcpp cimport bool as cbool
 
 cdef extern from "mem/space.h" nogil:
     enum:
+        DSM_SENDER_WORDS
         DSM_MAILBOX_SLOTS
         DSM_MAILBOX_RECORD_BYTES_MAX
-        DSM_MAILBOX_RING_BYTES
     uint64_t DSM_CLAIM_STARTED
+    uint64_t DSM_CLAIM_UNWANTED
+    uint64_t DSM_STARTED_PREPARES
     ctypedef enum dsm_listener:
         DSM_LISTENER_FIRST
         DSM_LISTENER_SECOND
@@ -20,30 +22,65 @@ cdef extern from "mem/space.h" nogil:
         pass
     ctypedef struct dsm_ring_shm:
         pass
-    ctypedef struct dsm_doorbell_shm:
-        dsm_atomic_u32 deaths
+    ctypedef struct dsm_wakeup_shm:
+        dsm_atomic_u32 changes
+        dsm_atomic_u32 map_items
+        dsm_atomic_u32 map_done
     ctypedef struct dsm_mailbox_shm:
-        dsm_doorbell_shm bell
-        dsm_atomic_u64 done
-        dsm_atomic_u64 busy_ns
+        dsm_atomic_u64 session
         dsm_atomic_u64 claims[256]
         dsm_atomic_u64 started_ns[256]
         dsm_ring_shm to_node
-        dsm_ring_shm to_owner
+        dsm_ring_shm to_sender
+    ctypedef struct dsm_worker_shm:
+        dsm_wakeup_shm wakeup
+        dsm_atomic_u64 done
+        dsm_atomic_u64 busy_ns
+        dsm_atomic_u32 running
+        dsm_atomic_u32 traced
+        dsm_atomic_u64 main_task
+        dsm_atomic_u64 senders[4]
+    enum:
+        DSM_TRACE_TASKS
+        DSM_TRACE_NS_MIN
+        DSM_TRACE_NAME_BYTES
+    ctypedef struct dsm_task_trace:
+        uint64_t started_ns
+        uint64_t lasted_ns
+        uint64_t processor_ns
+        cbool failed
+        char name[32]
     ctypedef struct dsm_mailboxes_shm:
-        dsm_doorbell_shm bell
-        dsm_mailbox_shm nodes[1]
+        dsm_atomic_u64 senders[4]
+        dsm_wakeup_shm wakeups[256]
+        dsm_worker_shm workers[63]
+        dsm_mailbox_shm boxes[256][63]
+    ctypedef struct dsm_mailbox_end:
+        dsm_mailboxes_shm *all
+        uint32_t nodes
+        int sender
+        int node
+        uint32_t changes
+        uint32_t incarnation
     ctypedef struct dsm_record_shm:
         uint32_t bytes
         uint8_t kind
         uint8_t codec
-        uint16_t slot
+        uint8_t slot
+        uint8_t depth
         uint32_t function
         uint64_t serial
+    void dsm_task_trace_add(dsm_mailboxes_shm *all, uint32_t node,
+                            const dsm_task_trace *task) noexcept
+    cbool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t number,
+                              dsm_task_trace *out) noexcept
     dsm_mailboxes_shm *dsm_space_mailboxes(const dsm_space *space) noexcept
     uint32_t dsm_load_acquire_u32(const dsm_atomic_u32 *word) noexcept
+    uint32_t dsm_load_relaxed_u32(const dsm_atomic_u32 *word) noexcept
     uint64_t dsm_load_acquire_u64(const dsm_atomic_u64 *word) noexcept
     uint64_t dsm_load_relaxed_u64(const dsm_atomic_u64 *word) noexcept
+    void dsm_store_relaxed_u32(dsm_atomic_u32 *word, uint32_t value) noexcept
+    uint32_t dsm_fetch_add_relaxed_u32(dsm_atomic_u32 *word, uint32_t value) noexcept
     void dsm_store_relaxed_u64(dsm_atomic_u64 *word, uint64_t value) noexcept
     void dsm_store_release_u64(dsm_atomic_u64 *word, uint64_t value) noexcept
     dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
@@ -55,56 +92,74 @@ cdef extern from "mem/space.h" nogil:
     void dsm_ring_publish(dsm_ring_shm *ring, uint64_t at) noexcept
     void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) noexcept
     cbool dsm_ring_news(const dsm_ring_shm *ring) noexcept
+    cbool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
+    cbool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     cbool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
                             uint64_t now_ns) noexcept
     cbool dsm_mailbox_revoke(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
-    void dsm_doorbell_ring(dsm_doorbell_shm *bell) noexcept
-    void dsm_doorbell_pass(dsm_doorbell_shm *bell) noexcept
-    uint32_t dsm_doorbell_calls(const dsm_doorbell_shm *bell) noexcept
-    void dsm_doorbell_ring_second(dsm_doorbell_shm *bell) noexcept
-    void dsm_doorbell_lead(dsm_doorbell_shm *bell) noexcept
-    void dsm_doorbell_leave(dsm_mailboxes_shm *boxes, uint32_t node_count, uint32_t deaths) noexcept
-    cbool dsm_mailbox_wait(dsm_mailboxes_shm *boxes, uint32_t node_count, int node,
-                           uint32_t deaths, dsm_listener listener, uint32_t *spin_ns,
+    void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) noexcept
+    void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) noexcept
+    uint32_t dsm_wakeup_calls(const dsm_wakeup_shm *wakeup) noexcept
+    uint32_t dsm_wakeup_await_call(dsm_wakeup_shm *wakeup, uint32_t answered,
+                                   uint32_t wait_us) noexcept
+    void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) noexcept
+    void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) noexcept
+    void dsm_wakeup_leave(const dsm_mailbox_end *end) noexcept
+    cbool dsm_mailbox_heard(const dsm_mailboxes_shm *all, uint32_t sender, uint32_t node,
+                            uint64_t session) noexcept
+    void dsm_mailboxes_call(dsm_mailboxes_shm *all) noexcept
+    int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) noexcept
+    cbool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
                            uint32_t wait_us) noexcept
-    void dsm_mailbox_reset(dsm_mailbox_shm *box) noexcept
+
+cdef extern from "node/sender.h" nogil:
+    uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) noexcept
+    dsm_status dsm_sender_back(dsm_call *call, uint32_t node) noexcept
+    cbool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
+    void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
 
 # Kinds of records. Between the processes of one cluster, so they may change with the package.
 cdef enum:
-    RECORD_TASK = 1      # owner to node: run it, if the claim of its slot is still the task's
-    RECORD_RESULT = 2    # node to owner, for the task of a slot: what it returned
+    RECORD_TASK = 1      # sender to node: run it, if the claim of its slot is still the task's
+    RECORD_RESULT = 2    # node to sender, for the task of a slot: what it returned
     RECORD_ERROR = 3     # … or raised
     RECORD_REFUSED = 4   # … or was not run, because the initializer had failed
-    RECORD_DEFINE = 5    # owner to node: the function of that number
+    RECORD_DEFINE = 5    # sender to node: the function of that number
     RECORD_FORGET = 6    # … is not used any more
-    RECORD_SETTING = 7   # owner to node: module path
-    RECORD_READY = 8     # node to owner: started up
-    RECORD_REQUEST = 9   # node to owner: a task of a task
-    RECORD_REPLY = 10    # owner to node: what became of it
-    RECORD_REPLY_ERROR = 11
-    RECORD_NESTED = 12   # as RECORD_TASK, for a task of a task: it runs while others wait
+    RECORD_SETTING = 7   # sender to node: module path
+    RECORD_HELLO = 8     # … the same, and the first of a session: earlier functions are void
+    RECORD_ENDED = 255   # in no ring: what a task is marked with that ends in an error of ours
 
 # How the payload of a record is encoded; 1 to 7 are the plain codecs of codec.pxd.
 cdef enum:
     PAYLOAD_PLAIN_MAX = 7
     PAYLOAD_PICKLE = 9
     PAYLOAD_CALL = 32    # pickled (args, kwargs)
-    PAYLOAD_PARCEL = 33  # a pickle whose buffers lie in a region
-    PAYLOAD_CALL_PARCEL = 34
+    PAYLOAD_SPLIT_PICKLE = 33  # a pickle whose buffers lie in a region
+    PAYLOAD_SPLIT_CALL = 34
     PAYLOAD_ARRAY = 35   # an array that lies in a region, and no pickle
     PAYLOAD_CALL_ARRAYS = 36  # arrays that lie in a region, and a pickle of the rest of the call
     PLAIN_BYTES_MAX = 16384
 
-cdef bint is_plain(object value)
+cdef bint is_plain(Handle handle, object value)
 cdef object decoded(uint8_t codec, const uint8_t *payload, uint32_t length)
 
 
 cdef class Mailbox:
     cdef readonly Handle handle
     cdef readonly int node
-    cdef uint32_t spin_ns
+    cdef bint failed          # whether the task that ends now has raised
+    cdef uint64_t looked_ns   # when `spent_ns` was asked for …
+    cdef uint64_t spent_ns    # the processor time …
+    cdef long looked_by       # of that thread
 
-    cdef dsm_mailbox_shm *box(self)
+    cdef dsm_worker_shm *worker(self)
     cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *
-    cdef bint listen(self, int node, uint32_t deaths, dsm_listener listener, uint32_t slices)
+    cpdef int function_begins(self, int sender, uint32_t slot) except -1
+    cdef uint64_t processor_ns(self, uint64_t now) except? 0
+    cdef bint account(self, uint64_t started) noexcept
+    cdef int trace(self, object function, uint64_t started, uint64_t spent) except -1
+
+cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
+                 uint32_t slices) except *

@@ -4,23 +4,22 @@ from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
 
+SEEN: str
 RECORD_BYTES_MAX: int
 SLOTS: int
-READY: int
-REQUEST: int
+HELLO: int
 SETTING: int
 DEFINE: int
 FORGET: int
 RESULT: int
 ERROR: int
 REFUSED: int
-REPLY: int
-REPLY_ERROR: int
+ENDED: int
 PLAIN: int
 PICKLE: int
 CALL: int
-PARCEL: int
-CALL_PARCEL: int
+SPLIT_PICKLE: int
+SPLIT_CALL: int
 ARRAY: int
 CALL_ARRAYS: int
 
@@ -31,6 +30,10 @@ class Mailbox:
     def handle(self) -> Handle: ...
     @property
     def node(self) -> int: ...
+    def function_begins(self, sender: int, slot: int) -> int: ...
+    def traced(self, since: int) -> tuple[int, list[tuple[str, float, float, float, bool]]]: ...
+    def claimed(self) -> list[tuple[int, int, float]]: ...
     def counts(self) -> tuple[int, float, int, int]: ...
 
-def plain(value: object) -> bool: ...
+def progress(handle: Handle) -> dict[int, tuple[int, int]]: ...
+def plain(handle: Handle, value: object) -> bool: ...

@@ -1,20 +1,27 @@
-# Records between the owner and a node, and waiting for them. The rings are csrc/mem/mailbox.h.
+# Records between who sends tasks and a node, and waiting for them; see csrc/mem/mailbox.h.
 #
 # Appending, publishing and consuming happen under the GIL and without a call into Python, so that
 # they are one step towards other threads and towards Ctrl-C; waiting happens without the GIL.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.exc cimport PyErr_CheckSignals
+from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.codec cimport Encoded, decode_plain, encode_plain
 from dsm_native._native.core cimport (
-    DSM_LOCK_SLICE_MS, dsm_cluster, dsm_cluster_drop, dsm_cluster_hold, dsm_cluster_running,
+    DSM_LOCK_SLICE_MS, DSM_PARTICIPANT_DEAD, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_running, dsm_os_monotonic_ns, dsm_participant_info, dsm_participant_read,
 )
 from dsm_native._native.handle cimport handle_ready
+from libc.string cimport memcpy, memset
+
+from time import thread_time_ns
 
 from dsm_native.exceptions import UsageError
 
 
-cdef bint is_plain(object value):
+cdef bint is_plain(Handle handle, object value):
+    if SEEN in handle.kept:  # it takes along what was seen (dsm_native.objects.sessions)
+        return False
     # Immutable, and short enough for a record: travels without pickle.
     cdef int overflow = 0
     kind = type(value)
@@ -35,7 +42,7 @@ cdef object decoded(uint8_t codec, const uint8_t *payload, uint32_t length):
 
 
 cdef class Mailbox:
-    """One end of a node's rings; see `Lane` (the owner's end) and `Station` (the node's)."""
+    """One end of mailboxes; see `WorkerChannel` and `WorkerEndpoint`."""
 
     def __cinit__(self, Handle handle, int node, *_):
         if not 0 <= node < handle.node_count:
@@ -43,8 +50,8 @@ cdef class Mailbox:
         self.handle = handle
         self.node = node
 
-    cdef dsm_mailbox_shm *box(self):
-        return &dsm_space_mailboxes(self.handle.space).nodes[self.node]
+    cdef dsm_worker_shm *worker(self):
+        return &dsm_space_mailboxes(self.handle.space).workers[self.node]
 
     cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *:
@@ -58,58 +65,161 @@ cdef class Mailbox:
         record.bytes = <uint32_t>PyBytes_GET_SIZE(payload)
         return dsm_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
 
-    cdef bint listen(self, int node, uint32_t deaths, dsm_listener listener, uint32_t slices):
-        cdef dsm_cluster *cluster = self.handle.cluster
-        cdef dsm_mailboxes_shm *boxes
-        cdef uint32_t count
-        cdef bint news = False
-        # Who rings a node's bell is the owner alone: if it is killed before it rings, there is
-        # nothing to wake for, and the end of the cluster is rung by our own service thread. So a
-        # node may sleep through all its slices; the owner looks whether a node was killed.
-        cdef uint32_t each = DSM_LOCK_SLICE_MS * 1000
-        if node >= 0:
-            each, slices = each * slices, 1
+    # ---- how a node's time goes ----------------------------------------------------------------
+
+    cpdef int function_begins(self, int sender, uint32_t slot) except -1:
+        """By the node, when all that a task needs is there: from now on its time-out counts."""
         handle_ready(self.handle)
-        cluster = self.handle.cluster
-        boxes = dsm_space_mailboxes(&cluster.space)
-        count = cluster.space.node_count
-        dsm_cluster_hold(cluster)
-        with nogil:
-            while slices and not news and dsm_cluster_running(cluster):
-                news = dsm_mailbox_wait(boxes, count, node, deaths, listener, &self.spin_ns,
-                                        each)
-                slices -= 1
-            dsm_cluster_drop(cluster)
-        PyErr_CheckSignals()
-        return news
+        cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
+        dsm_store_relaxed_u64(&all.boxes[sender][self.node].started_ns[slot], dsm_os_monotonic_ns())
+        return 0
+
+    cdef uint64_t processor_ns(self, uint64_t now) except? 0:
+        # What this thread has used of a processor. Asked of the kernel once in a millisecond: short
+        # tasks are not traced, and must not pay for it.
+        cdef long thread = PyThread_get_thread_ident()
+        if thread != self.looked_by or now - self.looked_ns >= DSM_TRACE_NS_MIN:
+            self.spent_ns = thread_time_ns()
+            self.looked_by, self.looked_ns = thread, now
+        return self.spent_ns
+
+    cdef bint account(self, uint64_t started) noexcept:
+        # A task has ended; whether it was a long one.
+        cdef dsm_worker_shm *worker = self.worker()
+        cdef uint64_t lasted = dsm_os_monotonic_ns() - started
+        dsm_store_relaxed_u64(&worker.done, dsm_load_relaxed_u64(&worker.done) + 1)
+        dsm_store_relaxed_u64(&worker.busy_ns, dsm_load_relaxed_u64(&worker.busy_ns) + lasted)
+        if lasted >= DSM_TRACE_NS_MIN:
+            return True
+        self.failed = False
+        return False
+
+    cdef int trace(self, object function, uint64_t started, uint64_t spent) except -1:
+        cdef dsm_task_trace task
+        cdef bytes name
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        memset(&task, 0, sizeof(task))
+        found = getattr(function, "__qualname__", None)
+        if type(found) is not str:
+            found = type(function).__name__
+        name = found.rpartition("<locals>.")[2].encode(errors="replace")[:DSM_TRACE_NAME_BYTES]
+        memcpy(task.name, PyBytes_AS_STRING(name), len(name))
+        task.started_ns, task.lasted_ns, task.failed = started, now - started, self.failed
+        task.processor_ns = min(<uint64_t>thread_time_ns() - spent, task.lasted_ns)
+        self.failed = False
+        dsm_task_trace_add(dsm_space_mailboxes(self.handle.space), self.node, &task)
+        return 0
+
+    def traced(self, uint32_t since):
+        """(number of the latest, [(function's name, start, seconds, of these with a processor,
+        whether it raised)]) of the node's tasks of a millisecond and more after that number.
+
+        As far as they are kept: the latest 64. Starts are those of time.monotonic().
+        """
+        cdef dsm_task_trace task
+        cdef uint32_t number, latest
+        handle_ready(self.handle)
+        cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
+        latest = dsm_load_acquire_u32(&self.worker().traced)
+        found = []
+        for number in range(max(since, latest - min(latest, DSM_TRACE_TASKS)) + 1, latest + 1):
+            if dsm_task_trace_read(all, self.node, number, &task):
+                name = task.name[:DSM_TRACE_NAME_BYTES].rstrip(b"\0").decode(errors="replace")
+                found.append((name, task.started_ns * 1e-9, task.lasted_ns * 1e-9,
+                              task.processor_ns * 1e-9, task.failed))
+        return latest, found
+
+    def claimed(self):
+        """[(pid of who sent it, its serial, start)] of the tasks that have begun."""
+        cdef dsm_participant_info info
+        cdef dsm_mailbox_shm *box
+        cdef uint64_t word, senders, started
+        cdef uint32_t sender
+        handle_ready(self.handle)
+        found = []
+        for sender in range(DSM_SENDER_WORDS * 64):
+            senders = dsm_load_relaxed_u64(&self.worker().senders[sender // 64])
+            if not senders >> (sender % 64) & 1 or not dsm_participant_read(
+                    self.handle.space, sender, &info):
+                continue
+            box = &dsm_space_mailboxes(self.handle.space).boxes[sender][self.node]
+            for slot in range(DSM_MAILBOX_SLOTS):
+                word = dsm_load_relaxed_u64(&box.claims[slot])
+                if word & DSM_CLAIM_STARTED:
+                    started = dsm_load_relaxed_u64(&box.started_ns[slot]) & ~DSM_STARTED_PREPARES
+                    found.append((info.pid, word & ~(DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED),
+                                  started * 1e-9))
+        return found
 
     def counts(self):
         """(tasks done, seconds spent in them, tasks queued, tasks begun) of this node."""
-        cdef uint64_t word
-        cdef int queued = 0, begun = 0
+        cdef uint64_t word, senders
+        cdef int queued = 0, begun = 0, sender
         handle_ready(self.handle)
-        cdef dsm_mailbox_shm *box = self.box()
-        for slot in range(DSM_MAILBOX_SLOTS):
-            word = dsm_load_relaxed_u64(&box.claims[slot])
-            if word & DSM_CLAIM_STARTED:
-                begun += 1
-            elif word:
-                queued += 1
-        return (dsm_load_relaxed_u64(&box.done), dsm_load_relaxed_u64(&box.busy_ns) * 1e-9,
+        cdef dsm_worker_shm *worker = self.worker()
+        cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
+        for sender in range(DSM_SENDER_WORDS * 64):
+            senders = dsm_load_relaxed_u64(&worker.senders[sender // 64])
+            if not senders >> (sender % 64) & 1:
+                continue
+            for slot in range(DSM_MAILBOX_SLOTS):
+                word = dsm_load_relaxed_u64(&all.boxes[sender][self.node].claims[slot])
+                if word & DSM_CLAIM_STARTED:
+                    begun += 1
+                elif word:
+                    queued += 1
+        return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
                 queued, begun)
 
 
-def plain(value):
+def progress(Handle handle):
+    """{pid: (items done, items in all)} of the maps that processes run, as they told last."""
+    cdef dsm_participant_info info
+    cdef dsm_wakeup_shm *wakeup
+    cdef uint32_t sender, items
+    handle_ready(handle)
+    found = {}
+    for sender in range(DSM_SENDER_WORDS * 64):
+        wakeup = &dsm_space_mailboxes(handle.space).wakeups[sender]
+        items = dsm_load_relaxed_u32(&wakeup.map_items)
+        if items and dsm_participant_read(handle.space, sender, &info):
+            if info.kind != DSM_PARTICIPANT_DEAD:
+                found[info.pid] = (dsm_load_relaxed_u32(&wakeup.map_done), items)
+    return found
+
+
+cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
+                 uint32_t slices) except *:
+    # Waits at most `slices` times 50 ms. A sender that is killed before it rings has nothing to
+    # wake a node for, and the end of the cluster is rung by our own service thread: so a node may
+    # sleep through all its slices; a sender looks whether a node was killed.
+    cdef dsm_cluster *cluster
+    cdef bint news = False
+    cdef uint32_t each = DSM_LOCK_SLICE_MS * 1000
+    if end.sender < 0:
+        each, slices = each * slices, 1
+    handle_ready(handle)
+    cluster = handle.cluster
+    dsm_cluster_enter(cluster)
+    with nogil:
+        while slices and not news and dsm_cluster_running(cluster):
+            news = dsm_mailbox_wait(end, listener, spin_ns, each)
+            slices -= 1
+        dsm_cluster_exit(cluster)
+    PyErr_CheckSignals()
+    return news
+
+
+def plain(Handle handle, value):
     """Whether the value travels in a record without pickle."""
-    return is_plain(value)
+    return is_plain(handle, value)
 
 
+SEEN = "seen"  # among what an attachment keeps, once it has met a replicated region
 RECORD_BYTES_MAX = DSM_MAILBOX_RECORD_BYTES_MAX - 64
-READY, REQUEST, SETTING, DEFINE, FORGET = (
-    RECORD_READY, RECORD_REQUEST, RECORD_SETTING, RECORD_DEFINE, RECORD_FORGET)
-RESULT, ERROR, REFUSED, REPLY, REPLY_ERROR = (
-    RECORD_RESULT, RECORD_ERROR, RECORD_REFUSED, RECORD_REPLY, RECORD_REPLY_ERROR)
-PLAIN, PICKLE, CALL, PARCEL, CALL_PARCEL, ARRAY, CALL_ARRAYS = (
-    0, PAYLOAD_PICKLE, PAYLOAD_CALL, PAYLOAD_PARCEL, PAYLOAD_CALL_PARCEL, PAYLOAD_ARRAY,
+HELLO, SETTING, DEFINE, FORGET = RECORD_HELLO, RECORD_SETTING, RECORD_DEFINE, RECORD_FORGET
+RESULT, ERROR, REFUSED, ENDED = RECORD_RESULT, RECORD_ERROR, RECORD_REFUSED, RECORD_ENDED
+PLAIN, PICKLE, CALL, SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS = (
+    0, PAYLOAD_PICKLE, PAYLOAD_CALL, PAYLOAD_SPLIT_PICKLE, PAYLOAD_SPLIT_CALL, PAYLOAD_ARRAY,
     PAYLOAD_CALL_ARRAYS)
 SLOTS = DSM_MAILBOX_SLOTS

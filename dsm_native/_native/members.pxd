@@ -11,16 +11,18 @@ cdef extern from "os/os.h" nogil:
         DSM_OS_SIGNAL_KILL
         DSM_OS_SIGNAL_STOP
         DSM_OS_SIGNAL_CONTINUE
+        DSM_OS_SIGNAL_INTERRUPT
     int dsm_os_process_watch(const dsm_os_process *process) noexcept
     void dsm_os_process_unwatch(int descriptor) noexcept
-    cbool dsm_os_process_signal(int descriptor, dsm_os_signal signal) noexcept
+    cbool dsm_os_process_signal(const dsm_os_process *process, int descriptor,
+                                dsm_os_signal signal) noexcept
 
 
 cdef extern from "mem/layout.h" nogil:
     ctypedef struct dsm_layout:
-        uint64_t node_unsettled
+        uint64_t node_checksums_owed
         uint64_t node_routes
-        uint64_t subs
+        uint64_t stripe_copies
         uint64_t pages
         uint64_t data
         uint64_t node_bytes
@@ -33,20 +35,47 @@ cdef extern from *:
       return &space->config.detection;
     }
     static inline const dsm_layout *dsm__layout(const dsm_space *space) { return &space->layout; }
+    static inline const dsm_config_shm *dsm__config(const dsm_space *space) {
+      return &space->config;
+    }
     """
+    ctypedef struct dsm_config_shm:
+        uint64_t cluster_id
+        uint64_t node_segment_bytes
+        uint32_t node_count
+        uint32_t stripe_count
+        uint32_t replicas
+        uint32_t scrub_kib_per_s
+    const dsm_config_shm *dsm__config(const dsm_space *space) noexcept nogil
+
+
+cdef extern from *:
+    """
+    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* a claim behind those of who starts a node */
+    static inline dsm_status dsm__guard(const dsm_space *space, const char *const *command,
+                                        const char *const *environment) {
+      if (dsm_os_segment_claimed(&space->control, DSM__GUARDING)) return DSM_EXISTS;
+      return dsm_os_process_release(&space->control, DSM__GUARDING,
+                                    &dsm_space_control(space)->detached, DSM_DETACHED,
+                                    (char *const *)command, (char *const *)environment);
+    }
+    """
+    dsm_status dsm__guard(const dsm_space *space, const char *const *command,
+                          const char *const *environment) noexcept nogil
+    int DSM_OS_CLAIM_DESCRIPTOR
     const dsm_detection_shm *dsm__watching(const dsm_space *space) noexcept nogil
     const dsm_layout *dsm__layout(const dsm_space *space) noexcept nogil
 
 
 cdef extern from "node/event.h" nogil:
     ctypedef enum dsm_event_outcome:
-        DSM_EVENT_READ
         DSM_EVENT_NONE_YET
         DSM_EVENT_OVERWRITTEN
         DSM_EVENT_DAMAGED
     ctypedef enum dsm_finding:
         DSM_FINDING_PARENT
         DSM_FINDING_INJECTED
+        DSM_FINDING_RESTART
     ctypedef struct dsm_event:
         uint64_t sequence
         uint64_t realtime_ns
@@ -77,13 +106,20 @@ cdef extern from "node/report.h" nogil:
                                int32_t status) noexcept
     dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                                  uint64_t checkpoint, uint64_t checkpoint_ns) noexcept
-    dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) noexcept
-    void dsm_report_strike(const dsm_space *space, uint32_t participant,
-                           dsm_finding why) noexcept
+    void dsm_report_kill(const dsm_space *space, uint32_t participant,
+                         dsm_finding why) noexcept
     cbool dsm_report_suspected(const dsm_space *space, uint32_t participant,
                                uint32_t incarnation) noexcept
 
 
-cdef extern from "node/starter.h" nogil:
-    dsm_status dsm_starter_set(dsm_cluster *cluster, const char *const *command,
+cdef extern from "node/spawner.h" nogil:
+    dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
                                const char *const *environment) noexcept
+    cbool dsm_spawner_due(const dsm_space *space) noexcept
+    dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) noexcept
+
+
+cdef extern from "node/lifetime.h" nogil:
+    uint64_t dsm_lifetime_linger_ms(const dsm_space *space) noexcept
+    cbool dsm_lifetime_bequeath(const dsm_cluster *cluster) noexcept
+    int DSM_ABANDONED_MS

@@ -1,12 +1,14 @@
 # What happened to the members of a cluster, and doing it to them. The rules are csrc/node/event.h,
-# report.h and starter.h; dsm_native/membership.py gives the records names.
+# report.h and starter.h; dsm_native/cluster/nodes.py gives the records names.
 #
 # Reading takes no lock. A Reader holds the mapping and not the handle, so that a subscription whose
 # cluster was dropped ends by itself; in a forked child it reads nothing more.
+from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
-    DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_OK, DSM_PARTICIPANT_NODE, dsm_call, dsm_call_make,
-    dsm_cluster, dsm_cluster_drop, dsm_cluster_hold, dsm_cluster_running,
-    dsm_os_process, dsm_participant_info, dsm_participant_read, dsm_status, uint32_t, uint64_t,
+    DSM_EXISTS, DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_PARTICIPANT_NODE,
+    dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_ref,
+    dsm_cluster_running, dsm_cluster_unref, dsm_key, dsm_os_process, dsm_participant_info,
+    dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from libc.stdlib cimport calloc, free
@@ -14,11 +16,20 @@ from libc.stdlib cimport calloc, free
 import os
 import weakref
 
-from dsm_native.exceptions import NodeLostError, UsageError
+from dsm_native.exceptions import NodeLostError, SystemCallError, UsageError
 
 
 cdef extern from "os/os.h" nogil:
     void dsm_os_thread_prompt()
+
+
+cdef extern from "object/fast_read.h" nogil:
+    ctypedef struct dsm_object_shm:
+        pass
+    ctypedef struct dsm_place "dsm_fast_read":
+        uint64_t shape, offset
+        int node
+    bint dsm_fast_read_find(const dsm_space *space, const dsm_key *key, dsm_place *out) noexcept
 
 cdef object readers = weakref.WeakSet()
 
@@ -35,7 +46,7 @@ cdef class Reader:
         """since: the first sequence number wanted; by default that of the next event."""
         handle_ready(handle)
         self.cluster = handle.cluster
-        dsm_cluster_hold(self.cluster)
+        dsm_cluster_ref(self.cluster)
         self.next = dsm_event_latest(&self.cluster.space) + 1 if since is None else since
         readers.add(self)
 
@@ -47,7 +58,7 @@ cdef class Reader:
         cdef dsm_cluster *cluster = self.cluster
         self.cluster = NULL
         if cluster != NULL:
-            dsm_cluster_drop(cluster)
+            dsm_cluster_unref(cluster)
 
     def take(self):
         """The next event as a tuple (see EVENT_FIELDS); an int: so many are gone; None: not yet."""
@@ -84,14 +95,14 @@ cdef class Reader:
         cdef bint running
         if cluster == NULL:
             return False
-        dsm_cluster_hold(cluster)  # release() may come meanwhile
+        dsm_cluster_enter(cluster)  # release() may come meanwhile
         with nogil:
             while (not self.over and dsm_cluster_running(cluster)
                     and dsm_event_latest(&cluster.space) < self.next):
                 # In slices: a poster may have been killed between record and wake.
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
             running = dsm_cluster_running(cluster)
-            dsm_cluster_drop(cluster)
+            dsm_cluster_exit(cluster)
         return not self.over and bool(running)
 
 
@@ -124,18 +135,46 @@ def watching(Handle handle):
     """What the cluster was made with: the numbers of dsm_detection_shm, in order."""
     handle_ready(handle)
     cdef const dsm_detection_shm *chosen = dsm__watching(handle.space)
-    return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.accrual,
-            chosen.phi_suspect_milli, chosen.phi_dead_milli, chosen.pause_ms, chosen.recovery,
+    return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.recovery,
             chosen.faults)
+
+
+def sizes(Handle handle):
+    """What the cluster was made with, beside `watching`: linger in ms, scrub… in KiB."""
+    handle_ready(handle)
+    cdef const dsm_config_shm *config = dsm__config(handle.space)
+    return {"nodes": config.node_count, "replication_factor": config.replicas,
+            "stripes": config.stripe_count, "segment_bytes": config.node_segment_bytes,
+            "scrub_bytes_per_s": config.scrub_kib_per_s, "identity": config.cluster_id,
+            "linger": dsm_lifetime_linger_ms(handle.space)}
 
 
 def areas(Handle handle):
     """Where the areas of a node's segment begin: name to byte offset, in order, "end" last."""
     handle_ready(handle)
     cdef const dsm_layout *layout = dsm__layout(handle.space)
-    return {"header": 0, "unsettled": layout.node_unsettled, "routes": layout.node_routes,
-            "subs": layout.subs, "pages": layout.pages, "data": layout.data,
+    return {"header": 0, "unsettled": layout.node_checksums_owed, "routes": layout.node_routes,
+            "subs": layout.stripe_copies, "pages": layout.pages, "data": layout.data,
             "end": layout.node_bytes}
+
+
+def place_of(Handle handle, uint16_t region, key):
+    """(node, offset, bytes) of the value under the key in its primary's segment, as of about now.
+
+    node -1: there is none. The offset of an empty value is that of the object itself.
+    """
+    cdef unsigned char scratch[8]
+    cdef dsm_key encoded
+    cdef dsm_place place
+    handle_ready(handle)
+    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    dsm_fast_read_find(handle.space, &encoded, &place)  # a large value's place is told, too
+    if place.node < 0:
+        return -1, 0, 0
+    cdef uint64_t length = place.shape & ((<uint64_t>1 << 40) - 1)
+    if not length:
+        return place.node, place.offset, sizeof(dsm_object_shm)
+    return place.node, place.offset + sizeof(dsm_object_shm) + encoded.length, length
 
 
 def report_exit(Handle handle, uint32_t node, uint32_t pid, int status):
@@ -155,28 +194,30 @@ def report_filled(Handle handle, int node, uint32_t stripes, uint64_t value_byte
         dsm_report_filled(&call, node, stripes, value_bytes, checkpoint, checkpoint_ns)
 
 
-def report_unfilled(Handle handle, int node, uint32_t stripes):
-    """So many stripes have objects that are lost and that no checkpoint gave back."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-    with nogil:
-        dsm_report_unfilled(&call, node, stripes)
-
-
-def report_strike(Handle handle, uint32_t node):
+def report_kill(Handle handle, uint32_t node):
     """By the parent, before it kills a node's process."""
     handle_ready(handle)
-    dsm_report_strike(handle.space, 1 + node, DSM_FINDING_PARENT)
+    dsm_report_kill(handle.space, 1 + node, DSM_FINDING_PARENT)
 
 
-def signal_node(Handle handle, node, str what):
-    """Sends "kill", "stop" or "continue" to a node's process; its pid. NodeLostError if it is gone.
+def report_restart(Handle handle, uint32_t node):
+    """By a node's process, before it ends to make room for a new one: it has not failed."""
+    handle_ready(handle)
+    dsm_report_kill(handle.space, 1 + node, DSM_FINDING_RESTART)
+
+
+def signal_node(Handle handle, node, str what, bint injected=False):
+    """Sends "kill", "stop", "continue" or "interrupt" to a node's process; its pid.
+
+    injected: a fault, not an end for which somebody has a reason (report_kill).
+    NodeLostError if it is gone.
     """
     handle_ready(handle)
     cdef dsm_participant_info info
     cdef dsm_os_process process
     cdef dsm_os_signal number = {"kill": DSM_OS_SIGNAL_KILL, "stop": DSM_OS_SIGNAL_STOP,
-                                 "continue": DSM_OS_SIGNAL_CONTINUE}[what]
+                                 "continue": DSM_OS_SIGNAL_CONTINUE,
+                                 "interrupt": DSM_OS_SIGNAL_INTERRUPT}[what]
     if type(node) is not int or not 0 <= node < DSM_NODES_MAX:
         raise UsageError(f"a node is an int from 0 to {DSM_NODES_MAX - 1}, not {node!r}")
     if (not dsm_participant_read(handle.space, 1 + node, &info)
@@ -185,9 +226,9 @@ def signal_node(Handle handle, node, str what):
     process.pid = info.pid
     process.start_ticks = info.start_ticks
     cdef int descriptor = dsm_os_process_watch(&process)
-    if number == DSM_OS_SIGNAL_KILL:
-        dsm_report_strike(handle.space, 1 + node, DSM_FINDING_INJECTED)
-    cdef bint sent = descriptor >= 0 and dsm_os_process_signal(descriptor, number)
+    if injected and number == DSM_OS_SIGNAL_KILL:
+        dsm_report_kill(handle.space, 1 + node, DSM_FINDING_INJECTED)
+    cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&process, descriptor, number)
     dsm_os_process_unwatch(descriptor)
     if not sent:
         raise NodeLostError(f"node {node}: pid {info.pid} has ended before it got the signal")
@@ -204,17 +245,60 @@ cdef const char **list_of(entries) except NULL:
     return found
 
 
-def set_starter(Handle handle, command, environment):
-    """Notes how this process would start a node: lists of bytes; see csrc/node/starter.h."""
+CLAIM_DESCRIPTOR = DSM_OS_CLAIM_DESCRIPTOR
+ABANDONED_S = DSM_ABANDONED_MS / 1000
+
+
+def start_guard(Handle handle, command, environment):
+    """Starts the cluster's guard (dsm_native/nodes/guard.py) as nobody's child, if it has none."""
+    handle_ready(handle)
+    cdef const char **words = list_of(command)
+    cdef const char **settings = NULL
+    try:
+        settings = list_of(environment)
+        with nogil:
+            dsm__guard(handle.space, words, settings)
+    finally:
+        free(words)
+        free(settings)
+
+
+def set_spawner(Handle handle, command, environment):
+    """Notes how this process would start a node: lists of bytes; see csrc/node/spawner.h."""
     handle_ready(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL
     cdef dsm_status status
     try:
         settings = list_of(environment)
-        status = dsm_starter_set(handle.cluster, words, settings)
+        status = dsm_spawner_set(handle.cluster, words, settings)
     finally:
         free(words)
         free(settings)
     if status != DSM_OK:
         raise MemoryError
+
+
+def nodes_due(Handle handle):
+    """Whether neither the owner nor a node lives, who would start the nodes that are missing."""
+    handle_ready(handle)
+    return bool(dsm_spawner_due(handle.space))
+
+
+def begin_nodes(Handle handle):
+    """If so, starts the first node by the noted command; False if somebody else is doing it.
+
+    SystemCallError; NodeLostError if none may be started.
+    """
+    handle_ready(handle)
+    cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+    cdef dsm_status status
+    with nogil:
+        status = dsm_spawner_begin(&call, handle.cluster)
+    if status == DSM_NOT_FOUND:
+        raise NodeLostError(
+            f"cluster {handle.name!r} has no node that may be started: all have died, and with "
+            f"recovery='none' none is replaced")
+    if status != DSM_OK and status != DSM_EXISTS:
+        raise SystemCallError(f"cluster {handle.name!r}: no node process could be started")
+    return status == DSM_OK

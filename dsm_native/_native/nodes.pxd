@@ -1,4 +1,4 @@
-# Mirrors of csrc/mem/nodes.h, csrc/node/birth.h and csrc/node/balance.h.
+# Mirrors of csrc/mem/nodes.h, csrc/node/node_lifecycle.h and csrc/node/balance.h.
 from libc.stdint cimport uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from dsm_native._native.core cimport dsm_call, dsm_os_process, dsm_space, dsm_status
@@ -17,12 +17,12 @@ cdef extern from "mem/nodes.h" nogil:
     ctypedef struct dsm_node_entry:
         dsm_node_state state
         uint32_t weight
-        uint32_t build
+        uint32_t segment_number
     dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) noexcept
     cbool dsm_nodes_catch_up(dsm_call *call) noexcept
 
 
-cdef extern from "node/birth.h" nogil:
+cdef extern from "node/node_lifecycle.h" nogil:
     dsm_status dsm_node_add(dsm_call *call, uint32_t weight, unsigned *node) noexcept
     dsm_status dsm_node_drain(dsm_call *call, unsigned node) noexcept
     dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight) noexcept

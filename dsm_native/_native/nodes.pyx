@@ -1,5 +1,5 @@
 # Which nodes there are, adding and removing them, and how far a rebalance has come. The rules are
-# csrc/mem/nodes.h, csrc/node/birth.h and csrc/node/balance.h; dsm_native/elastic.py waits.
+# csrc/mem/nodes.h, csrc/node/node_lifecycle.h, csrc/node/balance.h; cluster/elastic.py waits.
 #
 # All functions take a Handle and block for at most the registry lock.
 from dsm_native._native.core cimport (
@@ -8,7 +8,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.mailbox cimport dsm_doorbell_ring_second, dsm_space_mailboxes
+from dsm_native._native.mailbox cimport dsm_mailboxes_call, dsm_space_mailboxes
 
 from dsm_native.exceptions import UsageError
 
@@ -37,7 +37,7 @@ def node_table(Handle handle):
         if status != DSM_OK:
             raise fault_error(status, &call.fault, handle.name, 0)
         if entry.state != DSM_NODE_FREE:
-            found[node] = (NAMES[entry.state], entry.weight, entry.build)
+            found[node] = (NAMES[entry.state], entry.weight, entry.segment_number)
     return found
 
 
@@ -61,7 +61,7 @@ def add_node(Handle handle, uint32_t weight):
         status = dsm_node_add(&call, weight, &node)
     if status != DSM_OK:
         raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
-    dsm_doorbell_ring_second(&dsm_space_mailboxes(handle.space).bell)
+    dsm_mailboxes_call(dsm_space_mailboxes(handle.space))
     return node
 
 
@@ -79,7 +79,7 @@ def drain_node(Handle handle, unsigned node):
             f"{call.fault.left}, than replication_factor={call.fault.right}; add one first")
     if status != DSM_OK:
         raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
-    dsm_doorbell_ring_second(&dsm_space_mailboxes(handle.space).bell)
+    dsm_mailboxes_call(dsm_space_mailboxes(handle.space))
 
 
 def weigh_node(Handle handle, unsigned node, uint32_t weight):

@@ -1,4 +1,4 @@
-# Comparing and copying pages: csrc/store/page_diff.h for buffers, without the GIL.
+# Comparing and copying pages: csrc/array/page_diff.h for buffers, without the GIL.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.stdint cimport uint64_t
 

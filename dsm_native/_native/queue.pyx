@@ -1,4 +1,4 @@
-# A queue's items as bytes, and the hot methods put and get. dsm_native.queues adds the rest.
+# A queue's items as bytes, and the hot methods put and get. dsm_native.sync.queues adds the rest.
 #
 # Items have the codecs of a region's values. Up to 240 bytes of them lie in the ring itself; for
 # larger ones the ring holds the key of an object of a hidden region (put_large, fetch_large, which
@@ -10,22 +10,20 @@ from dsm_native._native.codec cimport (
 from dsm_native._native.core cimport (
     DSM_OK, DSM_RETRY, dsm_call, dsm_status, uint8_t, uint32_t, uint64_t,
 )
-from dsm_native._native.handle cimport Handle
+from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
-    DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_QUEUE_MAXSIZE_MAX,
-    DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync_item, dsm_sync_queue_acknowledge,
-    dsm_sync_queue_bytes, dsm_sync_queue_count, dsm_sync_queue_counts, dsm_sync_queue_done,
+    DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync_item,
+    dsm_sync_queue_acknowledge, dsm_sync_queue_count, dsm_sync_queue_counts, dsm_sync_queue_done,
     dsm_sync_queue_get, dsm_sync_queue_give_back, dsm_sync_queue_pass, dsm_sync_queue_put,
     dsm_sync_wake, seconds_of,
 )
 from libcpp cimport bool as cbool
 
 import collections
-import threading
+import os
 
-from dsm_native.exceptions import QueueEmptyError, QueueFullError, UsageError
+from dsm_native.exceptions import ForkedError, QueueEmptyError, QueueFullError, UsageError
 
-MAXSIZE_MAX = DSM_SYNC_QUEUE_MAXSIZE_MAX
 ITEM_BYTES = DSM_SYNC_ITEM_BYTES
 
 cdef enum:
@@ -54,14 +52,13 @@ cdef double limit_of(bint block, object timeout) except? -1:
 
 
 cdef class QueueCore(SyncCore):
-    """A bounded queue; without `await` and pickling."""
+    """A queue; without `await` and pickling."""
 
-    cdef dict open_items  # of an acknowledged queue: thread -> deliveries that it has not done
+    cdef dict open_items  # of an acknowledged queue: (process, taker()) -> what is not done
     cdef readonly bint acknowledge
 
     def __init__(self, Handle handle, str name, uint64_t maxsize, bint acknowledge):
-        self.open(handle, DSM_SYNC_QUEUE, name, (maxsize, acknowledge),
-                  dsm_sync_queue_bytes(maxsize, acknowledge))
+        self.open(handle, DSM_SYNC_QUEUE, name, (maxsize, acknowledge), 0)
         self.acknowledge = self.sync.settings[1] != 0
         self.open_items = {}
 
@@ -103,7 +100,8 @@ cdef class QueueCore(SyncCore):
         what.length = length
         if self.tries(&what):
             return 0
-        if limit == 0 or not self.waits(&what, ROOM, limit):
+        # The last word is from inside the queue: a held lock says nothing about its room.
+        if (limit == 0 or not self.waits(&what, ROOM, limit)) and self.does(&what):
             raise QueueFullError(f"queue {self.name!r} has {self.maxsize} items")
         if what.number:  # others who wait for room may not have been woken for it
             dsm_sync_wake(&self.sync, ROOM, 1)
@@ -113,12 +111,15 @@ cdef class QueueCore(SyncCore):
         """Puts the item behind the others; it is there, as a whole, once this returns.
 
         Waits for room, at most `timeout` seconds (None: as long as it takes), then QueueFullError
-        (a queue.Full). Items are what a region takes as values. Items of more than 240 bytes once
-        encoded lie in the cluster's nodes (StoreFullError).
+        (a queue.Full). StoreFullError if there is no memory for it, LockTimeoutError if a stopped
+        process keeps the queue to itself. Items are what a region takes as values; those of more
+        than 240 bytes once encoded lie in the cluster's nodes.
         """
         cdef Encoded plain
         cdef double limit = limit_of(block, timeout)
         cdef bytes data
+        handle_ready(self.handle)
+        item = self.sent(item)
         keep = encode_plain(item, &plain)
         if keep is not NotImplemented:
             if plain.length > DSM_SYNC_ITEM_BYTES:
@@ -155,7 +156,7 @@ cdef class QueueCore(SyncCore):
                 self.passes(item.position)
             elif not found:
                 # Its object went before its taker was killed: it had been acknowledged.
-                self.settle(item.place, item.receipt, True)
+                self.complete(item.place, item.receipt, True)
             return value if found else RETRY
         value = decode_plain(item.codec, item.bytes, item.length)
         if value is NotImplemented:
@@ -175,7 +176,8 @@ cdef class QueueCore(SyncCore):
         what.item = item
         while True:
             if not self.tries(&what):
-                if limit == 0 or not self.waits(&what, ITEMS, limit):
+                came = self.waits(&what, ITEMS, limit) if limit else self.inherits(&what)
+                if not came and self.does(&what):
                     raise QueueEmptyError(f"queue {self.name!r} has no item")
                 if item.more:
                     dsm_sync_wake(&self.sync, ITEMS, 1)
@@ -183,7 +185,7 @@ cdef class QueueCore(SyncCore):
                 value = self.decoded(item)
             except BaseException:
                 if self.acknowledge:  # it was not delivered, so nobody could acknowledge it
-                    self.settle(item.place, item.receipt, False)
+                    self.complete(item.place, item.receipt, False)
                 raise
             if value is not RETRY:
                 return value
@@ -197,23 +199,44 @@ cdef class QueueCore(SyncCore):
         """Takes the first item.
 
         Waits for one, at most `timeout` seconds (None: as long as it takes), then QueueEmptyError
-        (a queue.Empty). With acknowledgement, `task_done` says that it was dealt with; until then
-        it is delivered again if this process dies.
+        (a queue.Empty), or LockTimeoutError as `put`. With acknowledgement, `task_done` says that
+        it was dealt with; until then it is delivered again if this process dies.
         """
         cdef dsm_sync_item item
+        # Asked first: no interrupt comes between the item's being taken and its being noted.
+        taker = (os.getpid(), self.taker()) if self.acknowledge else None
         value = self.get_item(&item, limit_of(block, timeout))
         if self.acknowledge:
-            mine = self.open_items.setdefault(threading.get_ident(), collections.deque())
+            mine = self.open_items.setdefault(taker, collections.deque())
             mine.append((item.place, item.receipt, self.reference_of(&item)))
         return value
 
-    def take_fields(self, bint block, timeout):
-        """(value, place, receipt, times, key of its object or None) of the first item."""
+    def remove_items(self):
+        """Takes all items that wait, without looking into them."""
         cdef dsm_sync_item item
-        value = self.get_item(&item, limit_of(block, timeout))
-        return value, item.place, item.receipt, item.times, self.reference_of(&item)
+        cdef Attempt what
+        what.action = GET
+        what.item = &item
+        while self.tries(&what):
+            if item.codec == DSM_SYNC_REFERENCE:
+                self.discard_large(self.reference_of(&item).decode())
+                if not self.acknowledge:
+                    self.passes(item.position)
+            if self.acknowledge:
+                self.complete(item.place, item.receipt, True)
 
-    def settle(self, uint32_t place, uint64_t receipt, bint done):
+    def take_into(self, delivery, bint block, timeout):
+        """Takes the first item, and lets the delivery have it, which gives it back if it is lost.
+        """
+        cdef dsm_sync_item item
+        delivery.item = self.get_item(&item, limit_of(block, timeout))
+        delivery.times = item.times
+        delivery._place = item.place
+        delivery._receipt = item.receipt
+        delivery._key = self.reference_of(&item)
+        delivery._open = True
+
+    def complete(self, uint32_t place, uint64_t receipt, bint done):
         """Acknowledges what was taken, or gives it back. NotOwnerError if it is not ours now."""
         cdef Attempt what
         what.action = ACKNOWLEDGE if done else GIVE_BACK
@@ -222,18 +245,18 @@ cdef class QueueCore(SyncCore):
         self.does(&what)
 
     def next_open(self):
-        """(place, receipt, key) of this thread's oldest get that was not acknowledged."""
-        mine = self.open_items.get(threading.get_ident())
+        """(place, receipt, key) of this taker's oldest get that was not acknowledged."""
+        pid = os.getpid()
+        taker = (pid, self.taker())
+        mine = self.open_items.get(taker)
         if not mine:
+            if any(process != pid for process, _ in self.open_items):
+                raise ForkedError(f"what was got from queue {self.name!r} is the parent process's")
             raise UsageError("task_done() called too many times")
         fields = mine.popleft()
         if not mine:
-            del self.open_items[threading.get_ident()]
+            del self.open_items[taker]
         return fields
-
-    def forget_open(self):
-        """In a forked child: what was taken is the parent's."""
-        self.open_items.clear()
 
     def count_done(self):
         """Without acknowledgement: one item more has been dealt with."""
@@ -245,7 +268,7 @@ cdef class QueueCore(SyncCore):
 
     @property
     def maxsize(self):
-        """How many items it holds at most."""
+        """How many items may wait in it; 0: as many as memory holds."""
         return self.sync.settings[0]
 
     def counts(self):
@@ -259,7 +282,7 @@ cdef class QueueCore(SyncCore):
         """Whether all items are done."""
         cdef Attempt what
         what.action = FINISHED
-        return self.tries(&what)
+        return self.does(&what) == 0
 
     def await_finished(self, timeout):
         """Waits until all items are done; whether they were in time."""

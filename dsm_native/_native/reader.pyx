@@ -1,64 +1,96 @@
 # Reading one region's objects: the half of a region that changes nothing.
+# One class, longer than 400 lines.
 #
 # A small value is mostly found by a peek, inlined here; whatever else it is, the long way finds out
-# (csrc/store/peek.h, read.h). Values up to a page are copied under the GIL, longer ones are pinned
-# and copied without it. Nothing here takes a lock or waits for a writer.
+# (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL, longer ones are
+# pinned and copied without it. Nothing here takes a lock or waits for a writer.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
-    CODEC_BYTES, decode_key, decode_object, decode_plain, decode_view, encode_ascii_key, encode_key,
+    CODEC_BYTES, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
+    encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK,
-    DSM_RETRY, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_drop,
-    dsm_cluster_hold, dsm_copy_out, dsm_key, dsm_os_monotonic_ns, dsm_peek, dsm_peek_codec,
-    dsm_peek_find, dsm_peek_head, dsm_peek_holds, dsm_peek_object, dsm_peek_slot,
-    dsm_peek_table, dsm_read, dsm_read_again, dsm_read_begin, dsm_read_copy, dsm_read_pin,
-    dsm_read_unpin,
-    dsm_region_length, dsm_scan_stripe, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
-    uint8_t,
+    DSM_RETRY, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter,
+    dsm_cluster_exit, dsm_copy_out, dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find,
+    dsm_fast_read_head, dsm_fast_read_object, dsm_fast_read_slot, dsm_fast_read_table,
+    dsm_fast_read_valid, dsm_key, dsm_read, dsm_read_again, dsm_read_begin, dsm_read_copy,
+    dsm_read_pin, dsm_read_unpin, dsm_read_value, dsm_region_length, dsm_scan_stripe, dsm_space,
+    dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.group cimport DSM_CODEC_ABSENT
+from dsm_native._native.pickles cimport pickle_holds
 from dsm_native._native.view cimport PinnedBuffer
+from dsm_native._native.waiting cimport Patience
+
+from dsm_native.exceptions import KeyTypeError, UsageError
 
 cdef enum:
     SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
     SCRATCH_BYTES = 256  # numbers and short texts are decoded from the stack
 
-cdef object MISSING = object()
+
+class Missing:
+    """What stands for an absent value: one object, also where a function that names it arrives."""
+
+    def __reduce__(self):
+        return missing, ()
+
+
+cdef object MISSING = Missing()
+LEVELS = ("strong", "sequential", "causal", "eventual")
+
+
+cdef int level_of(object consistency) except -1:
+    # The number of a level (csrc/replica/group.h).
+    if consistency not in LEVELS:
+        raise UsageError(f"consistency must be one of {', '.join(LEVELS)}, not {consistency!r}")
+    return LEVELS.index(consistency)
+
+
+def missing():
+    """What `fetch` returns for an absent key; for the skins that call it."""
+    return MISSING
 
 
 cdef struct Peeked:
     dsm_key key
-    dsm_peek found
+    dsm_fast_read found
     unsigned char scratch[8]
 
 
-cdef inline object copy_peeked(const dsm_space *space, const dsm_key *encoded, dsm_peek *found):
+cdef inline object copy_fast_read(const dsm_space *space, const dsm_key *encoded,
+                                  dsm_fast_read *found, uint32_t stamp_bytes, uint64_t *version):
     # The value, if it is true; MISSING: take the long way.
     cdef unsigned char scratch[SCRATCH_BYTES]
+    cdef uint64_t length = found.value_bytes
+    cdef uint8_t codec = dsm_fast_read_codec(found)
     cdef object result
-    if dsm_peek_codec(found) == CODEC_BYTES:
+    version[0] = found.version
+    if codec == CODEC_BYTES and stamp_bytes == 0:
         result = PyBytes_FromStringAndSize(NULL, found.value_bytes)
         dsm_copy_out(PyBytes_AS_STRING(result), found.value, found.value_bytes)
-        if dsm_peek_holds(space, encoded, found, PyBytes_AS_STRING(result)):
+        if dsm_fast_read_valid(space, encoded, found, PyBytes_AS_STRING(result)):
             return result
     elif found.value_bytes <= SCRATCH_BYTES:
         dsm_copy_out(scratch, found.value, found.value_bytes)
-        if dsm_peek_holds(space, encoded, found, scratch):
-            result = decode_plain(dsm_peek_codec(found), scratch, found.value_bytes)
+        if dsm_fast_read_valid(space, encoded, found, scratch):
+            if stamp_bytes and codec < DSM_CODEC_ABSENT:
+                codec = strip_stamp(codec, scratch, &length, version)
+            result = decode_plain(codec, scratch, length)
             return MISSING if result is NotImplemented else result
     return MISSING
 
 
-cdef inline object peek(const dsm_space *space, const dsm_key *encoded, uint64_t *version):
-    cdef dsm_peek found
-    if not dsm_peek_find(space, encoded, &found):
+cdef inline object fast_read(const dsm_space *space, const dsm_key *encoded, uint32_t stamp_bytes,
+                             uint64_t *version):
+    cdef dsm_fast_read found
+    if not dsm_fast_read_find(space, encoded, &found):
         return MISSING
-    version[0] = found.version
-    return copy_peeked(space, encoded, &found)
+    return copy_fast_read(space, encoded, &found, stamp_bytes, version)
 
 
 cdef class RegionReader:
@@ -72,7 +104,13 @@ cdef class RegionReader:
         self.replication_factor = replicas
         self.allow_pickle = allow_pickle
 
-    cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome):
+    @property
+    def number(self):
+        """The region's place in its cluster, by which locks of its keys go."""
+        return self.index
+
+    cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
+                            uint64_t *version):
         # Pinned, copied without the GIL; MISSING and the status if there is no value.
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status = dsm_read_pin(call, found)
@@ -82,51 +120,65 @@ cdef class RegionReader:
         if status == DSM_RETRY or status == DSM_CORRUPT:
             return MISSING
         # A full pin table is no error here: the copy is then validated as a small one is.
-        if found.header.codec == CODEC_BYTES:
+        if found.header.codec == CODEC_BYTES and self.stamp_bytes == 0:
             result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
             target = PyBytes_AS_STRING(result)
         else:
             result = bytearray(found.header.value_bytes)
             target = <char *>(<bytearray>result)
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
             status = dsm_read_copy(call, found, target)
             dsm_read_unpin(&cluster.space, found)
-            dsm_cluster_drop(cluster)
+            dsm_cluster_exit(cluster)
         outcome[0] = status
         if status != DSM_OK:
             return MISSING
-        if found.header.codec == CODEC_BYTES:
+        if type(result) is bytes:
             return result
-        return self.decode_copy(found, result)
+        return self.decode_copy(found, result, version)
 
-    cdef object decode_copy(self, dsm_read *found, bytearray copy):
-        cdef object result = decode_plain(found.header.codec, <unsigned char *><char *>copy,
-                                          found.header.value_bytes)
-        return decode_object(found.header.codec, copy) if result is NotImplemented else result
+    cdef object decode_copy(self, dsm_read *found, bytearray copy, uint64_t *version):
+        cdef uint8_t codec = found.header.codec
+        cdef uint64_t length = found.header.value_bytes
+        cdef unsigned char *text = <unsigned char *><char *>copy
+        cdef object result
+        if self.stamp_bytes:
+            codec = strip_stamp(codec, text, &length, version)
+            del copy[length:]  # in place: what it holds is not moved
+            text = <unsigned char *><char *>copy
+        result = decode_plain(codec, text, length)
+        return self.decode(codec, copy) if result is NotImplemented else result
+
+    cdef object decode(self, uint8_t codec, object buffer):
+        return decode_object(codec, buffer)
 
     cdef object fetch(self, const dsm_key *encoded, object key, uint64_t *version):
         # The value, or MISSING if the key is absent.
-        cdef object value = peek(self.handle.space, encoded, version)
+        cdef object value = fast_read(self.handle.space, encoded, self.stamp_bytes, version)
         if value is not MISSING:
             return value
         return self.fetch_long(encoded, key, version)
 
-    cdef object fetch_small(self, dsm_call *call, dsm_read *found, dsm_status *outcome):
+    cdef object fetch_small(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
+                            uint64_t *version):
         # Copied under the GIL; MISSING and the status if there is no value.
         cdef unsigned char buffer[SMALL_BYTES]
         cdef object result
-        if found.header.codec == CODEC_BYTES:
+        cdef uint8_t codec = found.header.codec
+        cdef uint64_t length = found.header.value_bytes
+        if codec == CODEC_BYTES and self.stamp_bytes == 0:
             result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
             outcome[0] = dsm_read_copy(call, found, PyBytes_AS_STRING(result))
             return result if outcome[0] == DSM_OK else MISSING
         outcome[0] = dsm_read_copy(call, found, buffer)
         if outcome[0] != DSM_OK:
             return MISSING
-        result = decode_plain(found.header.codec, buffer, found.header.value_bytes)
+        if self.stamp_bytes:
+            codec = strip_stamp(codec, buffer, &length, version)
+        result = decode_plain(codec, buffer, length)
         if result is NotImplemented:
-            result = decode_object(found.header.codec,
-                                   bytearray((<char *>buffer)[:found.header.value_bytes]))
+            result = self.decode(codec, bytearray((<char *>buffer)[:length]))
         return result
 
     cdef object fetch_long(self, const dsm_key *encoded, object key, uint64_t *version):
@@ -147,40 +199,47 @@ cdef class RegionReader:
                 raise fault_error(status, &call.fault, key, 0)
             version[0] = found.header.version
             if found.header.value_bytes > SMALL_BYTES:
-                result = self.fetch_large(&call, &found, &status)
+                result = self.fetch_large(&call, &found, &status, version)
             else:
-                result = self.fetch_small(&call, &found, &status)
+                result = self.fetch_small(&call, &found, &status, version)
             if status == DSM_OK:
                 return result
             if status != DSM_RETRY and status != DSM_CORRUPT:
                 raise fault_error(status, &call.fault, key, 0)
 
-    def get(self, key, default=None):
+    def get(self, key, default=None, *, consistency=None):
         """The value of the key, or `default`. A private copy; never blocks on a writer.
 
-        Raises KeyTypeError, CorruptError, ClosedError. Strongly consistent: the value of the latest
-        put that returned before the call, or of one that runs beside it.
+        Raises KeyTypeError, CorruptError, ClosedError. The value of the latest put that returned
+        before the call, or of one that runs beside it, whichever `consistency` is asked for.
         """
+        if consistency is not None:
+            level_of(consistency)
+        handle_ready(self.handle)
+        return self.look_up(key, default)
+
+    cdef object look_up(self, object key, object default):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef uint64_t version
         cdef object value
-        handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
-        value = peek(self.handle.space, &encoded, &version)
+            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+        value = fast_read(self.handle.space, &encoded, self.stamp_bytes, &version)
         if value is not MISSING:
             return value
         value = self.fetch_long(&encoded, key, &version)
         return default if value is MISSING else value
 
-    def get_versioned(self, key):
+    def get_versioned(self, key, *, consistency=None):
         """(value, version) of the key at one instant; KeyNotFoundError if it is absent."""
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef uint64_t version = 0
+        if consistency is not None:
+            level_of(consistency)
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         value = self.fetch(&encoded, key, &version)
         if value is MISSING:
             raise fault_error(DSM_NOT_FOUND, NULL, key, 0)
@@ -192,7 +251,7 @@ cdef class RegionReader:
         cdef uint64_t version
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         value = self.fetch(&encoded, key, &version)
         if value is MISSING:
             raise fault_error(DSM_NOT_FOUND, NULL, key, 0)
@@ -205,7 +264,10 @@ cdef class RegionReader:
         cdef dsm_status status
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+            try:
+                _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+            except KeyTypeError:
+                return False
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         status = dsm_read_begin(&call, &encoded, &found)
         if status != DSM_OK and status != DSM_NOT_FOUND:
@@ -221,7 +283,7 @@ cdef class RegionReader:
             raise fault_error(status, &call.fault, self.name, 0)
         return <Py_ssize_t>length
 
-    def get_many(self, keys, default=None):
+    def get_many(self, keys, default=None, *, consistency=None):
         """Values of the keys, in the order asked, `default` where absent. Each item is atomic.
 
         `keys` is any iterable; the look-ups of a batch overlap in the memory system.
@@ -229,6 +291,8 @@ cdef class RegionReader:
         cdef list asked = list(keys)
         cdef Py_ssize_t count = len(asked), first
         cdef list result = [default] * count
+        if consistency is not None:
+            level_of(consistency)
         for first in range(0, count, BATCH):
             self.get_batch(asked, result, first, min(count - first, <Py_ssize_t>BATCH))
         return result
@@ -246,40 +310,53 @@ cdef class RegionReader:
         space = self.handle.space
         for i in range(count):
             if not encode_ascii_key(asked[first + i], space, self.index, &encoded[i].key):
-                keep.append(encode_key(asked[first + i], encoded[i].scratch, space, self.index,
-                                       &encoded[i].key))
-            dsm_peek_head(space, &encoded[i].key, &encoded[i].found)
+                keep.append(encode_sought_key(asked[first + i], encoded[i].scratch, space,
+                                              self.index, &encoded[i].key))
+            dsm_fast_read_head(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
-            dsm_peek_table(space, &encoded[i].key, &encoded[i].found)
+            dsm_fast_read_table(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
-            dsm_peek_slot(space, &encoded[i].key, &encoded[i].found)
+            dsm_fast_read_slot(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
             value = MISSING
             if self.handle.cluster == NULL:  # closed by another thread while we had no GIL
                 self.handle.refuse()
-            if dsm_peek_object(space, &encoded[i].key, &encoded[i].found):
-                value = copy_peeked(space, &encoded[i].key, &encoded[i].found)
+            if dsm_fast_read_object(space, &encoded[i].key, &encoded[i].found):
+                value = copy_fast_read(space, &encoded[i].key, &encoded[i].found, self.stamp_bytes,
+                                       &version)
             if value is MISSING:
                 value = self.fetch_long(&encoded[i].key, asked[first + i], &version)
             if value is not MISSING:
                 result[first + i] = value
         return 0
 
+    cdef object view_of(self, uint8_t codec, object buffer):
+        cdef const unsigned char[::1] window
+        cdef uint64_t length, version
+        if self.stamp_bytes:
+            window = buffer
+            length = <uint64_t>window.shape[0]
+            codec = strip_stamp(codec, &window[0], &length, &version)
+            buffer = memoryview(buffer)[:length]
+        return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
+
     def view(self, key):
-        """The value where it lies: a read-only memoryview (bytes) or ndarray, without a copy.
+        """The value where it lies, read-only, without a copy: `bytes` as a memoryview, an array, a
+        data frame, or whatever else pickles with buffers, on which its parts then lie.
 
         It shows the object as it is now and stays valid and unchanged after overwrite, delete,
-        close() and the death of the node. It pins the memory until it is dropped; values below a
-        page and views beyond the 4,096th of this process are private copies instead. Raises
-        KeyNotFoundError, ValueTypeError for other types of values. Payload checksums are not
-        compared (get() does).
+        close() and the death of the node. It pins the memory as long as anything of it lives;
+        values below a page and views beyond the 4,096th of this process are private copies instead.
+        What has no buffers (numbers, text, a list) is what get() returns. Checksums are compared
+        but for the buffers (get() does). Raises KeyNotFoundError.
         """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef dsm_read found
         cdef dsm_status status
+        cdef uint64_t version
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         status = DSM_RETRY
         while True:
@@ -289,17 +366,27 @@ cdef class RegionReader:
                 status = dsm_read_begin(&call, &encoded, &found)
             if status != DSM_OK:
                 raise fault_error(status, &call.fault, key, 0)
+            if not has_view(found.header.codec):
+                value = self.fetch_long(&encoded, key, &version)
+                if value is not MISSING:
+                    return value
+                continue
             status = DSM_TOO_MANY
-            if found.header.flags & DSM_OBJECT_ALIGNED:
+            if found.header.flags & DSM_OBJECT_ALIGNED and found.header.value_bytes > SMALL_BYTES:
                 status = dsm_read_pin(&call, &found)
+                if status == DSM_OK and found.header.codec == CODEC_PICKLE_BUFFERS:
+                    if not pickle_holds(dsm_read_value(&self.handle.cluster.space, &found),
+                                        found.header.value_bytes):
+                        dsm_read_unpin(&self.handle.cluster.space, &found)
+                        status = DSM_CORRUPT
                 if status == DSM_OK:
-                    return decode_view(found.header.codec,
-                                       PinnedBuffer.adopt(self.handle.cluster, &found))
+                    return self.view_of(found.header.codec,
+                                        PinnedBuffer.adopt(self.handle.cluster, &found))
             if status == DSM_TOO_MANY:
                 copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
                 status = dsm_read_copy(&call, &found, PyBytes_AS_STRING(copy))
                 if status == DSM_OK:
-                    return decode_view(found.header.codec, copy)
+                    return self.view_of(found.header.codec, copy)
             if status != DSM_RETRY and status != DSM_CORRUPT:
                 raise fault_error(status, &call.fault, key, 0)
 
@@ -312,19 +399,19 @@ cdef class RegionReader:
         cdef dsm_call call
         cdef unsigned char *buffer
         cdef dsm_cluster *cluster
-        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef Patience patience = Patience(self.handle, None)
+        handle_ready(self.handle)
         while True:
-            handle_ready(self.handle)
             cluster = self.handle.cluster
             call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
             buffer = <unsigned char *>PyMem_Malloc(capacity)
             if buffer == NULL:
                 raise MemoryError()
             try:
-                dsm_cluster_hold(cluster)
+                dsm_cluster_enter(cluster)
                 with nogil:
                     status = dsm_scan_stripe(&call, self.index, stripe, buffer, capacity, &used)
-                    dsm_cluster_drop(cluster)
+                    dsm_cluster_exit(cluster)
                 if status == DSM_OK:
                     keys = []
                     at = 0
@@ -338,11 +425,8 @@ cdef class RegionReader:
                 PyMem_Free(buffer)
             if status == DSM_TOO_MANY:
                 capacity = used * 2
-            elif status != DSM_LOCK_TIMEOUT:
-                raise fault_error(status, &call.fault, self.name, 0)
-            elif (dsm_os_monotonic_ns() - start) * 1e-9 >= self.handle.lock_timeout:
-                raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
-            PyErr_CheckSignals()
+                status = DSM_LOCK_TIMEOUT
+            patience.again(status, &call.fault, self.name)
 
     def __iter__(self):
         """Yields every key that is present throughout exactly once, without stopping writers."""

@@ -3,42 +3,27 @@
 # Changes first try with the GIL, which is enough unless somebody holds the stripe; then they wait
 # without it, in slices, so that Ctrl-C and the time-out are honoured. Nothing of Python is touched
 # while a lock is held.
-from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
-    Encoded, encode_ascii_key, encode_key, encode_object, encode_plain,
+    Encoded, encode_ascii_key, encode_key, encode_object, encode_plain, encode_sought_key,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead,
     dsm_ahead_heads, dsm_ahead_objects, dsm_ahead_slots, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_drop, dsm_cluster_hold, dsm_condition, dsm_delete, dsm_heal_ask, dsm_key,
-    dsm_key_stripe,
-    dsm_os_monotonic_ns, dsm_os_pause,
-    dsm_part, dsm_put, dsm_space, dsm_status, dsm_value, int64_t, uint32_t, uint64_t, uint8_t,
+    dsm_cluster_enter, dsm_cluster_exit, dsm_delete, dsm_key, dsm_key_stripe, dsm_os_pause,
+    dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status, dsm_value, uint32_t, uint64_t,
+    uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport handle_ready
-from dsm_native._native.reader cimport BATCH, RegionReader
+from dsm_native._native.reader cimport BATCH, RegionReader, level_of
+from dsm_native._native.waiting cimport Patience
 
 from dsm_native.exceptions import UsageError, ValueTypeError
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
-    MENDING_S = 2  # how long a change waits for a segment that is being replaced
-    OP_PUT = 0
-    OP_DELETE = 1
-    OP_ADD = 2
-
-
-cdef struct Change:
-    int kind
-    bint prefetched
-    const dsm_key *key
-    const dsm_value *value
-    dsm_condition condition
-    int64_t difference
-    int64_t counter
-    uint64_t version
+    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
 
 cdef struct Ahead:
@@ -64,26 +49,22 @@ cdef class RegionCore(RegionReader):
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
-        cdef double limit = self.handle.lock_timeout if timeout is None else seconds_of(timeout)
-        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef Patience patience = Patience(self.handle,
+                                          None if timeout is None else seconds_of(timeout))
         while True:
-            dsm_cluster_hold(cluster)
+            dsm_cluster_enter(cluster)
             with nogil:
                 status = carry_out(&call, change)
-                dsm_cluster_drop(cluster)
+                dsm_cluster_exit(cluster)
             if status == DSM_OK:
                 return 0
-            if status == DSM_CORRUPT and (dsm_os_monotonic_ns() - start) * 1e-9 < MENDING_S:
-                # Beyond mending in place: the keeper is giving the node another segment.
+            if status == DSM_CORRUPT and patience.passed() < min(REPLACING_S, patience.limit):
+                # Beyond repair in place: the coordinator is giving the node another segment.
                 with nogil:
-                    dsm_heal_ask(call.space, dsm_key_stripe(call.space, change.key.hash))
+                    dsm_repair_request(call.space, dsm_key_stripe(call.space, change.key.hash))
                     dsm_os_pause(5000)
-            elif status != DSM_LOCK_TIMEOUT:
-                raise fault_error(status, &call.fault, key, 0)
-            PyErr_CheckSignals()
-            if (dsm_os_monotonic_ns() - start) * 1e-9 >= limit:
-                raise fault_error(status, &call.fault, key, limit)
-            handle_ready(self.handle)
+                status = DSM_LOCK_TIMEOUT
+            patience.again(status, &call.fault, key)
 
     cdef int change(self, Change *change, object key, object timeout) except -1:
         cdef dsm_call call
@@ -161,16 +142,19 @@ cdef class RegionCore(RegionReader):
             PyMem_Free(laid)
         return 0
 
-    def put(self, key, value, *, if_version=None, timeout=None):
+    def put(self, key, value, *, if_version=None, timeout=None, consistency=None):
         """Stores the value under the key and returns its version (int, never reused for the key).
 
         Acknowledged once every replica has it. `if_version`: only if the object has that version
         (0: only if absent), else VersionConflictError. Blocks while another process changes the
         same stripe, at most `timeout` seconds (default: the cluster's lock_timeout), then
         LockTimeoutError. StoreFullError, ValueTypeError, KeyTypeError: nothing was changed.
+        It is strong, whichever `consistency` is asked for.
         """
         if timeout is not None:
             seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
         return self.store(key, value, condition_of(if_version), timeout)
 
     def __setitem__(self, key, value):
@@ -209,7 +193,7 @@ cdef class RegionCore(RegionReader):
             raise failure
         return 0
 
-    def put_many(self, items, *, timeout=None):
+    def put_many(self, items, *, timeout=None, consistency=None):
         """Stores many objects: a mapping, or an iterable of (key, value). Each item is atomic.
 
         If one fails, the ones before it are stored and its error is raised.
@@ -218,6 +202,8 @@ cdef class RegionCore(RegionReader):
         cdef Py_ssize_t first
         if timeout is not None:
             seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
         if type(items) is dict:  # as it is now, whatever other threads do to it meanwhile
             keys = list(items)
             values = list(items.values())
@@ -244,7 +230,7 @@ cdef class RegionCore(RegionReader):
         if failure is not None:
             raise failure
 
-    def delete(self, key, *, if_version=None, timeout=None):
+    def delete(self, key, *, if_version=None, timeout=None, consistency=None):
         """Removes the key and returns the version at which it ended. KeyNotFoundError if absent.
 
         `if_version`, `timeout`: as for put().
@@ -252,8 +238,10 @@ cdef class RegionCore(RegionReader):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
+        if consistency is not None:
+            level_of(consistency)
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         change.kind = OP_DELETE
         change.prefetched = False
         change.key = &encoded
@@ -265,7 +253,7 @@ cdef class RegionCore(RegionReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    def add(self, key, difference=1, *, timeout=None):
+    def add(self, key, difference=1, *, timeout=None, consistency=None):
         """Adds to the counter under the key, atomically, and returns its new value.
 
         A missing key starts at 0. CounterOverflowError beyond 64 signed bits and ValueTypeError if
@@ -274,6 +262,8 @@ cdef class RegionCore(RegionReader):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
+        if consistency is not None:
+            level_of(consistency)
         if type(difference) is not int:
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:

@@ -15,17 +15,15 @@ from libc.stdlib cimport calloc, free
 from dsm_native.exceptions import CorruptError
 
 
-cdef extern from "store/reload.h" nogil:
-    ctypedef enum dsm_reload_how:
-        DSM_RELOAD_SAME
-        DSM_RELOAD_ANEW
-        DSM_RELOAD_LOST
+cdef extern from "checkpoint/reload.h" nogil:
+    enum:
+        DSM_RELOAD_SKIPPED
     ctypedef struct dsm_reload:
         uint32_t stripe
         const uint32_t *replicas
         const dsm_mark *marks
         uint64_t mark_count
-        dsm_reload_how how
+        bint lost_only
         uint64_t objects
         uint64_t value_bytes
     dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
@@ -33,6 +31,9 @@ cdef extern from "store/reload.h" nogil:
     dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                                  const uint8_t *key, const uint8_t *value) noexcept
     dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) noexcept
+
+
+SKIPPED = DSM_RELOAD_SKIPPED  # in place of a region's copies: its objects are left out
 
 
 def place_of(key, uint16_t region, uint64_t seed, uint32_t stripes):
@@ -74,8 +75,8 @@ def value_of(uint8_t codec, bytearray encoded):
 cdef class Reloader:
     """Puts records back into a cluster. replicas: of each region, by index; 0: no such region.
 
-    anew: absent keys are put as if by a user, with new versions. lost: only what the cluster has
-    lost. `refused`: the latest error came of the cluster and not of the record.
+    lost_only: into a cluster that lives, and there only what it has lost; else into a new one.
+    `refused`: the latest error came of the cluster and not of the record.
     """
 
     cdef Handle handle
@@ -83,14 +84,12 @@ cdef class Reloader:
     cdef readonly uint64_t objects
     cdef readonly uint64_t value_bytes
     cdef readonly bint refused
-    cdef dsm_reload_how how
+    cdef bint lost_only
 
-    def __cinit__(self, Handle handle, replicas, bint anew=False, bint lost=False):
+    def __cinit__(self, Handle handle, replicas, bint lost_only=False):
         handle_ready(handle)
         self.handle = handle
-        self.how = DSM_RELOAD_SAME
-        if anew or lost:
-            self.how = DSM_RELOAD_LOST if lost else DSM_RELOAD_ANEW
+        self.lost_only = lost_only
         for index, count in enumerate(replicas):
             if index >= DSM_REGIONS_MAX:
                 raise CorruptError(f"{len(replicas)} regions")
@@ -103,7 +102,7 @@ cdef class Reloader:
             raise CorruptError(f"stripe {stripe} of {self.handle.space.stripe_count}")
         reload.stripe = <uint32_t>stripe
         reload.replicas = self.replicas
-        reload.how = self.how
+        reload.lost_only = self.lost_only
         reload.objects = reload.value_bytes = 0
         reload.marks = NULL
         reload.mark_count = 0

@@ -61,8 +61,11 @@ cdef class BarrierCore(SyncCore):
         An index of `parties` or more: that generation is complete, and still to pass.
         """
         cdef Attempt what
+        self.gives()
         what.action = ARRIVE_ACTING if acts else ARRIVE
         waiting = self.does(&what)
+        if not waiting:
+            self.takes_along(False)
         return what.word, what.number, not waiting
 
     def let_pass(self, uint32_t generation):
@@ -77,14 +80,14 @@ cdef class BarrierCore(SyncCore):
         cdef Attempt what
         what.action = TAKE
         what.number = generation
-        return self.waits(&what, 0, seconds_of(timeout))
+        return self.waits(&what, 0, seconds_of(timeout)) and self.goes_on()
 
     def passed(self, uint32_t generation):
         """Whether the generation has passed; BrokenBarrierError."""
         cdef Attempt what
         what.action = TAKE
         what.number = generation
-        return self.tries(&what)
+        return self.tries(&what) and self.goes_on()
 
     def break_generation(self, uint32_t generation):
         """Breaks the barrier if that generation still waits."""
@@ -141,6 +144,7 @@ cdef class EventCore(SyncCore):
     def set(self):
         """Sets the flag and wakes all who wait for it."""
         cdef Attempt what
+        self.gives()
         what.action = CHANGE
         what.number = 1
         self.does(&what)
@@ -156,13 +160,13 @@ cdef class EventCore(SyncCore):
         """Whether the flag is set."""
         cdef Attempt what
         what.action = ENLIST
-        return self.tries(&what)
+        return self.tries(&what) and self.goes_on()
 
     def wait(self, timeout=None):
         """Waits until the flag is set, or was set meanwhile; False after `timeout` seconds."""
         cdef Attempt what
         what.action = ENLIST
-        return self.tries(&what) or self.waits(&what, 0, seconds_of(timeout))
+        return (self.tries(&what) or self.waits(&what, 0, seconds_of(timeout))) and self.goes_on()
 
     def begin(self):
         """The flag and how often it was set, to be passed to `set_since`."""
@@ -176,7 +180,7 @@ cdef class EventCore(SyncCore):
         cdef Attempt what
         what.action = TAKE
         what.word = word
-        return self.tries(&what)
+        return self.tries(&what) and self.goes_on()
 
 
 cdef class ConditionCore(SyncCore):

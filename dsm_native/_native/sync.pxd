@@ -16,7 +16,7 @@ cdef extern from "mem/layout.h" nogil:
         DSM_SYNC_ATOMIC
 
 
-cdef extern from "mem/sync.h" nogil:
+cdef extern from "sync/sync.h" nogil:
     ctypedef struct dsm_sync_shm:
         uint32_t name_bytes
         char *name
@@ -37,16 +37,15 @@ cdef extern from "mem/sync.h" nogil:
                              dsm_sync *out) noexcept
     dsm_status dsm_sync_count(dsm_call *call, uint32_t *count) noexcept
     dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) noexcept
-    cbool dsm_sync_awaited(const dsm_sync *sync, unsigned which) noexcept
     uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which) noexcept
-    void dsm_sync_sleep(const dsm_sync *sync, unsigned which, uint32_t prepared,
-                        uint32_t wait_us) noexcept
+    void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which,
+                        uint32_t prepared, uint32_t wait_us) noexcept
     void dsm_sync_wake(const dsm_sync *sync, unsigned which, uint32_t waiters) noexcept
     dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) noexcept
     uint32_t dsm_sync_party_self(const dsm_space *space) noexcept
 
 
-cdef extern from "mem/sync_lock.h" nogil:
+cdef extern from "sync/sync_lock.h" nogil:
     ctypedef struct dsm_sync_holder:
         uint32_t party
         uint32_t thread
@@ -65,7 +64,7 @@ cdef extern from "mem/sync_lock.h" nogil:
     void dsm_sync_lock_depth_set(const dsm_sync *sync, uint32_t depth) noexcept
 
 
-cdef extern from "mem/sync_semaphore.h" nogil:
+cdef extern from "sync/sync_semaphore.h" nogil:
     enum:
         DSM_SYNC_SEMAPHORE_HEAP_BYTES
         DSM_SYNC_PERMITS_MAX
@@ -77,7 +76,7 @@ cdef extern from "mem/sync_semaphore.h" nogil:
                                         uint32_t *value) noexcept
 
 
-cdef extern from "mem/sync_barrier.h" nogil:
+cdef extern from "sync/sync_barrier.h" nogil:
     ctypedef struct dsm_sync_barrier_state:
         uint32_t waiting
         cbool broken
@@ -99,7 +98,7 @@ cdef extern from "mem/sync_barrier.h" nogil:
                                      dsm_sync_barrier_state *out) noexcept
 
 
-cdef extern from "mem/sync_event.h" nogil:
+cdef extern from "sync/sync_event.h" nogil:
     dsm_status dsm_sync_event_read(dsm_call *call, const dsm_sync *sync, uint64_t *word) noexcept
     dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, cbool flag) noexcept
     dsm_status dsm_sync_counter_add(dsm_call *call, const dsm_sync *sync, int64_t difference,
@@ -108,7 +107,7 @@ cdef extern from "mem/sync_event.h" nogil:
     int64_t dsm_sync_counter_read(const dsm_sync *sync) noexcept
 
 
-cdef extern from "mem/sync_condition.h" nogil:
+cdef extern from "sync/sync_condition.h" nogil:
     enum:
         DSM_SYNC_CONDITION_HEAP_BYTES
     dsm_status dsm_sync_condition_enlist(dsm_call *call, const dsm_sync *sync,
@@ -121,7 +120,7 @@ cdef extern from "mem/sync_condition.h" nogil:
                                          uint32_t waiters) noexcept
 
 
-cdef extern from "mem/sync_queue.h" nogil:
+cdef extern from "sync/sync_queue.h" nogil:
     ctypedef struct dsm_sync_item:
         uint8_t codec
         uint8_t length
@@ -137,8 +136,6 @@ cdef extern from "mem/sync_queue.h" nogil:
     enum:
         DSM_SYNC_ITEM_BYTES
         DSM_SYNC_REFERENCE
-        DSM_SYNC_QUEUE_MAXSIZE_MAX
-    uint64_t dsm_sync_queue_bytes(uint64_t maxsize, cbool acknowledge) noexcept
     dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
                                   const void *bytes, uint32_t length, cbool *more) noexcept
     dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync,
@@ -173,6 +170,10 @@ cdef class SyncCore:
     cdef dsm_sync sync
     cdef object __weakref__
 
+    cdef int gives(self) except -1
+    cdef int takes_along(self, bint died) except -1
+    cdef bint goes_on(self) except -1
+    cdef object sent(self, object value)
     cdef int open(self, Handle handle, dsm_sync_kind kind, str name, settings,
                   uint64_t heap_bytes) except -1
     # DSM_RETRY means: not now, sleep and try again.
@@ -180,6 +181,7 @@ cdef class SyncCore:
     cdef dsm_status attempt_freely(self, dsm_call *call, Attempt *what) except *
     cdef bint tries(self, Attempt *what) except -1
     cdef int does(self, Attempt *what) except -1
+    cdef bint inherits(self, Attempt *what) except -1
     cdef bint waits(self, Attempt *what, unsigned which, double seconds) except -1
     cdef int sleeps(self, unsigned which, uint32_t prepared, double seconds) except -1
 

@@ -2,17 +2,37 @@
 #
 # An attempt is one call of the core that never blocks for longer than a slice. It runs with the GIL
 # at first; whoever must wait sleeps without it, in slices of 50 ms at most, in which signals, the
-# time-out, the end of the cluster and the death of holders are looked at (I-4). dsm_native.sync
-# adds what Python does as well: `with`, `await`, pickling.
+# time-out, the end of the cluster and the death of holders are looked at (I-4).
+# dsm_native.sync.locks adds what Python does as well: `with`, `await`, pickling.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY,
-    dsm_call_make, dsm_cluster, dsm_cluster_drop, dsm_cluster_hold, dsm_os_monotonic_ns,
+    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
+    dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_forked,
+    dsm_os_monotonic_ns, dsm_space,
 )
 from dsm_native._native.faults cimport fault_error, fault_text
 from dsm_native._native.handle cimport handle_ready
 
 from dsm_native.exceptions import UsageError
+
+cdef extern from "sync/sync_names.h" nogil:
+    dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) noexcept
+    void dsm_sync_close(const dsm_space *space, uint32_t index) noexcept
+
+cdef extern from *:
+    """
+    #include "node/spawner.h"
+    static inline bool dsm__stamped(const dsm_space *space) {
+      return dsm_load_acquire_u64(&dsm_space_control(space)->clock) != 0;
+    }
+    static inline bool dsm__untended(const dsm_space *space) {
+      return dsm_load_relaxed_u32(&dsm_space_control(space)->detached) != DSM_OWNED &&
+             dsm_spawner_due(space);
+    }
+    """
+    bint dsm__untended(const dsm_space *space) noexcept nogil
+    bint dsm__stamped(const dsm_space *space) noexcept nogil
+
 
 cdef double seconds_of(object timeout) except? -1:
     # -1 for None; a time-out below zero has passed already, as in the standard library.
@@ -22,6 +42,46 @@ cdef double seconds_of(object timeout) except? -1:
     if seconds != seconds:
         raise UsageError("timeout must be a number of seconds, not nan")
     return seconds if seconds > 0 else 0
+
+
+KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic",
+         "seat")
+
+cdef object give = None  # of dsm_native.objects.sessions, once it is imported
+cdef object take = None
+cdef object handed = None
+
+
+def on_handover(giving, taking, handing):
+    """What to call before others go on because of us, after we could go on because of them, and for
+    a value that is for others."""
+    global give, take, handed
+    give, take, handed = giving, taking, handing
+
+
+def give_by(Handle handle, *by):
+    """Before others go on by what `by` names."""
+    handle_ready(handle)
+    if give is not None and dsm__stamped(handle.space):
+        give(handle, *by)
+
+
+def take_by(Handle handle, bint died, *by):
+    """After we could go on by it."""
+    if take is not None and dsm__stamped(handle.space):
+        take(handle, died, *by)
+
+
+cdef int close_dropped(Handle handle) except -1:
+    # A thread that is opening a record may just have got one of them.
+    if handle.opening:
+        return 0
+    while handle.dropped:
+        index = handle.dropped.pop()
+        if index not in handle.named and handle.cluster != NULL:
+            if not dsm_cluster_forked(handle.cluster):
+                dsm_sync_close(handle.space, index)
+    return 0
 
 
 cdef class SyncCore:
@@ -41,13 +101,45 @@ cdef class SyncCore:
         for i in range(6):
             request.settings[i] = settings[i] if i < len(settings) else 0
         request.heap_bytes = heap_bytes
+        handle.opening += 1
         with nogil:
             status = dsm_sync_open(&call, &request, &self.sync)
+        handle.opening -= 1
         if status != DSM_OK:
             raise fault_error(status, &call.fault, name, handle.lock_timeout)
         self.handle = handle
         self.name = name
+        handle.named[self.sync.index] = handle.named.get(self.sync.index, 0) + 1
+        if handle.dropped:
+            close_dropped(handle)
         return 0
+
+    def __del__(self):
+        cdef Handle handle = self.handle
+        if handle is None:  # it was not opened
+            return
+        left = handle.named[self.sync.index] - 1
+        if left:
+            handle.named[self.sync.index] = left
+            return
+        del handle.named[self.sync.index]
+        handle.dropped.append(self.sync.index)
+        close_dropped(handle)
+
+    def delete(self):
+        """Gives the name back: whoever opens it from now on gets a new object.
+
+        Those who have this one open go on with it. Without `delete` a name comes back by itself,
+        once no process has it open and it holds nothing: no item, no owner, no flag that is set.
+        """
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space,
+                                           <uint32_t>(self.handle.lock_timeout * 1000))
+        cdef dsm_status status
+        with nogil:
+            status = dsm_sync_delete(&call, &self.sync)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
 
     @property
     def index(self):
@@ -59,6 +151,27 @@ cdef class SyncCore:
         """What the record was made with, as numbers."""
         return tuple(self.sync.settings[i] for i in range(6))
 
+    cdef int gives(self) except -1:
+        # Whoever is let go on by this sees what we have seen of replicated regions.
+        if give is not None and dsm__stamped(self.handle.space):
+            give(self.handle, KINDS[self.sync.kind], self.name)
+        return 0
+
+    cdef int takes_along(self, bint died) except -1:
+        if take is not None and dsm__stamped(self.handle.space):
+            take(self.handle, died, KINDS[self.sync.kind], self.name)
+        return 0
+
+    cdef bint goes_on(self) except -1:
+        self.takes_along(False)
+        return True
+
+    cdef object sent(self, object value):
+        # What to send in the value's place.
+        if handed is None or not dsm__stamped(self.handle.space):
+            return value
+        return handed(self.handle, value)
+
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
         return DSM_RETRY
 
@@ -67,10 +180,10 @@ cdef class SyncCore:
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         call.wait_ms = DSM_LOCK_SLICE_MS
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
             status = self.attempt(call, what)
-            dsm_cluster_drop(cluster)
+            dsm_cluster_exit(cluster)
         return status
 
     cdef bint tries(self, Attempt *what) except -1:
@@ -118,13 +231,13 @@ cdef class SyncCore:
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if 0 <= seconds * 1e6 < limit:
             limit = <uint32_t>(seconds * 1e6) + 1
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
-            dsm_sync_sleep(&self.sync, which, prepared, limit)
+            dsm_sync_sleep(&cluster.space, &self.sync, which, prepared, limit)
             if dsm_os_monotonic_ns() - start >= DSM_LOCK_SLICE_MS * 900000:
                 # What cannot be looked at now is looked at after the next slice.
                 dsm_sync_watch(&call, &self.sync)
-            dsm_cluster_drop(cluster)
+            dsm_cluster_exit(cluster)
         try:
             PyErr_CheckSignals()
         except BaseException:
@@ -134,6 +247,15 @@ cdef class SyncCore:
             raise
         handle_ready(self.handle)
         return 0
+
+    cdef bint inherits(self, Attempt *what) except -1:
+        # For who waits no longer: where there is neither owner nor node, nobody has looked yet
+        # whether what he wants is held by the dead.
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        if not dsm__untended(self.handle.space):
+            return False
+        dsm_sync_watch(&call, &self.sync)
+        return self.tries(what)
 
     cdef bint waits(self, Attempt *what, unsigned which, double seconds) except -1:
         # Attempts until one succeeds or the seconds are over (below 0: never); whether one did.
@@ -147,7 +269,7 @@ cdef class SyncCore:
             if seconds >= 0:
                 left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                 if left <= 0:
-                    return False
+                    return self.inherits(what)
             self.sleeps(which, prepared, left)
 
     # ---- for those who wait in an event loop --------------------------------------------------
@@ -168,12 +290,9 @@ cdef class SyncCore:
         dsm_sync_wake(&self.sync, which & 1, 1)
 
 
-cdef extern from "mem/sync_valid.h" nogil:
+cdef extern from "sync/sync_valid.h" nogil:
     dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync) noexcept
-    dsm_status dsm_sync_mend(dsm_call *call, const dsm_sync *sync) noexcept
-
-
-KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic")
+    dsm_status dsm_sync_make_whole(dsm_call *call, const dsm_sync *sync) noexcept
 
 
 def check_named(Handle handle, bint repair):
@@ -200,13 +319,13 @@ def check_named(Handle handle, bint repair):
             if status == DSM_CORRUPT and repair:
                 problems.append(f"{whom}: {fault_text(&call.fault)}")
                 with nogil:
-                    status = dsm_sync_mend(&call, &sync)
+                    status = dsm_sync_make_whole(&call, &sync)
                 if status == DSM_OK:
                     repairs.append(f"{whom}: what follows from the rest was computed anew")
                 if status == DSM_CORRUPT:  # told already
                     continue
         if status == DSM_CORRUPT:
             problems.append(f"{whom}: {fault_text(&call.fault)}")
-        elif status != DSM_OK:
+        elif status != DSM_OK and status != DSM_NOT_FOUND:
             raise fault_error(status, &call.fault, whom, handle.lock_timeout)
     return problems, repairs

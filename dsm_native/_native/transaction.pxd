@@ -1,10 +1,10 @@
-# Mirrors of csrc/store/transaction.h and csrc/store/snapshot.h.
+# Mirrors of csrc/transaction/transaction.h and csrc/transaction/read_set.h.
 from dsm_native._native.core cimport (
     dsm_call, dsm_key, dsm_read, dsm_status, dsm_value, uint32_t, uint64_t,
 )
 
 
-cdef extern from "store/transaction.h" nogil:
+cdef extern from "transaction/transaction.h" nogil:
     ctypedef enum dsm_access_kind:
         DSM_ACCESS_READ
         DSM_ACCESS_PUT
@@ -20,11 +20,11 @@ cdef extern from "store/transaction.h" nogil:
                                       dsm_access **culprit) noexcept
 
 
-cdef extern from "store/snapshot.h" nogil:
+cdef extern from "transaction/read_set.h" nogil:
     ctypedef struct dsm_sight:
         dsm_read read
         uint64_t version
-    dsm_status dsm_snapshot_look(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
-    dsm_status dsm_snapshot_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
+    dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
+    dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                                   uint64_t *present) noexcept
-    dsm_status dsm_snapshot_wait(dsm_call *call, uint32_t stripe) noexcept
+    dsm_status dsm_read_set_wait(dsm_call *call, uint32_t stripe) noexcept

@@ -1,4 +1,5 @@
-# What a transaction has read and will write, and its commit. dsm_native.transaction adds the rest.
+# What a transaction has read and will write, and its commit; dsm_native.objects.transaction adds
+# the rest.
 #
 # Reads take no lock; each looks again at the earlier ones, so that the block never computes on
 # values that were not there together. Writes are encoded at once and kept here. The commit is one
@@ -12,20 +13,19 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.codec cimport (
     CODEC_BYTES, Encoded, decode_object, decode_plain, encode_ascii_key, encode_key,
-    encode_object, encode_plain,
+    encode_object, encode_plain, encode_sought_key, plain_key,
 )
 from dsm_native._native.core cimport (
-    DSM_ABORTED, DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT,
-    DSM_NOT_FOUND, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_drop,
-    dsm_cluster_forked,
-    dsm_cluster_hold, dsm_heal, dsm_key, dsm_os_monotonic_ns, dsm_part, dsm_read_copy, dsm_space,
-    dsm_status, uint16_t, uint32_t, uint64_t,
+    DSM_ABORTED, DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND,
+    DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_forked, dsm_key, dsm_os_monotonic_ns, dsm_part, dsm_read_copy, dsm_space,
+    dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.transaction cimport (
     DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_sight,
-    dsm_snapshot_again, dsm_snapshot_look, dsm_snapshot_wait, dsm_transaction_commit,
+    dsm_read_set_again, dsm_read_set_look, dsm_read_set_wait, dsm_transaction_commit,
 )
 
 from dsm_native.exceptions import (
@@ -145,10 +145,10 @@ cdef class TransactionCore:
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_snapshot_wait(&call, stripe)
-            dsm_cluster_drop(cluster)
+            status = dsm_read_set_wait(&call, stripe)
+            dsm_cluster_exit(cluster)
         PyErr_CheckSignals()
         self.ready()
         if status == DSM_OK:
@@ -166,7 +166,7 @@ cdef class TransactionCore:
         for item in self.seen:
             access = <Access>item
             while True:
-                status = dsm_snapshot_again(&call, &access.raw.key, &access.sight, &present)
+                status = dsm_read_set_again(&call, &access.raw.key, &access.sight, &present)
                 if status != DSM_LOCK_TIMEOUT:
                     break
                 start = start or dsm_os_monotonic_ns()
@@ -177,16 +177,16 @@ cdef class TransactionCore:
                 raise fault_error(status, &call.fault, access.key, 0)
         return 0
 
-    cdef int mend(self, Access access) except -1:
+    cdef int repair(self, Access access) except -1:
         # The object is damaged where it was found: what validates takes its place.
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef uint32_t stripe = access.sight.read.stripe
         cdef dsm_status status
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_heal(&call, stripe)
-            dsm_cluster_drop(cluster)
+            status = dsm_stripe_repair(&call, stripe)
+            dsm_cluster_exit(cluster)
         if status != DSM_OK:
             raise fault_error(status, &call.fault, access.key, 0)
         return 0
@@ -202,12 +202,12 @@ cdef class TransactionCore:
         if length < UNLOCKED_GIL_BYTES:
             status = dsm_read_copy(call, &access.sight.read, target)
         else:
-            dsm_cluster_hold(cluster)
+            dsm_cluster_enter(cluster)
             with nogil:
                 status = dsm_read_copy(call, &access.sight.read, target)
-                dsm_cluster_drop(cluster)
+                dsm_cluster_exit(cluster)
         if status == DSM_CORRUPT:
-            self.mend(access)
+            self.repair(access)
             return NotImplemented
         if status == DSM_RETRY:
             return NotImplemented
@@ -226,7 +226,7 @@ cdef class TransactionCore:
         cdef object result = None
         cdef bint first = access.raw.expected == DSM_ANY_VERSION
         while True:
-            status = dsm_snapshot_look(&call, &access.raw.key, &access.sight)
+            status = dsm_read_set_look(&call, &access.raw.key, &access.sight)
             if status == DSM_LOCK_TIMEOUT:
                 start = start or dsm_os_monotonic_ns()
                 self.await_commit(<uint32_t>call.fault.stripe, access, start)
@@ -268,10 +268,10 @@ cdef class TransactionCore:
         cdef uint64_t start = dsm_os_monotonic_ns()
         call.wait_ms = DSM_LOCK_SLICE_MS
         while True:
-            dsm_cluster_hold(cluster)
+            dsm_cluster_enter(cluster)
             with nogil:
                 status = dsm_transaction_commit(call, raw, count, culprit)
-                dsm_cluster_drop(cluster)
+                dsm_cluster_exit(cluster)
             if status != DSM_LOCK_TIMEOUT:
                 return status
             PyErr_CheckSignals()
@@ -374,7 +374,7 @@ cdef class TransactionView:
             core.views[self.index] = found = {}
         self.accesses = found
 
-    cdef Access access_of(self, object key):
+    cdef Access access_of(self, object key, bint stores=False):
         cdef Access access
         cdef unsigned char scratch[8]
         cdef dsm_key encoded
@@ -383,14 +383,18 @@ cdef class TransactionView:
         self.core.ready()
         space = self.core.handle.space
         if kind is not str and kind is not bytes and kind is not int:
-            # Tuples of equal numbers of other types would be equal for a dict; the rest is refused.
-            name = (encode_key(key, scratch, space, self.index, &encoded),)
+            if stores:
+                _keep = encode_key(key, scratch, space, self.index, &encoded)
+            else:
+                _keep = encode_sought_key(key, scratch, space, self.index, &encoded)
+            name = plain_key(&encoded)
         found = self.accesses.get(name)
         if found is not None:
             return <Access>found
         access = Access.__new__(Access)
         if not encode_ascii_key(key, space, self.index, &access.raw.key):
-            access.kept_key = encode_key(key, access.scratch, space, self.index, &access.raw.key)
+            access.kept_key = encode_sought_key(key, access.scratch, space, self.index,
+                                                &access.raw.key)
         access.key = key
         access.region = self.region_handle
         access.raw.expected = DSM_ANY_VERSION
@@ -431,10 +435,14 @@ cdef class TransactionView:
 
     def put(self, key, value):
         """The key will hold the value as it is now, if the transaction commits."""
-        self.access_of(key).encode(value, self.allow_pickle)
+        self.access_of(key, True).encode(value, self.allow_pickle)
 
     def __setitem__(self, key, value):
-        self.access_of(key).encode(value, self.allow_pickle)
+        self.access_of(key, True).encode(value, self.allow_pickle)
+
+    def written_bytes(self, key):
+        """How long the value is that was written, as it will be stored."""
+        return self.access_of(key).raw.value.length
 
     def delete(self, key):
         """The key will be gone, if the transaction commits. KeyNotFoundError if it is absent."""

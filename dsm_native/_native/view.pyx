@@ -1,12 +1,19 @@
-# A value where it lies in shared memory, pinned, as a read-only buffer.
+# A value where it lies in shared memory, pinned, as a read-only buffer; and as one to write in,
+# whose pages are copied as they are written to.
 #
 # The pin keeps the run from being reused and the reference keeps the mapping, so the bytes stay as
 # they are after overwrite, delete, close() and the death of the node that holds them. Dropping the
 # last exporter (memoryview or ndarray) drops this object, and with it both.
-from cpython.buffer cimport PyBUF_FORMAT, PyBUF_ND, PyBUF_STRIDES, PyBUF_WRITABLE
-from dsm_native._native.core cimport (
-    dsm_cluster, dsm_cluster_drop, dsm_cluster_hold, dsm_read, dsm_read_unpin, dsm_read_value,
+from cpython.buffer cimport (
+    PyBUF_FORMAT, PyBUF_ND, PyBUF_STRIDES, PyBUF_WRITABLE, PyBuffer_FillInfo,
 )
+from dsm_native._native.core cimport (
+    DSM_OK, dsm_cluster, dsm_cluster_forked, dsm_cluster_unref, dsm_cluster_ref, dsm_nodes_private,
+    dsm_os_private_close, dsm_read, dsm_read_unpin, dsm_read_value, uint8_t,
+)
+
+cdef enum:
+    MAPPED_BYTES_MIN = 1 << 22  # what is smaller is copied in less time than its pages are mapped
 
 
 cdef class PinnedBuffer:
@@ -19,13 +26,14 @@ cdef class PinnedBuffer:
         self.cluster = cluster
         self.shape[0] = <Py_ssize_t>read.header.value_bytes
         self.strides[0] = 1
-        dsm_cluster_hold(cluster)
+        dsm_cluster_ref(cluster)
         return self
 
     def __dealloc__(self):
         if self.cluster != NULL:
-            dsm_read_unpin(&self.cluster.space, &self.read)
-            dsm_cluster_drop(self.cluster)
+            if not dsm_cluster_forked(self.cluster):  # else the pin is the parent's
+                dsm_read_unpin(&self.cluster.space, &self.read)
+            dsm_cluster_unref(self.cluster)
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         if flags & PyBUF_WRITABLE:
@@ -50,3 +58,32 @@ cdef class PinnedBuffer:
 
     def __releasebuffer__(self, Py_buffer *buffer):
         pass
+
+
+cdef class PrivateBuffer:
+    """The bytes of a pinned value, for one process to write in. Supports the buffer protocol."""
+
+    cdef PinnedBuffer pinned  # pages that were not written to are still the segment's
+    cdef uint8_t *start
+
+    def __dealloc__(self):
+        if self.start != NULL:
+            dsm_os_private_close(self.start, self.pinned.shape[0])
+
+    def __getbuffer__(self, Py_buffer *buffer, int flags):
+        PyBuffer_FillInfo(buffer, self, self.start, self.pinned.shape[0], 0, flags)
+
+
+def private(view):
+    """The bytes that a view shows, writable: a copy, or a mapping whose pages are copied by the
+    first write to them. Nobody else sees what is written."""
+    cdef PinnedBuffer pinned
+    cdef PrivateBuffer own
+    if type(view.obj) is PinnedBuffer and view.nbytes >= MAPPED_BYTES_MIN:
+        pinned = view.obj
+        own = PrivateBuffer.__new__(PrivateBuffer)
+        own.pinned = pinned
+        if dsm_nodes_private(&pinned.cluster.space, dsm_read_value(&pinned.cluster.space,
+                             &pinned.read), pinned.shape[0], &own.start) == DSM_OK:
+            return memoryview(own)
+    return memoryview(bytearray(view))

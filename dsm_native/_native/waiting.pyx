@@ -1,27 +1,77 @@
-# Waiting for a key to change, and knowing whether a process is alive.
+# Waiting: how long, for a key to change, and who waits; knowing whether a process is alive.
 #
-# A wait sleeps on the bell of the key's stripe, without the GIL, in slices after which signals,
+# A wait sleeps on a word of the key's stripe, without the GIL, in slices after which signals,
 # the cluster's end and the object are looked at again.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
-    DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_drop, dsm_cluster_hold, dsm_key, dsm_key_stripe, dsm_os_monotonic_ns,
-    dsm_os_process, dsm_os_process_alive, dsm_os_process_state, dsm_read_version,
-    dsm_space, dsm_status, uint32_t, uint64_t,
+    DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, dsm_call, dsm_call_make,
+    dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_fault, dsm_key, dsm_key_stripe,
+    dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive, dsm_os_process_state,
+    dsm_read_version, dsm_space, dsm_status, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.sync cimport (
+    dsm_sync, dsm_sync_at, dsm_sync_count, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_holder,
+    DSM_SYNC_QUEUE, dsm_sync_queue_count, dsm_sync_queue_counts,
+)
+
+from dsm_native.exceptions import LockTimeoutError
 
 
-cdef extern from "store/bell.h" nogil:
-    uint32_t dsm_bell_arm(dsm_space *space, uint32_t stripe) noexcept
-    void dsm_bell_wait(dsm_space *space, uint32_t stripe, uint32_t armed,
-                       uint32_t wait_us) noexcept
+cdef extern from "stripe/change_notify.h" nogil:
+    void dsm_change_notify_all(dsm_space *space) noexcept
+    uint32_t dsm_change_notify_arm(dsm_space *space, uint32_t stripe) noexcept
+    void dsm_change_notify_wait(dsm_space *space, uint32_t stripe, uint32_t armed,
+                                uint32_t wait_us) noexcept
 
 
 cdef extern from "os/os.h" nogil:
-    void dsm_os_process_self(dsm_os_process *out) noexcept
+    dsm_status dsm_os_process_self(dsm_os_process *out) noexcept
+
+
+cdef class Patience:
+    """How long a call may still wait: slices, signals, the cluster's end. timeout: in seconds,
+    None for the cluster's lock_timeout."""
+
+    def __cinit__(self, Handle handle, timeout):
+        self.handle = handle
+        self.limit = handle.lock_timeout if timeout is None else float(timeout)
+        self.start = dsm_os_monotonic_ns()
+
+    cdef double passed(self) noexcept:
+        return (dsm_os_monotonic_ns() - self.start) * 1e-9
+
+    cdef uint32_t slice_ms(self) noexcept:
+        cdef double left = self.limit - self.passed()
+        if left <= 0:
+            return 0
+        return min(<uint32_t>DSM_LOCK_SLICE_MS, <uint32_t>(left * 1000) + 1)
+
+    cdef int again(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
+        # After a slice without success, if all that is missing is a lock.
+        if status != DSM_LOCK_TIMEOUT:
+            raise fault_error(status, fault, subject, 0)
+        return self.go_on(status, fault, subject)
+
+    cdef int go_on(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
+        # After any slice without success: raises if the call must end.
+        PyErr_CheckSignals()
+        if self.passed() >= self.limit:
+            raise lock_error(fault, subject, self.limit)
+        handle_ready(self.handle)
+        return 0
+
+
+cdef object lock_error(const dsm_fault *fault, object subject, double waited):
+    error = fault_error(DSM_LOCK_TIMEOUT, fault, subject, waited)
+    if fault.what == NULL:
+        return error
+    holder = str(error).partition("it is held by ")[2].partition(". Nothing")[0]
+    return LockTimeoutError(
+        f"{subject!r}: {fault.what.decode()} (tile or entry {fault.left}), and was not granted "
+        f"within {waited:.3g} s; by {holder}. Nothing was changed")
 
 
 def version_of(region, key):
@@ -63,7 +113,7 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
     while True:
         handle_ready(handle)
         call = dsm_call_make(handle.space, 0)
-        armed = dsm_bell_arm(handle.space, stripe)
+        armed = dsm_change_notify_arm(handle.space, stripe)
         version = 0
         status = dsm_read_version(&call, &encoded, &version)
         if status != DSM_OK and status != DSM_NOT_FOUND:
@@ -81,18 +131,28 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
         if left * 1e6 < wait_us:
             wait_us = <uint32_t>(left * 1e6) + 1
         cluster = handle.cluster
-        dsm_cluster_hold(cluster)
+        dsm_cluster_enter(cluster)
         with nogil:
-            dsm_bell_wait(&cluster.space, stripe, armed, wait_us)
-            dsm_cluster_drop(cluster)
+            dsm_change_notify_wait(&cluster.space, stripe, armed, wait_us)
+            dsm_cluster_exit(cluster)
         slept = True
         PyErr_CheckSignals()
 
 
+def wake_all(Handle handle):
+    """Has everybody who waits for a key look again."""
+    handle_ready(handle)
+    dsm_change_notify_all(handle.space)
+
+
 def process_self():
-    """(pid, start time in clock ticks since boot) of this process."""
+    """(pid, start time in clock ticks since boot) of this process. SystemCallError: with another
+    time, the others would take it for dead."""
     cdef dsm_os_process process
-    dsm_os_process_self(&process)
+    cdef dsm_fault fault
+    cdef dsm_status status = dsm_os_process_self(&process)
+    if status != DSM_OK:
+        raise fault_error(status, &fault, "this process", 0)
     return process.pid, process.start_ticks
 
 
@@ -110,3 +170,49 @@ def process_state(uint32_t pid, uint64_t start_ticks):
     process.pid = pid
     process.start_ticks = start_ticks
     return chr(dsm_os_process_state(&process))
+
+
+cdef tuple KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue")
+
+
+def named_objects(Handle handle):
+    """What is shared by name, by its index: (kind, name, state), as of about now.
+
+    The state of a lock: (pid, letter of its state) of its holder, or None. That of a queue: (items
+    waiting, items not done, maxsize, whether it acknowledges); None if somebody is inside it just
+    now. Of others None. Blocks for nobody.
+    """
+    cdef dsm_call call
+    cdef dsm_sync sync
+    cdef dsm_sync_queue_counts counts
+    cdef uint32_t count = 0, index
+    found = {}
+    handle_ready(handle)
+    call = dsm_call_make(handle.space, 0)
+    status = dsm_sync_count(&call, &count)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, "", 0)
+    for index in range(count):
+        if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind >= <uint32_t>len(KINDS):
+            continue  # damage is for check() to tell; the other kinds are never waited for
+        state = None
+        if sync.kind == DSM_SYNC_LOCK:
+            state = holder_of(handle, &sync)
+        elif sync.kind == DSM_SYNC_QUEUE:
+            if dsm_sync_queue_count(&call, &sync, &counts) == DSM_OK:
+                state = (counts.waiting, counts.unfinished, sync.settings[0],
+                         bool(sync.settings[1]))
+        name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
+        found[index] = (KINDS[sync.kind], name, state)
+    return found
+
+
+cdef object holder_of(Handle handle, dsm_sync *sync):
+    cdef dsm_sync_holder holder
+    cdef dsm_os_process process
+    dsm_sync_lock_holder(handle.space, sync, &holder)
+    if not holder.party:
+        return None
+    process.pid = holder.pid
+    process.start_ticks = holder.start_ticks
+    return holder.pid, chr(dsm_os_process_state(&process))

@@ -1,7 +1,7 @@
 """Chaos: a recorded load on a cluster, faults injected into it, and a verdict on what it did.
 
 `chaos.run(Plan(...))` is what `dsm chaos` calls. Three parts: `load` is what the client
-processes do, `injuries` does the harm, `trial` runs both, waits until the cluster has healed, and
+processes do, `injuries` does the harm, `trial` runs both, waits until the cluster has repaired, and
 judges: histories must be linearizable, money conserved, blocks of arrays whole, structures sound.
 """
 

@@ -14,14 +14,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsm_native.chaos.plan import Plan
 from dsm_native.cluster import Cluster
-from dsm_native.exceptions import NodeLostError, UsageError
-from dsm_native.reports import NodeInfo
+from dsm_native.exceptions import NodeLostError
+from dsm_native.health.reports import NodeInfo
 
 PAUSE_S = (0.02, 0.4)  # a short pause is to be forgiven, a long one to be found
 BYTES_FLIPPED = (1, 64)
 NODES_ADDED_MAX = 4
+LOST = 0.2
+DELAYS_MS = (0.1, 1.0, 20.0)
 
 
 @dataclass(frozen=True)
@@ -58,22 +59,6 @@ class Victim:
 
 
 Injury = Callable[[Victim], str | None]
-
-
-def check_promise(plan: Plan, cluster: Cluster) -> None:
-    """UsageError if the plan goes beyond what the cluster promises: that would prove nothing."""
-    copies = cluster.stats()["replication_factor"]
-    if "corrupt" in plan.kinds and copies < 2:
-        raise UsageError(
-            f"cluster {cluster.name!r} keeps one copy of each object, and damage loses some, as "
-            f"documented; choose replication_factor=2 or leave corrupt out"
-        )
-    ends = [kind for kind in ("kill", "stop") if kind in plan.kinds]
-    if cluster.recovery == "none" and ends:
-        raise UsageError(
-            f"cluster {cluster.name!r} was made with recovery='none' and replaces no node; leave "
-            f"{' and '.join(ends)} out"
-        )
 
 
 def kill(victim: Victim) -> str | None:
@@ -147,6 +132,28 @@ def remove(victim: Victim) -> str | None:
     return f"removed node {node.id}{added}"
 
 
+def links(victim: Victim) -> str | None:
+    """A link between two nodes is cut, slowed or made lossy, or all are whole again."""
+    nodes = [node.id for node in victim.cluster.nodes]
+    if len(nodes) < 2:
+        return None
+    a, b = victim.draw.sample(nodes, 2)
+    what = victim.draw.randrange(5)
+    if what == 0:
+        one_way = victim.draw.random() < 0.5
+        victim.cluster.links.cut(a, b, one_way=one_way)
+        return f"cut the link {a} {'→' if one_way else '–'} {b}"
+    if what == 1:
+        ms = victim.draw.choice(DELAYS_MS)
+        victim.cluster.links.delay(a, b, ms, jitter_ms=victim.draw.choice((0, ms)))
+        return f"slowed the link {a} – {b} by {ms:g} ms"
+    if what == 2:
+        victim.cluster.links.lose(a, b, LOST, repeat=LOST)
+        return f"the link {a} – {b} loses {LOST:.0%} of messages, and repeats as many"
+    victim.cluster.links.heal()
+    return "all links are whole"
+
+
 INJURIES: dict[str, Injury] = {
     "kill": kill,
     "stop": stop,
@@ -154,4 +161,5 @@ INJURIES: dict[str, Injury] = {
     "unlink": unlink,
     "add": add,
     "remove": remove,
+    "links": links,
 }

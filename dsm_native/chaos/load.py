@@ -11,6 +11,7 @@ loses nothing that was said:
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -22,17 +23,21 @@ from typing import Any
 import numpy as np
 
 from dsm_native.chaos.keys import SIZES, SIZES_LARGE, KeySession, TornError
-from dsm_native.cluster import Cluster
+from dsm_native.chaos.levels import LEVELS, LevelSession, open_level, own_region
+from dsm_native.cluster import Cluster, attach
 from dsm_native.exceptions import ClosedError, DSMError, TransactionAbortedError
+from dsm_native.settings import OWN_REGIONS
 from dsm_native.testing.recorder import Recorder
 
-REGION = "chaos.keys"
-ACCOUNTS = "chaos.accounts"
+REGION = OWN_REGIONS + "chaos.keys"
+ACCOUNTS = OWN_REGIONS + "chaos.accounts"
 ARRAY = "chaos.grid"
 ACCOUNT_COUNT = 16
 BALANCE = 1000
 GRID = (16, 512)
 STALL_NS = 1_000_000
+PATIENCE_S = 0.3
+LINKS = "links"  # a file that says that links are cut, so that replicated regions are of interest
 
 
 class Journal:
@@ -68,14 +73,14 @@ class Client:
     def __init__(
         self, cluster: Cluster, folder: Path, keys: int, seed: int, is_large: bool
     ) -> None:
-        self.accounts = cluster.region(ACCOUNTS)
+        self.accounts = own_region(cluster, ACCOUNTS)
         self.grid = cluster.array(ARRAY)
         self.stalls = Journal(folder / f"stalls-{seed}.jsonl")
         self.faults = Journal(folder / f"faults-{seed}.jsonl")
         self.key_count = keys
         self.draw = random.Random(seed)
         self.keys = KeySession(
-            cluster.region(REGION),
+            own_region(cluster, REGION),
             Recorder(folder, f"client-{seed}"),
             self.draw,
             seed << 24,
@@ -94,6 +99,9 @@ class Client:
             (self.fill, 4),
             (self.snapshot, 3),
         ]
+        if (folder / LINKS).exists():
+            hasty = attach(cluster.name, lock_timeout=PATIENCE_S)  # who is cut off goes on soon
+            self._steps += [(LevelSession(hasty, folder, level, seed).step, 20) for level in LEVELS]
 
     def step(self) -> bool:
         """One call; False if the cluster has ended."""
@@ -153,7 +161,24 @@ class Client:
 
 def set_up(cluster: Cluster) -> None:
     """Makes what the clients use; once, before the first of them starts."""
-    accounts = cluster.region(ACCOUNTS)
+    accounts = own_region(cluster, ACCOUNTS)
     accounts.put_many(dict.fromkeys(range(ACCOUNT_COUNT), BALANCE))
-    cluster.region(REGION).clear()  # of what an earlier run left
+    own_region(cluster, REGION).clear()  # of what a killed run left
     cluster.array(ARRAY, GRID, "i8", tile_rows=1)
+
+
+def set_up_levels(cluster: Cluster, folder: Path) -> None:
+    """The same for runs that cut links."""
+    (folder / LINKS).touch()
+    for level in LEVELS:
+        open_level(cluster, level).clear()
+
+
+def clear_up(cluster: Cluster) -> None:
+    """A user's cluster is as it was: his regions, arrays and memory are his own again."""
+    with contextlib.suppress(DSMError):  # a broken promise has been told by now
+        cluster.array(ARRAY).delete()
+    for name, region in cluster._regions.items():
+        if name.startswith(OWN_REGIONS):
+            with contextlib.suppress(DSMError):
+                region.clear()

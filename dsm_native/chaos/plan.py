@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
+from dsm_native.chaos.injuries import INJURIES
+from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.settings import check_count, check_seconds
 
@@ -36,8 +38,6 @@ class Plan:
     seed: int = field(default_factory=lambda: random.randrange(SEEDS))
 
     def __post_init__(self) -> None:
-        from dsm_native.chaos.injuries import INJURIES
-
         unknown = [kind for kind in self.kinds if kind not in INJURIES]
         if unknown or not self.kinds:
             raise UsageError(
@@ -54,3 +54,19 @@ class Plan:
         check_count("seed", self.seed, 0, SEEDS - 1)
         if self.rounds is not None:
             check_count("rounds", self.rounds, 1, 1_000_000)
+
+
+def check_promise(plan: Plan, cluster: Cluster) -> None:
+    """UsageError if the plan goes beyond what the cluster promises: that would prove nothing."""
+    copies = cluster.stats()["replication_factor"]
+    if "corrupt" in plan.kinds and copies < 2:
+        raise UsageError(
+            f"cluster {cluster.name!r} keeps one copy of each object, and damage loses some, as "
+            f"documented; choose replication_factor=2 or leave corrupt out"
+        )
+    ends = [kind for kind in ("kill", "stop") if kind in plan.kinds]
+    if cluster.recovery == "none" and ends:
+        raise UsageError(
+            f"cluster {cluster.name!r} was made with recovery='none' and replaces no node; leave "
+            f"{' and '.join(ends)} out"
+        )

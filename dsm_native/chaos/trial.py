@@ -16,9 +16,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from dsm_native.chaos import keys, load
-from dsm_native.chaos.injuries import INJURIES, Victim, check_promise
-from dsm_native.chaos.plan import QUIET_S, Plan
+from dsm_native.chaos import keys, levels, load
+from dsm_native.chaos.injuries import INJURIES, Victim
+from dsm_native.chaos.plan import QUIET_S, Plan, check_promise
 from dsm_native.chaos.report import Report
 from dsm_native.cluster import Cluster, attach
 from dsm_native.exceptions import DSMError, NodeLostError
@@ -26,7 +26,6 @@ from dsm_native.testing import UndecidedError, check_linearizable, merge
 from dsm_native.testing.history import Operation
 
 HEAL_S_MAX = 60.0
-READY_S_MAX = 60.0
 POLL_S = 0.02
 CLIENT_END_S = 30.0
 PROBLEMS_SHOWN = 5
@@ -116,6 +115,8 @@ class _Trial:
         self.cluster.faults.check()
         check_promise(self.plan, self.cluster)
         load.set_up(self.cluster)
+        if "links" in self.plan.kinds:
+            load.set_up_levels(self.cluster, self.folder)
         failures = len(self.cluster.failures())
         clients = Load(self.cluster.name, self.folder, self.plan)
         try:
@@ -134,6 +135,7 @@ class _Trial:
             self.report.violations += clients.end()
         self.report.failures = len(self.cluster.failures()) - failures
         self._judge(hurt_at)
+        load.clear_up(self.cluster)
         return self.report
 
     def _injure(self, victim: Victim, end: float) -> None:
@@ -191,6 +193,7 @@ class _Trial:
 
     def _heal(self, victim: Victim) -> None:
         began = time.monotonic()
+        self.cluster.links.heal()
         while not self._is_whole(victim):
             if time.monotonic() - began > HEAL_S_MAX:
                 states = ", ".join(f"{info.id} {info.state}" for info in self.cluster.nodes)
@@ -198,6 +201,8 @@ class _Trial:
                 break
             self._wait(victim, POLL_S)
         self.report.healed_s = time.monotonic() - began
+        if victim.is_damaged:  # when nodes were missing, so that it had to wait
+            self._mend(victim)
 
     def _judge(self, hurt_at: int) -> None:
         for line in load.journal_lines(self.folder, "stalls"):
@@ -216,8 +221,20 @@ class _Trial:
             self.report.violations.append(f"the history could not be judged: {error}")
         except DSMError as error:
             self.report.violations.append(f"at the end: {type(error).__name__}: {error}")
+        if "links" in self.plan.kinds:
+            self._judge_levels()
         for text in self.cluster.check().texts[:PROBLEMS_SHOWN]:
             self.report.violations.append(f"at the end: {text}")
+
+    def _judge_levels(self) -> None:
+        for level in levels.LEVELS:
+            try:
+                operations, wrong = levels.judge(self.cluster, self.folder, level)
+            except (DSMError, UndecidedError) as error:
+                operations, wrong = 0, f"{type(error).__name__}: {error}"
+            self.report.operations += operations
+            if wrong:
+                self.report.violations.append(f"{level}: {wrong}")
 
     def _last_words(self, history: list[Operation]) -> list[tuple[object, ...]]:
         """A read of every key after everything."""

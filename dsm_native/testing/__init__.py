@@ -18,6 +18,7 @@ history, the few operations that prove it. Nothing here imports the native exten
 
 from dsm_native.testing.causal import check_causal
 from dsm_native.testing.eventual import check_eventual, last_write_wins
+from dsm_native.testing.every_kill import every_kill
 from dsm_native.testing.faults import KINDS as FAULT_KINDS
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.history import (
@@ -30,10 +31,8 @@ from dsm_native.testing.history import (
 from dsm_native.testing.invariants import Invariant, InvariantError
 from dsm_native.testing.linearizability import check_linearizable
 from dsm_native.testing.network import Conditions
-from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Protocol
 from dsm_native.testing.recorder import Outcome, Recorder, merge
-from dsm_native.testing.scenario import rewritten
 from dsm_native.testing.sequential import check_sequential
 from dsm_native.testing.serializable import (
     SerialVerdict,
@@ -55,7 +54,6 @@ __all__ = [
     "Invariant",
     "InvariantError",
     "Message",
-    "NodeScript",
     "Operation",
     "Outcome",
     "Outputs",
@@ -72,12 +70,12 @@ __all__ = [
     "check_linearizable",
     "check_sequential",
     "check_strictly_serializable",
+    "every_kill",
     "history",
     "last_write_wins",
     "merge",
     "random_plan",
     "read_history",
-    "rewritten",
     "shortest_failure",
     "write_history",
 ]

@@ -36,18 +36,18 @@ class HistoryError(DSMError, ValueError):
 class Operation(NamedTuple):
     """One call on one key.
 
-    ====================  =====================  ====================  ==========================
-    kind                  value                  expected              result
-    ====================  =====================  ====================  ==========================
-    get                   what was read          --                    its version, or None
-    put                   what was written       --                    its version, or None
-    delete                None                   --                    was it there? or None; at
-                                                                       weak levels a timestamp
-    add                   the summand            --                    the new sum, or None
-    cas                   what was to be written the value asked for   True: written; False: not
-    put_if_version        what was to be written the version asked     the new version; False: not
-                                                 for; 0: if absent     written
-    ====================  =====================  ====================  ==========================
+    ==============  ======================  ===================  ===========================
+    kind            value                   expected             result
+    ==============  ======================  ===================  ===========================
+    get             what was read           --                   its version, or None
+    put             what was written        --                   its version, or None
+    delete          None                    --                   was it there? or None; at
+                                                                 weak levels a timestamp
+    add             the summand             --                   the new sum, or None
+    cas             what was to be written  the value asked for  True: written; False: not
+    put_if_version  what was to be written  the version asked    the new version; False: not
+                                            for; 0: if absent    written
+    ==============  ======================  ===================  ===========================
 
     ``None`` as a result means that it was not recorded. A completed cas or put_if_version must
     have one. An open operation has neither a result nor, for a get, a value.

@@ -17,6 +17,8 @@ from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from dsm_native.testing.happens_before import sort_topologically
+
 Key = Hashable
 INITIAL = ""  # the writer of what was there before, which for an absent key is nothing
 
@@ -145,28 +147,14 @@ def _dependencies(
 
 
 def _cycle(edges: Mapping[Node, set[Node]]) -> list[Node]:
-    """Nodes that lead round in a circle; none if there are none. Depth first, no recursion."""
-    done: set[Node] = set()
-    for start in list(edges):
-        if start in done:
-            continue
-        path: list[Node] = [start]
-        place = {start: 0}
-        pending = [iter(edges.get(start, ()))]
-        while pending:
-            following = next(pending[-1], None)
-            if following is None:
-                pending.pop()
-                node = path.pop()
-                del place[node]
-                done.add(node)
-            elif following in place:
-                return path[place[following] :]
-            elif following not in done:
-                place[following] = len(path)
-                path.append(following)
-                pending.append(iter(edges.get(following, ())))
-    return []
+    """Nodes that lead round in a circle; none if there are none."""
+    nodes = list({*edges}.union(*edges.values()))
+    number = {node: place for place, node in enumerate(nodes)}
+    before: list[list[int]] = [[] for _ in nodes]
+    for node, following in edges.items():
+        for other in following:
+            before[number[other]].append(number[node])
+    return [nodes[place] for place in sort_topologically(before)[1]]
 
 
 def check_strictly_serializable(transactions: Iterable[TransactionRecord]) -> SerialVerdict:

@@ -20,11 +20,10 @@ FLAGS_tsan := -O1 -fsanitize=thread
 export ASAN_OPTIONS ?= abort_on_error=0:detect_stack_use_after_return=0
 export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:suppressions=tsan.suppressions
 
-CORE := $(filter-out $(wildcard $(ROOT)/csrc/os/os_linux*.c $(ROOT)/csrc/os/os_sim*.c), \
-          $(wildcard $(ROOT)/csrc/*/*.c))
+CORE := $(filter-out $(wildcard $(ROOT)/csrc/os/os_linux*.c),$(wildcard $(ROOT)/csrc/*/*.c))
 LINUX := $(wildcard $(ROOT)/csrc/os/os_linux*.c)
-SIM := $(wildcard $(ROOT)/csrc/os/os_sim*.c)
-SUPPORT := $(filter-out $(wildcard test_*.c), $(wildcard *.c))
+SIM := $(wildcard os_sim*.c)
+SUPPORT := $(filter-out $(wildcard test_*.c) $(SIM),$(wildcard *.c))
 HEADERS := $(wildcard $(ROOT)/csrc/*/*.h *.h)
 TESTS := $(patsubst %.c,%,$(wildcard test_*.c))
 SIM_TESTS := $(filter test_sim_%,$(TESTS))
@@ -58,7 +57,7 @@ $(OUT)/$(1)/libcore.a: $(patsubst $(ROOT)/csrc/%.c,$(OUT)/$(1)/core/%.o,$(CORE))
 	@rm -f $$@ && ar rcs $$@ $$^
 $(OUT)/$(1)/liblinux.a: $(patsubst $(ROOT)/csrc/%.c,$(OUT)/$(1)/core/%.o,$(LINUX))
 	@rm -f $$@ && ar rcs $$@ $$^
-$(OUT)/$(1)/libsim.a: $(patsubst $(ROOT)/csrc/%.c,$(OUT)/$(1)/core/%.o,$(SIM))
+$(OUT)/$(1)/libsim.a: $(patsubst %.c,$(OUT)/$(1)/%.o,$(SIM))
 	@rm -f $$@ && ar rcs $$@ $$^
 $(OUT)/$(1)/libsupport.a: $(patsubst %.c,$(OUT)/$(1)/%.o,$(SUPPORT))
 	@rm -f $$@ && ar rcs $$@ $$^

@@ -5,11 +5,11 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "../../csrc/array/array_check.h"
+#include "../../csrc/array/array_directory.h"
+#include "../../csrc/array/array_read.h"
+#include "../../csrc/array/array_session.h"
 #include "../../csrc/base/crash.h"
-#include "../../csrc/store/array_check.h"
-#include "../../csrc/store/array_directory.h"
-#include "../../csrc/store/array_read.h"
-#include "../../csrc/store/array_session.h"
 
 #define NAME "grid"
 #define PAGES 12u
@@ -21,8 +21,8 @@
 #define AFTER 22u
 #define RESCUE 33u
 
-static dsm_array_geometry_shm geometry_of(const array_story *self, uint64_t build) {
-  return (dsm_array_geometry_shm){.build = build,
+static dsm_array_geometry_shm geometry_of(const array_story *self, uint64_t segment_number) {
+  return (dsm_array_geometry_shm){.segment_number = segment_number,
                                   .data_bytes = PAGES * DSM_PAGE_BYTES,
                                   .item_bytes = 8,
                                   .tile_bytes = TILE_PAGES * DSM_PAGE_BYTES,
@@ -44,29 +44,29 @@ static void fill_pages(const dsm_array *array, unsigned from, unsigned to, uint6
 /* With raw, the backups lag behind: the elements are stored beside the sessions. */
 static dsm_status make(array_story *self, fixture *by) {
   uint32_t entry;
-  uint64_t build;
+  uint64_t segment_number;
   dsm_array array;
-  DSM_TRY(dsm_array_reserve_new(&by->call, NAME, 4, &entry, &build));
-  dsm_array_geometry_shm geometry = geometry_of(self, build);
+  DSM_TRY(dsm_array_reserve_new(&by->call, NAME, 4, &entry, &segment_number));
+  dsm_array_geometry_shm geometry = geometry_of(self, segment_number);
   dsm_status status = dsm_array_create(&by->call, &geometry, "'<u8'", &array);
   if (status == DSM_OK) {
     fill_pages(&array, 0, PAGES, self->raw ? STALE : BEFORE);
     dsm_array_replicate(&array);
     if (self->raw) dsm_array_raw(&array);
     if (self->raw) fill_pages(&array, 0, PAGES, BEFORE);
-    status = dsm_array_publish(&by->call, entry, build);
+    status = dsm_array_publish(&by->call, entry, segment_number);
     dsm_array_close(&array);
   }
-  dsm_array_settle(&by->call, entry);
+  dsm_array_complete(&by->call, entry);
   return status;
 }
 
 static bool open_array(fixture *by, dsm_array *array) {
   uint32_t entry;
-  uint64_t build;
-  dsm_status status = dsm_array_find(&by->call, NAME, 4, &entry, &build);
+  uint64_t segment_number;
+  dsm_status status = dsm_array_find(&by->call, NAME, 4, &entry, &segment_number);
   if (status == DSM_NOT_FOUND) return false;
-  if (status == DSM_OK) status = dsm_array_open(&by->call, entry, build, array);
+  if (status == DSM_OK) status = dsm_array_open(&by->call, entry, segment_number, array);
   if (status != DSM_OK) fprintf(stderr, "open: %s\n", dsm_status_name(status));
   fixture_require(status == DSM_OK, "the array can be opened");
   return true;
@@ -97,26 +97,26 @@ static void write_block(fixture *by, uint64_t value, bool restores) {
 
 static void replace(array_story *self, fixture *by) {
   dsm_array old, new;
-  uint64_t build;
+  uint64_t segment_number;
   if (!open_array(by, &old)) return;
   uint32_t entry = old.entry;
-  fixture_require(dsm_array_reserve(&by->call, entry, old.number, &build) == DSM_OK,
+  fixture_require(dsm_array_reserve(&by->call, entry, old.number, &segment_number) == DSM_OK,
                   "the entry is reserved");
   dsm_array_block block = block_of(&old, true);
   block.holds = true;
   fixture_require(dsm_array_write_begin(&by->call, &old, &block) == DSM_OK, "all tiles are held");
   uint64_t meant = 0;
   if (self->what == DEED_REPLACE) {
-    dsm_array_geometry_shm geometry = geometry_of(self, build);
+    dsm_array_geometry_shm geometry = geometry_of(self, segment_number);
     fixture_require(dsm_array_create(&by->call, &geometry, "'<u8'", &new) == DSM_OK, "it is made");
     memcpy(dsm_array_data(&new, 0), dsm_array_data(&old, 0), PAGES * DSM_PAGE_BYTES);
     fill_pages(&new, LOW_PAGE, HIGH_PAGE, AFTER);
     dsm_array_replicate(&new);
     dsm_array_close(&new);
-    meant = build;
+    meant = segment_number;
   }
   dsm_array_publish(&by->call, entry, meant);
-  dsm_array_settle(&by->call, entry);
+  dsm_array_complete(&by->call, entry);
   dsm_array_cancel(&by->call, &old, &block);
   dsm_array_close(&old);
 }
@@ -206,11 +206,11 @@ void array_story_end(fixture *by) {
   dsm_array array;
   if (!open_array(by, &array)) return;
   uint32_t entry = array.entry;
-  uint64_t build;
-  fixture_require(dsm_array_reserve(&by->call, entry, array.number, &build) == DSM_OK,
+  uint64_t segment_number;
+  fixture_require(dsm_array_reserve(&by->call, entry, array.number, &segment_number) == DSM_OK,
                   "the entry is reserved");
   dsm_array_publish(&by->call, entry, 0);
-  dsm_array_settle(&by->call, entry);
+  dsm_array_complete(&by->call, entry);
   dsm_array_close(&array);
 }
 

@@ -2,8 +2,8 @@
 #include "balance_story.h"
 
 #include "../../csrc/node/balance.h"
-#include "../../csrc/node/birth.h"
-#include "../../csrc/store/route.h"
+#include "../../csrc/node/node_lifecycle.h"
+#include "../../csrc/stripe/route.h"
 
 #define KEYS 60u
 #define STEPS_MAX 3000u
@@ -49,7 +49,7 @@ static void require_shares(fixture *by, uint32_t replicas) {
     uint64_t word = dsm_load_acquire_u64(dsm_space_route(by->call.space, stripe));
     fixture_require(dsm_route_decode(word, stripe, &route) && route.count == replicas, "route");
     for (uint32_t i = 0; i < replicas; i++) load[route.nodes[i]]++;
-    fixture_require(dsm_strays_read(by->call.space, stripe) == 0, "nothing is left behind");
+    fixture_require(dsm_leftovers_read(by->call.space, stripe) == 0, "nothing is left behind");
     for (unsigned node = 0; node < DSM_NODES_MAX; node++)
       if (dsm_space_present(by->call.space, node))
         fixture_require(dsm_load_relaxed_u64(dsm_space_node_route(by->call.space, node, stripe)) ==

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "crash_hook.h"
 
 unsigned crash_deaths, crash_second_deaths;

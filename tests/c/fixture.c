@@ -9,8 +9,9 @@
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/mem/pin.h"
 #include "../../csrc/node/registry.h"
-#include "../../csrc/store/check.h"
-#include "../../csrc/store/stripe.h"
+#include "../../csrc/object/check.h"
+#include "../../csrc/stripe/stripe.h"
+#include "../../csrc/object/stripe_lock.h"
 
 #define CALL_WAIT_MS 20000u
 
@@ -34,15 +35,18 @@ void fixture_require(bool holds, const char *what) {
 static void open_region(fixture *self) {
   self->call = dsm_call_make(&self->cluster->space, CALL_WAIT_MS);
   self->replicas = self->cluster->space.replicas;
-  dsm_region_settings settings = {self->replicas, 1}, actual;
+  dsm_region_settings settings = {.replicas = self->replicas, .allow_pickle = 1}, actual;
   must(dsm_region_open(&self->call, "main", 4, &settings, true, &self->region, &actual), self,
        "open region");
 }
 
 fixture fixture_create(const fixture_shape *shape) {
   fixture self = {0};
-  dsm_options options = {
-      shape->name, shape->nodes, shape->replicas, shape->stripes, shape->node_bytes, {0}, 0, 0};
+  dsm_options options = {.name = shape->name,
+                         .node_count = shape->nodes,
+                         .replicas = shape->replicas,
+                         .stripe_count = shape->stripes,
+                         .node_segment_bytes = shape->node_bytes};
   must(dsm_cluster_create(&options, &self.cluster, &self.call.fault), &self, "create");
   open_region(&self);
   return self;
@@ -57,7 +61,7 @@ fixture fixture_attach(const char *name) {
 
 void fixture_close(fixture *self, bool unlink) {
   if (unlink) dsm_cluster_unlink(self->cluster->name);
-  dsm_cluster_drop(self->cluster);
+  dsm_cluster_unref(self->cluster);
   self->cluster = NULL;
 }
 
@@ -218,7 +222,7 @@ uint64_t fixture_used_pages(fixture *self) {
     must(dsm_arena_usage_read(&self->call, node, &usage), self, "usage");
     used += usage.total_pages - usage.free_pages - usage.unbacked_pages - usage.limbo_pages;
     for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
-      const dsm_atomic_u64 *word = &dsm_space_sub(space, node, stripe)->spare;
+      const dsm_atomic_u64 *word = &dsm_space_stripe_copy(space, node, stripe)->spare;
       bool ok;
       used -= dsm_unseal(dsm_load_relaxed_u64(word), dsm_space_locator(space, node + 1, word),
                          &ok) != 0;

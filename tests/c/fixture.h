@@ -8,8 +8,8 @@
 #define DSM_TESTS_FIXTURE_H
 
 #include "../../csrc/node/cluster.h"
-#include "../../csrc/store/read.h"
-#include "../../csrc/store/write.h"
+#include "../../csrc/object/read.h"
+#include "../../csrc/object/write.h"
 
 typedef struct fixture {
   dsm_cluster *cluster;
@@ -63,7 +63,7 @@ bool item_equal(item left, item right);
 void fixture_check_replicas(fixture *self, uint64_t number);
 /* dsm_check finds nothing, and all arenas tile. */
 void fixture_check_clean(fixture *self);
-/* Pages in use at all nodes, without those that subs keep as spare and those in limbo. */
+/* Pages in use at all nodes, without those that copies keep as spare and those in limbo. */
 uint64_t fixture_used_pages(fixture *self);
 uint64_t fixture_limbo_pages(fixture *self);
 /* Retires whoever is dead. */

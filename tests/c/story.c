@@ -38,7 +38,7 @@ static void act_pinned_overwrite(fixture *by) {
 }
 
 static void act_region_open(fixture *by) {
-  dsm_region_settings settings = {by->replicas, 1}, actual;
+  dsm_region_settings settings = {.replicas = by->replicas, .allow_pickle = 1}, actual;
   uint32_t region;
   must_be(dsm_region_open(&by->call, "second", 6, &settings, true, &region, &actual), DSM_OK,
           "open a second region");
@@ -48,7 +48,7 @@ static void act_attach(fixture *by) {
   dsm_cluster *cluster;
   dsm_fault fault;
   must_be(dsm_cluster_attach(by->cluster->name, -1, &cluster, &fault), DSM_OK, "attach");
-  dsm_cluster_drop(cluster);
+  dsm_cluster_unref(cluster);
 }
 
 const story stories[] = {

@@ -3,12 +3,12 @@
 
 #include <string.h>
 
-#include "../../csrc/mem/sync_barrier.h"
-#include "../../csrc/mem/sync_condition.h"
-#include "../../csrc/mem/sync_event.h"
-#include "../../csrc/mem/sync_lock.h"
-#include "../../csrc/mem/sync_queue.h"
-#include "../../csrc/mem/sync_semaphore.h"
+#include "../../csrc/sync/sync_barrier.h"
+#include "../../csrc/sync/sync_condition.h"
+#include "../../csrc/sync/sync_event.h"
+#include "../../csrc/sync/sync_lock.h"
+#include "../../csrc/sync/sync_queue.h"
+#include "../../csrc/sync/sync_semaphore.h"
 
 void (*sync_story_run_as)(uint32_t pid);
 
@@ -216,6 +216,53 @@ static void prepare_items(sync_world *world) {
     must(put(world, &world->owner, i) == DSM_OK, "there is room");
 }
 
+static dsm_status acknowledge(sync_world *world, fixture *by, const dsm_sync_item *item) {
+  return dsm_sync_queue_acknowledge(&by->call, &world->sync, item->place, item->receipt);
+}
+
+/* The items begin as many positions later: at the end of a block, or behind it. */
+static void go_on(sync_world *world, uint32_t positions) {
+  dsm_sync_item item;
+  dsm_call *call = &world->owner.call;
+  sync_story_run_as(world->owner_pid);
+  for (uint32_t i = 0; i < positions; i++) {
+    must(put(world, &world->owner, 0) == DSM_OK, "there is room");
+    must(dsm_sync_queue_get(call, &world->sync, &item) == DSM_OK, "got");
+    if (world->sync.settings[DSM_SYNC_QUEUE_ACKNOWLEDGE])
+      must(acknowledge(world, &world->owner, &item) == DSM_OK, "acknowledged");
+  }
+  prepare_items(world);
+}
+
+static void prepare_full_block(sync_world *world) {
+  go_on(world, 64 - STORY_ITEMS);
+}
+
+static void prepare_next_block(sync_world *world) {
+  go_on(world, 64);
+}
+
+/* Two blocks of places are in use, by items that the owner has taken. */
+static void prepare_full_places(sync_world *world) {
+  sync_story_run_as(world->owner_pid);
+  for (uint32_t i = 0; i < 110; i++) {
+    must(put(world, &world->owner, 0) == DSM_OK, "there is room");
+    must(dsm_sync_queue_get(&world->owner.call, &world->sync, &world->open_items[i]) == DSM_OK,
+         "got");
+  }
+  prepare_items(world);
+}
+
+static void prepare_last_place(sync_world *world) {
+  prepare_full_places(world);
+  for (uint32_t i = 1; i < 110; i++)
+    must(acknowledge(world, &world->owner, &world->open_items[i]) == DSM_OK, "acknowledged");
+}
+
+static void act_close_last(sync_world *world) {
+  must(acknowledge(world, &world->victim, &world->open_items[0]) == DSM_OK, "acknowledged");
+}
+
 static void act_put(sync_world *world) {
   must(put(world, &world->victim, STORY_ITEMS) == DSM_OK, "put");
 }
@@ -229,9 +276,7 @@ static void act_get(sync_world *world) {
 static void act_get_and_acknowledge(sync_world *world) {
   dsm_sync_item item;
   must(dsm_sync_queue_get(&world->victim.call, &world->sync, &item) == DSM_OK, "got");
-  must(dsm_sync_queue_acknowledge(&world->victim.call, &world->sync, item.place, item.receipt) ==
-           DSM_OK,
-       "acknowledged");
+  must(acknowledge(world, &world->victim, &item) == DSM_OK, "acknowledged");
 }
 
 static void act_get_and_give_back(sync_world *world) {
@@ -246,7 +291,7 @@ static void act_get_and_give_back(sync_world *world) {
  * What is taken is acknowledged, and a second acknowledgement is refused. */
 static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_t *times) {
   dsm_sync_item item;
-  bool acknowledge = world->sync.settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
+  bool acknowledges = world->sync.settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
   *times = 0;
   for (;; first++) {
     dsm_status status = dsm_sync_queue_get(&by->call, &world->sync, &item);
@@ -254,17 +299,14 @@ static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_
     must(status == DSM_OK && item.length == 40, "an item is whole");
     for (uint32_t i = 0; i < 40; i++) must(item.bytes[i] == first, "items come in order");
     if (*times == 0) *times = item.times;
-    if (!acknowledge) continue;
-    must(dsm_sync_queue_acknowledge(&by->call, &world->sync, item.place, item.receipt) == DSM_OK,
-         "acknowledged");
-    must(dsm_sync_queue_acknowledge(&by->call, &world->sync, item.place, item.receipt) ==
-             DSM_NOT_OWNER,
-         "once");
+    if (!acknowledges) continue;
+    must(acknowledge(world, by, &item) == DSM_OK, "acknowledged");
+    must(acknowledge(world, by, &item) == DSM_NOT_OWNER, "once");
   }
   dsm_sync_queue_counts counts;
   must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK && counts.waiting == 0,
        "the queue is empty");
-  if (acknowledge) must(counts.unfinished == 0, "and nothing is open");
+  if (acknowledges) must(counts.unfinished == 0, "and nothing is open");
   for (uint32_t i = 0; i < 4; i++) must(put(world, by, 0) == DSM_OK, "all its room can be used");
   must(put(world, by, 0) == DSM_RETRY, "and no more");
   return first;
@@ -272,20 +314,19 @@ static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_
 
 static void judge_put(sync_world *world, fixture *by, const char *last) {
   uint32_t times, end = take_all(world, by, 0, &times);
-  bool before = is(last, "lock.taken") || is(last, "sync.queue.filled");
+  bool before = last && !is(last, "lock.drop");
   must(end == STORY_ITEMS + !before, "the item was put, or it was not");
 }
 
 static void judge_got(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
-  bool before = is(last, "lock.taken") || is(last, "sync.queue.copied");
+  bool before = last && !is(last, "lock.drop");
   must(take_all(world, by, !before, &times) == STORY_ITEMS, "one item at most went with the dead");
 }
 
 static void judge_delivered_again(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
-  bool before =
-      is(last, "lock.taken") || is(last, "sync.queue.placed") || is(last, "sync.queue.marked");
+  bool before = last && !is(last, "sync.queue.taken") && !is(last, "lock.drop");
   must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
   must(times == (before ? 1 : 2), "the first one is known to be delivered again");
 }
@@ -307,6 +348,11 @@ static void judge_all_there(sync_world *world, fixture *by, const char *last) {
   must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
 }
 
+static void judge_open_places(sync_world *world, fixture *by, const char *last) {
+  for (uint32_t i = 0; i < 110; i++) acknowledge(world, by, &world->open_items[i]); /* or it was */
+  judge_all_there(world, by, last);
+}
+
 #define STORY(name, kind, a, b, prepare, act, judge)                                               \
   { name, DSM_SYNC_##kind, {a, b}, prepare, act, judge }
 
@@ -326,9 +372,17 @@ const sync_story sync_stories[] = {
     STORY("item is put", QUEUE, 4, 0, prepare_items, act_put, judge_put),
     STORY("item is got", QUEUE, 4, 0, prepare_items, act_get, judge_got),
     STORY("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, judge_put),
+    STORY("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, judge_put),
+    STORY("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get, judge_got),
+    STORY("item is taken from the next block", QUEUE, 4, 1, prepare_next_block, act_get,
+          judge_delivered_again),
     STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, judge_delivered_again),
     STORY("item is acknowledged", QUEUE, 4, 1, prepare_items, act_get_and_acknowledge,
           judge_acknowledged),
+    STORY("item is taken, all places in use", QUEUE, 4, 1, prepare_full_places, act_get,
+          judge_open_places),
+    STORY("last place is freed", QUEUE, 4, 1, prepare_last_place, act_close_last,
+          judge_open_places),
     STORY("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back, judge_all_there),
 };
 const unsigned sync_story_count = sizeof sync_stories / sizeof *sync_stories;
@@ -340,8 +394,6 @@ dsm_sync sync_story_open(const sync_story *self, fixture *by) {
   if (self->kind == DSM_SYNC_SEMAPHORE) request.heap_bytes = DSM_SYNC_SEMAPHORE_HEAP_BYTES;
   if (self->kind == DSM_SYNC_BARRIER) request.heap_bytes = DSM_SYNC_BARRIER_HEAP_BYTES;
   if (self->kind == DSM_SYNC_CONDITION) request.heap_bytes = DSM_SYNC_CONDITION_HEAP_BYTES;
-  if (self->kind == DSM_SYNC_QUEUE)
-    request.heap_bytes = dsm_sync_queue_bytes(self->settings[0], self->settings[1]);
   must(dsm_sync_open(&by->call, &request, &sync) == DSM_OK, "opened");
   return sync;
 }

@@ -1,12 +1,13 @@
 /* Stories of synchronisation objects: what a victim does, and what must hold after its death.
  *
- * In each story a victim acts and dies at some planned point; then somebody buries it, and who is
+ * In each story a victim acts and dies at some planned point; then somebody reaps it, and who is
  * left judges: nothing is held by the dead, and what the victim did happened or did not.
  */
 #ifndef DSM_TESTS_SYNC_STORY_H
 #define DSM_TESTS_SYNC_STORY_H
 
-#include "../../csrc/mem/sync.h"
+#include "../../csrc/sync/sync.h"
+#include "../../csrc/sync/sync_queue.h"
 #include "fixture.h"
 
 #define STORY_ITEMS 3u
@@ -16,6 +17,7 @@ typedef struct sync_world {
   uint32_t owner_pid, victim_pid, first_pid, second_pid;
   dsm_sync sync;   /* as every process sees it: mappings have one address here */
   uint32_t number; /* an entry or a generation that the story remembers */
+  dsm_sync_item open_items[110];
 } sync_world;
 
 typedef struct sync_story {
@@ -24,7 +26,7 @@ typedef struct sync_story {
   uint64_t settings[2];
   void (*prepare)(sync_world *); /* by whomever; may be NULL */
   void (*act)(sync_world *);     /* the victim */
-  /* By a survivor, once the victim is buried. `last` is the name of the point it died at, or NULL
+  /* By a survivor, once the victim is reaped. `last` is the name of the point it died at, or NULL
    * if it lived to the end of its act and died then. */
   void (*judge)(sync_world *, fixture *by, const char *last);
 } sync_story;

@@ -5,7 +5,7 @@
 #ifndef DSM_TESTS_TALE_H
 #define DSM_TESTS_TALE_H
 
-#include "../../csrc/store/transaction.h"
+#include "../../csrc/transaction/transaction.h"
 #include "fixture.h"
 
 #define TALE_KEYS 6u

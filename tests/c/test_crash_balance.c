@@ -43,7 +43,7 @@ static bool try_death(uint32_t replicas, unsigned at) {
 }
 
 int main(void) {
-  static const char *const parts[] = {"birth.", "balance.", "move.", "nodes.", "remove.", "route."};
+  static const char *const parts[] = {"node.", "balance.", "move.", "nodes.", "remove.", "route."};
   snprintf(cluster_name, sizeof cluster_name, "ctest.balance.%d", (int)getpid());
   unsigned stride = rounds_all() ? 1 : 31;
   for (uint32_t replicas = 1; replicas <= 2; replicas++)

@@ -74,25 +74,31 @@ static void try_story(const story *story, uint32_t replicas) {
 
 static void create(void *context, fixture *self) {
   const fixture_shape *shape = context;
-  dsm_options options = {
-      shape->name, shape->nodes, shape->replicas, shape->stripes, shape->node_bytes, {0}, 0, 0};
+  dsm_options options = {.name = shape->name,
+                         .node_count = shape->nodes,
+                         .replicas = shape->replicas,
+                         .stripe_count = shape->stripes,
+                         .node_segment_bytes = shape->node_bytes,
+                         .ownerless = true};
   fixture_require(dsm_cluster_create(&options, &self->cluster, &self->call.fault) == DSM_OK,
                   "create");
 }
 
-/* A cluster's creator is killed at each point: nobody sees half a cluster, and the name is free. */
+/* A cluster's creator is killed at each point: nobody sees half a cluster, and the name can be used
+ * by who makes another one. */
 static void try_creation(void) {
   fixture_shape shape = {cluster_name, 2, 2, 4, 2ull << 20};
-  bool killed = true;
+  bool killed = true, whole = false;
   for (unsigned at = 1; killed; at += at < 64 && !rounds_all() ? 9 : 1) {
     dsm_cluster *seen;
     dsm_fault fault;
     snprintf(fixture_story, sizeof fixture_story, "creation, kill at point %u", at);
     killed = crash_child_killed(crash_child_start(at, NULL, create, &shape));
     dsm_status status = dsm_cluster_attach(cluster_name, -1, &seen, &fault);
-    fixture_require(killed ? status == DSM_NO_CLUSTER : status == DSM_OK,
-                    "a cluster is there as a whole or not at all");
-    if (status == DSM_OK) dsm_cluster_drop(seen);
+    whole |= status == DSM_OK;
+    fixture_require(status == (whole ? DSM_OK : DSM_NO_CLUSTER) && (killed || whole),
+                    "a cluster is there as a whole or not at all, and stays without its maker");
+    if (status == DSM_OK) dsm_cluster_unref(seen);
     fixture again = fixture_create(&shape);
     fixture_require(fixture_put(&again, 1, 1, 100) == DSM_OK, "the name can be used again");
     fixture_close(&again, true);

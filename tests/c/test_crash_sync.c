@@ -1,7 +1,7 @@
 /* Synchronisation objects whose users are really killed at every planned point.
  *
  * The stories of sync_story.c on the Linux kernel: a child attaches, prepares, and dies by SIGKILL
- * at its n-th point, whose name it leaves behind; the parent buries it by the registry, or as a
+ * at its n-th point, whose name it leaves behind; the parent reaps it by the registry, or as a
  * waiter does, and judges. What a story lets the owner do is done by the child in its name.
  */
 #define _GNU_SOURCE

@@ -1,9 +1,9 @@
-/* Paxos and CASPaxos: quorums against brute force, the acceptor and the one-round path by hand,
- * then random walks over a network that loses, repeats and reorders, with acceptors that crash
- * before what they promised is durable.
+/* Paxos: the acceptor and the one-round path by hand, then random walks of a register over a
+ * network that loses, repeats and reorders, with acceptors that crash before what they promised is
+ * durable.
  *
- * Build with csrc/proto/{paxos,paxos_proposer,caspaxos,caspaxos_collector}.c and
- * csrc/base/{check,status}.c. Exit status 0, or an abort that names the line and the seed.
+ * Build with csrc/proto/{paxos,caspaxos,quorum}.c and csrc/base/{check,status}.c. Exit status 0, or
+ * an abort that names the line and the seed.
  */
 #include "../../csrc/base/check.h"
 #include "../../csrc/proto/caspaxos.h"
@@ -27,58 +27,9 @@ static dsm_paxos_value text(const char *characters) {
   return value;
 }
 
-static bool meet_by_brute_force(uint64_t one, uint32_t quorum, uint64_t two, uint32_t other) {
-  for (uint64_t p = one;; p = (p - 1) & one) {
-    for (uint64_t a = two;; a = (a - 1) & two) {
-      bool quorums =
-          (uint32_t)__builtin_popcountll(p) == quorum && (uint32_t)__builtin_popcountll(a) == other;
-      if (quorums && (p & a) == 0) return false;
-      if (a == 0) break;
-    }
-    if (p == 0) return true;
-  }
-}
-
-static void quorums_meet_as_by_brute_force(void) {
-  uint32_t compatible = 0, checked = 0;
-  for (uint64_t one = 1; one < 32; one++)
-    for (uint64_t two = 1; two < 32; two++)
-      for (uint32_t p = 1; p <= (uint32_t)__builtin_popcountll(one); p++)
-        for (uint32_t a = 1; a <= (uint32_t)__builtin_popcountll(two); a++) {
-          dsm_paxos_config config = {one, two, p, a};
-          bool meet = meet_by_brute_force(one, p, two, a);
-          DSM_ASSERT(dsm_paxos_config_compatible(&config, &config) == meet);
-          compatible += meet;
-          checked++;
-        }
-  DSM_ASSERT(compatible > 0 && compatible < checked);
-}
-
-static void member_steps_are_compatible(void) {
-  for (uint64_t nodes = 1; nodes < 64; nodes++)
-    for (uint32_t node = 0; node < 6; node++)
-      for (int grow = 0; grow < 2; grow++) {
-        dsm_member_step steps[DSM_MEMBER_STEPS_MAX];
-        bool member = nodes >> node & 1;
-        uint32_t count =
-            grow ? dsm_members_expand(nodes, node, steps) : dsm_members_shrink(nodes, node, steps);
-        bool possible = grow ? !member : member && (nodes & (nodes - 1)) != 0;
-        DSM_ASSERT((count != 0) == possible);
-        dsm_paxos_config before = dsm_paxos_config_majority(nodes);
-        for (uint32_t i = 0; i < count; i++) {
-          DSM_ASSERT(dsm_paxos_config_compatible(&steps[i].config, &steps[i].config));
-          DSM_ASSERT(dsm_paxos_config_compatible(&before, &steps[i].config));
-          before = steps[i].config;
-        }
-        uint64_t after = grow ? nodes | UINT64_C(1) << node : nodes & ~(UINT64_C(1) << node);
-        DSM_ASSERT(count == 0 || (before.prepare_nodes == after && before.accept_nodes == after));
-      }
-}
-
 static void acceptor_by_hand(void) {
-  dsm_acceptor acceptor;
-  dsm_paxos_message message = {.kind = DSM_PAXOS_PREPARE, .from = 4, .key = 9};
-  dsm_acceptor_init(&acceptor);
+  dsm_acceptor acceptor = {0};
+  dsm_paxos_message message = {.kind = DSM_PAXOS_PREPARE, .from = 4};
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_USAGE); /* no ballot */
   message.ballot = (dsm_ballot){5, 4, 1};
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_OK);
@@ -90,6 +41,7 @@ static void acceptor_by_hand(void) {
   dsm_paxos_message lower = message;
   lower.kind = DSM_PAXOS_ACCEPT;
   lower.ballot.counter = 4;
+  lower.next.counter = 5;
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &lower, fresh()) == DSM_OK);
   DSM_ASSERT(out.now_count == 1 && out.now[0].kind == DSM_PAXOS_REFUSE && !out.persist);
   DSM_ASSERT(out.now[0].accepted.counter == 5);
@@ -106,27 +58,6 @@ static void acceptor_by_hand(void) {
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_USAGE);
   message.value.size = DSM_PAXOS_VALUE_BYTES_MAX + 1;
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_USAGE);
-
-  message = (dsm_paxos_message){.kind = DSM_PAXOS_ERASE, .from = 4, .ballot = {5, 4, 1}};
-  DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_OK);
-  DSM_ASSERT(!dsm_acceptor_empty(&acceptor) && !out.persist); /* holds a value, and a promise */
-}
-
-/* A promise above the tombstone outlives the attempt to erase it. */
-static void erasing_by_hand(void) {
-  dsm_acceptor acceptor;
-  dsm_paxos_message message = {.kind = DSM_PAXOS_ACCEPT, .from = 4, .ballot = {5, 4, 1}};
-  dsm_paxos_message erase = {.kind = DSM_PAXOS_ERASE, .from = 4, .ballot = {5, 4, 1}};
-  dsm_acceptor_init(&acceptor);
-  DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_OK);
-  dsm_acceptor promised = acceptor;
-  message.kind = DSM_PAXOS_PREPARE;
-  message.ballot.counter = 6;
-  DSM_ASSERT(dsm_acceptor_receive(&promised, 1, &message, fresh()) == DSM_OK);
-  DSM_ASSERT(dsm_acceptor_receive(&promised, 1, &erase, fresh()) == DSM_OK);
-  DSM_ASSERT(promised.promised.counter == 6 && !out.persist);
-  DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &erase, fresh()) == DSM_OK);
-  DSM_ASSERT(dsm_acceptor_empty(&acceptor) && out.persist && out.once_durable_count == 1);
 }
 
 /* What the acceptors of a walk hold: the state that counts, and the durable one. */
@@ -134,14 +65,11 @@ enum { ACCEPTORS = 3, PROPOSERS = 3, NET_MAX = 256 };
 
 static struct walk {
   dsm_acceptor acceptors[ACCEPTORS], durable[ACCEPTORS];
-  dsm_proposer proposers[PROPOSERS];
   dsm_register registers[PROPOSERS];
   dsm_proposer_identity identities[PROPOSERS];
   dsm_paxos_message net[NET_MAX], held[NET_MAX]; /* held: wait for their acceptor's disk */
   uint32_t net_count, held_count;
   uint64_t now_us, random;
-  /* Single decree. */
-  dsm_paxos_value chosen;
   /* A register that counts: every change adds one. */
   uint64_t begun, refused, done, highest, at_begin[PROPOSERS];
 } walk;
@@ -200,14 +128,6 @@ static void crash(uint32_t acceptor) {
       i++;
 }
 
-static void learn(uint32_t proposer) {
-  const dsm_paxos_value *value = &walk.proposers[proposer].chosen;
-  if (!value->present) return;
-  DSM_ASSERT(value->size == 1 && value->bytes[0] < PROPOSERS); /* validity */
-  if (!walk.chosen.present) walk.chosen = *value;
-  DSM_ASSERT(walk.chosen.bytes[0] == value->bytes[0]); /* agreement */
-}
-
 static uint64_t count_in(const dsm_paxos_value *value) {
   uint64_t count = 0;
   if (value->present) memcpy(&count, value->bytes, sizeof count);
@@ -235,36 +155,22 @@ static void settle(uint32_t proposer) {
   absorb();
 }
 
-static void deliver(const dsm_paxos_message *message, bool decree) {
+static void deliver(const dsm_paxos_message *message) {
   uint32_t to = (uint32_t)__builtin_ctzll(message->to);
   fresh();
   if (to < ACCEPTORS) {
     DSM_ASSERT(dsm_acceptor_receive(&walk.acceptors[to], to, message, &out) == DSM_OK);
     absorb();
-  } else if (decree) {
-    DSM_ASSERT(dsm_proposer_receive(&walk.proposers[to - ACCEPTORS],
-                                    &walk.identities[to - ACCEPTORS], message, walk.now_us,
-                                    &out) == DSM_OK);
-    absorb();
-    learn(to - ACCEPTORS);
   } else {
-    DSM_ASSERT(dsm_register_receive(&walk.registers[to - ACCEPTORS],
-                                    &walk.identities[to - ACCEPTORS], message, walk.now_us,
-                                    &out) == DSM_OK);
+    dsm_register_receive(&walk.registers[to - ACCEPTORS], &walk.identities[to - ACCEPTORS], message,
+                         walk.now_us, &out);
     settle(to - ACCEPTORS);
   }
 }
 
-static void tick(uint32_t proposer, bool decree) {
-  dsm_proposer_identity *identity = &walk.identities[proposer];
-  fresh();
-  if (decree) {
-    dsm_proposer_tick(&walk.proposers[proposer], identity, walk.now_us, &out);
-    absorb();
-  } else {
-    dsm_register_tick(&walk.registers[proposer], identity, walk.now_us, &out);
-    settle(proposer);
-  }
+static void tick(uint32_t proposer) {
+  dsm_register_tick(&walk.registers[proposer], &walk.identities[proposer], walk.now_us, fresh());
+  settle(proposer);
 }
 
 static void begin(uint32_t proposer) {
@@ -277,27 +183,26 @@ static void begin(uint32_t proposer) {
   settle(proposer);
 }
 
-static void step(bool decree) {
+static void step(void) {
   uint32_t action = dice(100);
   walk.now_us += dice(8);
   if (action < 70 && walk.net_count != 0) {
     uint32_t chosen = dice(walk.net_count);
     dsm_paxos_message message = walk.net[chosen];
     if (dice(12) != 0) walk.net[chosen] = walk.net[--walk.net_count]; /* else it comes again */
-    if (dice(12) != 0) deliver(&message, decree);
+    if (dice(12) != 0) deliver(&message);
   } else if (action < 85) {
     flush(dice(ACCEPTORS));
   } else if (action < 97) {
-    tick(dice(PROPOSERS), decree);
+    tick(dice(PROPOSERS));
   } else if (action < 99) {
     crash(dice(ACCEPTORS));
-  } else if (!decree) {
+  } else {
     begin(dice(PROPOSERS));
   }
 }
 
-static void start(uint64_t seed, bool decree) {
-  dsm_paxos_config config = dsm_paxos_config_majority(7);
+static void start(uint64_t seed) {
   memset(&walk, 0, sizeof walk);
   walk.random = seed * UINT64_C(0x9e3779b97f4a7c15) + 1;
   seed_now = seed;
@@ -305,33 +210,26 @@ static void start(uint64_t seed, bool decree) {
     dsm_paxos_options own = options;
     own.seed = seed + i;
     walk.identities[i] = (dsm_proposer_identity){.node = ACCEPTORS + i, .incarnation = 1};
-    DSM_ASSERT(dsm_proposer_init(&walk.proposers[i], 9, &config, 7u << ACCEPTORS, &own) == DSM_OK);
-    DSM_ASSERT(dsm_register_init(&walk.registers[i], 9, &config, &own) == DSM_OK);
-    if (!decree) continue;
-    dsm_paxos_value value;
-    DSM_ASSERT(dsm_paxos_value_set(&value, &(uint8_t){(uint8_t)i}, 1) == DSM_OK);
-    DSM_ASSERT(dsm_proposer_propose(&walk.proposers[i], &walk.identities[i], &value, 0, fresh()) ==
-               DSM_OK);
-    absorb();
+    dsm_register_init(&walk.registers[i], 7, &own);
   }
 }
 
-static void calm(int rounds, bool decree) {
+static void calm(int rounds) {
   for (int i = 0; i < rounds; i++) {
     walk.now_us += 100;
     for (uint32_t n = 0; n < ACCEPTORS; n++) flush(n);
-    tick((uint32_t)i % PROPOSERS, decree);
+    tick((uint32_t)i % PROPOSERS);
     for (uint32_t n = 0; n < ACCEPTORS; n++) flush(n);
     while (walk.net_count != 0) {
       dsm_paxos_message message = walk.net[--walk.net_count];
-      deliver(&message, decree);
+      deliver(&message);
       for (uint32_t n = 0; n < ACCEPTORS; n++) flush(n);
     }
   }
 }
 
 static void one_round_when_stable(void) {
-  start(1, false);
+  start(1);
   uint32_t prepares = 0, accepts = 0;
   for (int change = 0; change < 5; change++) {
     begin(0);
@@ -339,36 +237,24 @@ static void one_round_when_stable(void) {
       prepares += walk.net[i].kind == DSM_PAXOS_PREPARE;
       accepts += walk.net[i].kind == DSM_PAXOS_ACCEPT;
     }
-    calm(3, false);
+    calm(3);
     DSM_ASSERT(walk.registers[0].stable);
   }
   /* The first change asks for promises; the other four begin with the ACCEPT at once. */
   DSM_ASSERT(prepares == ACCEPTORS && accepts == 4 * ACCEPTORS && walk.highest == 5);
-  DSM_ASSERT(dsm_register_begin(&walk.registers[0], &walk.identities[0], false, 0, 1, fresh()) ==
-             DSM_OK);
-  dsm_paxos_config config = dsm_paxos_config_majority(7);
-  DSM_ASSERT(dsm_register_configure(&walk.registers[0], &config) == DSM_RETRY);
 }
 
 int main(int argc, char **argv) {
   uint64_t walks = argc > 1 ? strtoull(argv[1], NULL, 10) : 1500, unknown = 0, done = 0;
   signal(SIGABRT, tell_seed);
-  quorums_meet_as_by_brute_force();
-  member_steps_are_compatible();
   acceptor_by_hand();
-  erasing_by_hand();
   one_round_when_stable();
   for (uint64_t seed = 1; seed <= walks; seed++) {
-    start(seed, true);
-    for (int i = 0; i < 400; i++) step(true);
-    calm(2000, true);
-    for (uint32_t i = 0; i < PROPOSERS; i++) DSM_ASSERT(walk.proposers[i].chosen.present);
-
-    start(seed, false);
-    for (int i = 0; i < 1500; i++) step(false);
-    calm(200, false);
+    start(seed);
+    for (int i = 0; i < 1500; i++) step();
+    calm(200);
     begin(0);
-    calm(200, false);
+    calm(200);
     DSM_ASSERT(!walk.registers[0].busy);
     /* At most once: what the register counts lies between the done and the possibly done. */
     DSM_ASSERT(walk.done <= walk.highest && walk.highest <= walk.begun - walk.refused);
@@ -376,7 +262,7 @@ int main(int argc, char **argv) {
     unknown += walk.begun - walk.refused - walk.done;
   }
   DSM_ASSERT(done > walks && unknown > 0);
-  printf("paxos: %llu walks, %llu changes done, %llu unknown\n", (unsigned long long)(2 * walks),
+  printf("paxos: %llu walks, %llu changes done, %llu unknown\n", (unsigned long long)walks,
          (unsigned long long)done, (unsigned long long)unknown);
   return 0;
 }

@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/proto/raft.h"
+#include "../protocols/raft_inside.h"
 #include "check_main.h"
 
 enum { NODES = 3, QUEUE = 4096, ENTRIES = 64, COMMANDS = 400, PAYLOAD = 24 };
@@ -19,7 +19,6 @@ typedef struct letter {
   dsm_raft_message message;
   dsm_raft_entry entries[ENTRIES];
   uint8_t payloads[ENTRIES][PAYLOAD];
-  dsm_raft_snapshot snapshot;
   struct machine machine; /* travels with the snapshot */
 } letter;
 
@@ -50,11 +49,10 @@ static dsm_raft_config config_of(uint8_t node) {
       .inflight_max = 4,
       .message_capacity = 2 * DSM_RAFT_NODES_MAX,
       .read_capacity = 8,
-      .session_capacity = 4,
       .node = node,
       .pre_vote = true,
       .check_quorum = true,
-      .membership = {.voters = 7},
+      .voters = 7,
   };
 }
 
@@ -69,13 +67,7 @@ static letter *copy_letter(dsm_raft *from, const dsm_raft_message *message) {
     made->entries[i].payload = made->payloads[i];
   }
   made->message.entries = made->entries;
-  if (message->snapshot != NULL) {
-    made->snapshot = *message->snapshot;
-    made->snapshot.sessions = NULL;
-    made->snapshot.session_count = 0;
-    made->message.snapshot = &made->snapshot;
-    made->machine = machines_saved[message->source];
-  }
+  if (message->kind == DSM_RAFT_SNAPSHOT) made->machine = machines_saved[message->source];
   return made;
 }
 
@@ -96,7 +88,7 @@ static void carry_out(uint8_t node, const letter *cause) {
   }
   post(nodes[node], out->send_now, out->send_now_count);
   post(nodes[node], out->send_after_persist, out->send_after_persist_count);
-  CHECK(dsm_raft_valid(nodes[node]));
+  CHECK(raft_valid(nodes[node]));
 }
 
 static void deliver_one(void) {
@@ -197,13 +189,15 @@ static void damaged_messages_are_survived(void) {
     dsm_raft_state state;
     uint8_t node = (uint8_t)draw(NODES);
     dsm_raft_state_get(nodes[node], &state);
+    uint64_t last = nodes[node]->log.last;
+    uint64_t last_term = dsm__raft_log_last_term(&nodes[node]->log);
     dsm_raft_message message = {
         .kind = (uint8_t)draw(DSM_RAFT_MESSAGE_KINDS + 2),
         .source = (uint8_t)draw(70),
         .target = draw(8) ? node : (uint8_t)draw(256),
         .term = state.term + draw(3) - (state.term > 0 ? draw(2) : 0),
-        .index = draw(4) ? state.last_index + draw(4) - draw(2) : random_state,
-        .log_term = state.last_term + draw(2),
+        .index = draw(4) ? last + draw(4) - draw(2) : random_state,
+        .log_term = last_term + draw(2),
         .commit = draw(4) ? state.commit + draw(3) : random_state,
         .hint = draw(2) ? draw(1000) : random_state,
         .context = draw(2) ? draw(100) : random_state,
@@ -215,15 +209,13 @@ static void damaged_messages_are_survived(void) {
       entries[k] = (dsm_raft_entry){.index = draw(9) ? message.index + 1 + k : random_state,
                                     .term = message.log_term + draw(2),
                                     .kind = (uint8_t)draw(DSM_RAFT_ENTRY_KINDS + 1),
-                                    .session = draw(50),
-                                    .sequence = draw(4),
                                     .payload = payload,
                                     .payload_bytes = draw(9)};
     if (message.entry_count > 4) message.entry_count = 4;
     dsm_status status = dsm_raft_step(nodes[node], &message, now_us += draw(50));
     CHECK(status == DSM_OK || status == DSM_CORRUPT);
     (void)dsm_raft_outputs_get(nodes[node]);
-    if (i % 64 == 0 && state.last_index > 60) {
+    if (i % 64 == 0 && last > 60) {
       (void)dsm_raft_take_snapshot(nodes[node], now_us);
       (void)dsm_raft_compact(nodes[node], dsm_raft_last_snapshot(nodes[node])->index);
     }

@@ -7,8 +7,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/mem/arena.h"
-#include "../../csrc/os/os_sim.h"
+#include "../../csrc/mem/room.h"
+#include "../../csrc/mem/run.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -21,12 +22,12 @@ static uint16_t *twin;         /* holder + 1 of each page; 0: free */
 static uint64_t held[HOLDERS]; /* pages of each holder's run */
 static dsm_run_kind kind_of[HOLDERS];
 
-/* Any sealed word of a sub may hold a run; these are the heads of its slab lists and what follows.
+/* Any sealed word of a copy may hold a run; these are the heads of its slab lists and what follows.
  */
 static dsm_atomic_u64 *holder_word(unsigned holder) {
-  dsm_sub_shm *sub = dsm_space_sub(self.call.space, NODE, holder / WORDS);
+  dsm_stripe_copy_shm *sub = dsm_space_stripe_copy(self.call.space, NODE, holder / WORDS);
   dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)sub;
-  return words + offsetof(dsm_sub_shm, partial) / sizeof *words + holder % WORDS;
+  return words + offsetof(dsm_stripe_copy_shm, partial) / sizeof *words + holder % WORDS;
 }
 
 static uint64_t holder_page(unsigned holder) {
@@ -140,9 +141,14 @@ static void test_random(uint64_t random, unsigned steps, unsigned holders) {
   compare_all();
   for (unsigned holder = 0; holder < HOLDERS; holder++)
     if (held[holder]) give(holder);
+  /* What the full store has given back lies between what it has kept; all of it is one again. */
+  CHECK_EQUAL(compare_all().used, 0);
+  CHECK_EQUAL(dsm__arena_lock(&self.call, NODE), DSM_OK);
+  dsm_room_empty(&self.call, NODE);
+  dsm__arena_unlock(&self.call, NODE);
   walk seen = compare_all();
-  CHECK_EQUAL(seen.used, 0);
-  CHECK(seen.free_runs <= 1 + seen.unbacked_runs && seen.unbacked_runs <= 2);
+  CHECK_EQUAL(seen.free_runs, 0);
+  CHECK_EQUAL(seen.unbacked_runs, 1);
   if (holders == HOLDERS) CHECK(full > 0);
 }
 

@@ -2,7 +2,7 @@
  * writing, publishing, restoring, replacing and removing one, then a survivor goes on; and the
  * survivor is killed at points of its recovery, then a second one goes on.
  */
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "array_story.h"
 #include "check_main.h"
 #include "crash_story.h"

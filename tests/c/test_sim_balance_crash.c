@@ -3,7 +3,7 @@
  */
 #include <stdio.h>
 
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "balance_story.h"
 #include "check_main.h"
 #include "crash_hook.h"

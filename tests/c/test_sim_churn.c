@@ -6,7 +6,7 @@
 #include <string.h>
 
 #include "../../csrc/mem/pin.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"

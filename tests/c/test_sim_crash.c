@@ -7,7 +7,7 @@
  */
 #include <string.h>
 
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_story.h"
 #include "leaks_ignored.h"

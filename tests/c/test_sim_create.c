@@ -8,7 +8,7 @@
 #include "../../csrc/mem/pin.h"
 #include "../../csrc/node/registry.h"
 #include "../../csrc/node/service.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"
@@ -17,8 +17,11 @@
 static const fixture_shape shape = {"ctest-create", 3, 2, 4, 1u << 20};
 
 static dsm_status create(dsm_cluster **out, dsm_fault *fault) {
-  dsm_options options = {
-      shape.name, shape.nodes, shape.replicas, shape.stripes, shape.node_bytes, {0}, 0, 0};
+  dsm_options options = {.name = shape.name,
+                         .node_count = shape.nodes,
+                         .replicas = shape.replicas,
+                         .stripe_count = shape.stripes,
+                         .node_segment_bytes = shape.node_bytes};
   return dsm_cluster_create(&options, out, fault);
 }
 
@@ -104,7 +107,7 @@ static void test_creation_without_memory(void) {
     if (status == DSM_OK) {
       CHECK(calls > 3);
       dsm_cluster_unlink(shape.name);
-      dsm_cluster_drop(cluster);
+      dsm_cluster_unref(cluster);
     } else {
       CHECK_EQUAL(status, DSM_STORE_FULL);
       CHECK(fault.what != NULL);
@@ -131,7 +134,7 @@ static void test_attach_without_memory(void) {
     status = dsm_cluster_attach(shape.name, -1, &cluster, &fault);
     dsm_sim_refuse_after(UINT64_MAX);
     if (status == DSM_OK)
-      dsm_cluster_drop(cluster);
+      dsm_cluster_unref(cluster);
     else
       CHECK_EQUAL(status, DSM_STORE_FULL);
     dsm_sim_process_kill(pid);
@@ -165,7 +168,7 @@ static void attach_and_leave(void) {
   dsm_cluster *cluster = NULL;
   dsm_fault fault;
   CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &cluster, &fault), DSM_OK);
-  if (cluster) dsm_cluster_drop(cluster);
+  if (cluster) dsm_cluster_unref(cluster);
 }
 
 static void test_damaged_before_attach(void) {
@@ -183,6 +186,8 @@ static void test_damaged_before_attach(void) {
   control->magic ^= 1;
   attach_and_leave();
   memset(&control->config, 0, sizeof control->config);
+  attach_and_leave();
+  control->magic = 0;
   attach_and_leave();
   CHECK(memcmp(&whole.config, &control->config, sizeof whole.config) == 0);
   dsm_node_shm *node = dsm_space_node(owner.call.space, 1);
@@ -227,7 +232,7 @@ static void test_owner_dies(bool detached) {
   dsm_fault fault;
   int stopping;
   CHECK_EQUAL(dsm_cluster_attach(shape.name, 0, &node, &fault), DSM_OK);
-  dsm_cluster_hold(node);
+  dsm_cluster_ref(node);
   CHECK_EQUAL(dsm_service_start(node, 0, &stopping), DSM_OK);
   dsm_sim_process_kill(owner_pid);
   dsm_service_stop(node);
@@ -235,8 +240,8 @@ static void test_owner_dies(bool detached) {
   CHECK_EQUAL(dsm_sim_named_segments(), detached ? 1 + shape.nodes : 0);
   CHECK_EQUAL(dsm_load_relaxed_u32(&dsm_space_participant(&node->space, 0)->kind),
               DSM_PARTICIPANT_DEAD);
-  dsm_cluster_drop(node);
-  dsm_cluster_drop(node);
+  dsm_cluster_unref(node);
+  dsm_cluster_unref(node);
   check_usable();
   fixture_abandon(&owner);
   dsm_sim_stop();
@@ -276,12 +281,12 @@ static void test_owner_and_heir_die(void) {
     bool free_name = dsm_sim_named_segments() == 0;
     fixture next = {0};
     if (free_name) next = fixture_create(&shape);
-    dsm_cluster_hold(last);
+    dsm_cluster_ref(last);
     dsm_service_stop(last);
     CHECK_EQUAL(dsm_cluster_state_read(last), DSM_STATE_STOPPING);
     CHECK_EQUAL(dsm_sim_named_segments(), free_name ? 1 + shape.nodes : 0);
-    dsm_cluster_drop(last);
-    dsm_cluster_drop(last);
+    dsm_cluster_unref(last);
+    dsm_cluster_unref(last);
     if (free_name) fixture_close(&next, true);
     check_usable();
     fixture_abandon(&owner);
@@ -315,7 +320,7 @@ static void test_node_is_started_again(void) {
   dsm_sim_process_kill(pid);
   CHECK_EQUAL(dsm_cluster_attach(shape.name, 1, &second, &fault), DSM_OK);
   CHECK_EQUAL(dsm_pin_count(&second->space, second->space.participant), 0);
-  dsm_cluster_drop(second);
+  dsm_cluster_unref(second);
   dsm_sim_process_run(owner_pid);
   CHECK_EQUAL(fixture_limbo_pages(&owner), 0);
   fixture_check_clean(&owner);

@@ -4,7 +4,7 @@
 #include <string.h>
 
 #include "../../csrc/node/event.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"

@@ -8,7 +8,7 @@
 
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/node/registry.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "story.h"
 
@@ -19,7 +19,7 @@ static unsigned refusals;
 /* Uses up every free page with values in a region of their own, so that the next page must come
  * from the kernel. Returns how many keys that took. */
 static uint64_t load_ballast(fixture *ballast) {
-  dsm_region_settings settings = {ballast->replicas, 1}, actual;
+  dsm_region_settings settings = {.replicas = ballast->replicas, .allow_pickle = 1}, actual;
   CHECK_EQUAL(
       dsm_region_open(&ballast->call, "ballast", 7, &settings, true, &ballast->region, &actual),
       DSM_OK);

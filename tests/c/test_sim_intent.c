@@ -1,10 +1,10 @@
 /* Intents: what a log shows before it is committed, what a recovery carries out, and the damage it
- * refuses. The words are those of a sub that nobody uses.
+ * refuses. The words are those of a copy that nobody uses.
  */
 #include <string.h>
 
 #include "../../csrc/mem/intent.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"
@@ -16,7 +16,7 @@ enum { WORDS = 5, NODE = 1, SEGMENT = NODE + 1, SALT = 0 };
 static fixture self;
 
 static dsm_atomic_u64 *word(unsigned index) {
-  return &dsm_space_sub(self.call.space, NODE, 0)->reserved_words[index];
+  return &dsm_space_stripe_copy(self.call.space, NODE, 0)->reserved_words[index];
 }
 
 static dsm_log make_log(void) {
@@ -64,7 +64,7 @@ static void commit_five(void *context) {
 }
 
 static dsm_status recover(void) {
-  return dsm_intent_recover(&self.call, dsm_space_intent(self.call.space, 0), SALT);
+  return dsm_intent_replay(&self.call, dsm_space_intent(self.call.space, 0), SALT);
 }
 
 static void recover_action(void *context) {
@@ -127,7 +127,7 @@ static void test_every_flipped_bit_is_refused(void) {
 
 static void test_another_records_intent_is_refused(void) {
   dsm_intent_shm *intent = armed_intent();
-  CHECK_EQUAL(dsm_intent_recover(&self.call, intent, SALT + 1), DSM_CORRUPT);
+  CHECK_EQUAL(dsm_intent_replay(&self.call, intent, SALT + 1), DSM_CORRUPT);
   CHECK_EQUAL(recover(), DSM_OK);
   CHECK_EQUAL(all_equal(900), WORDS);
 }
@@ -165,12 +165,12 @@ static void test_targets_are_bounded(void) {
       dsm_locator_make(0, space->layout.intents + 8),
       dsm_locator_make(0, space->layout.pins),
       dsm_locator_make(SEGMENT, space->layout.node_bytes),
-      dsm_locator_make(SEGMENT, space->layout.subs + 4),
+      dsm_locator_make(SEGMENT, space->layout.stripe_copies + 4),
       dsm_locator_make(SEGMENT, 0),
       dsm_locator_make(SEGMENT, offsetof(dsm_node_shm, arena) + 4),
-      dsm_locator_make(space->node_count + 1, space->layout.subs),
+      dsm_locator_make(space->node_count + 1, space->layout.stripe_copies),
       dsm_locator_make(space->node_count + 1, offsetof(dsm_node_shm, arena)),
-      dsm_locator_make(255, space->layout.subs),
+      dsm_locator_make(255, space->layout.stripe_copies),
   };
   for (unsigned i = 0; i < sizeof targets / sizeof *targets; i++) {
     aim at = {.target = targets[i]};

@@ -2,8 +2,8 @@
 #include <string.h>
 
 #include "../../csrc/mem/lock.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/stripe.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/stripe.h"
 #include "check_main.h"
 #include "fixture.h"
 

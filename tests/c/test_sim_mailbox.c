@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "../../csrc/mem/mailbox.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"
@@ -11,13 +11,27 @@
 enum { QUEUE_MAX = 4096, NODES = 4 };
 
 static dsm_mailboxes_shm *boxes;
+
+/* The end of sender 0, for two nodes, that knows of so many changes. */
+static dsm_mailbox_end *sender_end(uint32_t changes) {
+  static dsm_mailbox_end end;
+  end = (dsm_mailbox_end){.all = boxes, .nodes = 2, .sender = 0, .node = -1, .changes = changes};
+  return &end;
+}
+
+static dsm_mailbox_end *node_end(int node) {
+  static dsm_mailbox_end end;
+  end = (dsm_mailbox_end){.all = boxes, .sender = -1, .node = node, .incarnation = 1};
+  return &end;
+}
 static uint8_t payload[DSM_MAILBOX_RECORD_BYTES_MAX];
 
 static void begin(void) {
-  size_t bytes = offsetof(dsm_mailboxes_shm, nodes) + NODES * sizeof(dsm_mailbox_shm);
+  size_t bytes = offsetof(dsm_mailboxes_shm, boxes) + 2 * sizeof boxes->boxes[0];
   dsm_sim_start(31);
   if (!boxes) boxes = aligned_alloc(64, bytes);
   memset(boxes, 0, bytes);
+  for (uint32_t node = 0; node < NODES; node++) dsm_mailbox_open(boxes, 0, node, 1ull << 32 | 1);
 }
 
 static dsm_status append(dsm_ring_shm *ring, uint64_t serial, uint32_t bytes) {
@@ -48,7 +62,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
   static uint32_t queue[QUEUE_MAX];
   uint64_t random = 5, first = 0, next = 0;
   begin();
-  dsm_ring_shm *ring = &boxes->nodes[3].to_node;
+  dsm_ring_shm *ring = &boxes->boxes[0][3].to_node;
   dsm_record_shm record;
   unsigned refused = 0;
   for (unsigned step = 0; step < 60000; step++) {
@@ -75,7 +89,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
 
 static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(void) {
   begin();
-  dsm_ring_shm *ring = &boxes->nodes[0].to_owner;
+  dsm_ring_shm *ring = &boxes->boxes[0][0].to_sender;
   dsm_record_shm record;
   for (unsigned i = 0; i < 50; i++) {
     CHECK_EQUAL(append(ring, i, DSM_MAILBOX_RECORD_BYTES_MAX - 24), DSM_OK);
@@ -93,8 +107,8 @@ static void test_damage_is_told(void) {
   unsigned told = 0;
   begin();
   for (unsigned round = 0; round < 3000; round++) {
-    dsm_ring_shm *ring = &boxes->nodes[1].to_node;
-    dsm_mailbox_reset(&boxes->nodes[1]);
+    dsm_ring_shm *ring = &boxes->boxes[0][1].to_node;
+    dsm_mailbox_open(boxes, 0, 1, 1ull << 32 | (2 + round));
     dsm_record_shm record;
     for (uint64_t i = 0; i < 4; i++) CHECK_EQUAL(append(ring, i, 16 + 24 * (uint32_t)i), DSM_OK);
     uint64_t used = dsm_ring_tail(ring);
@@ -124,7 +138,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
   unsigned deaths = 0;
   for (unsigned at = 1; left; at++) {
     begin();
-    dsm_ring_shm *ring = &boxes->nodes[2].to_owner;
+    dsm_ring_shm *ring = &boxes->boxes[0][2].to_sender;
     dsm_record_shm record;
     CHECK_EQUAL(append(ring, 1, 20000), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -134,7 +148,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
     dsm_status status;
     while ((status = take(ring, &record)) == DSM_OK) CHECK_EQUAL(record.serial, expected++);
     CHECK_EQUAL(status, DSM_NOT_FOUND);
-    dsm_mailbox_reset(&boxes->nodes[2]);
+    dsm_mailbox_open(boxes, 0, 2, 1ull << 32 | 2);
     CHECK(!dsm_ring_news(ring));
     CHECK_EQUAL(append(ring, 5, 64), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -144,7 +158,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
 
 static void test_a_task_is_begun_or_taken_back_but_not_both(void) {
   begin();
-  dsm_mailbox_shm *box = &boxes->nodes[0];
+  dsm_mailbox_shm *box = &boxes->boxes[0][0];
   dsm_store_release_u64(&box->claims[9], 41);
   CHECK(!dsm_mailbox_claim(box, 9, 40, 1));
   CHECK(dsm_mailbox_claim(box, 9, 41, 5));
@@ -159,35 +173,37 @@ static void test_a_task_is_begun_or_taken_back_but_not_both(void) {
 static void test_the_listener_on_duty_is_woken(void) {
   begin();
   uint32_t spin_ns = 0;
-  dsm_doorbell_shm *bell = &boxes->bell;
-  CHECK(!dsm_mailbox_wait(boxes, 2, -1, 0, DSM_LISTENER_FIRST, &spin_ns, 1000));
-  dsm_doorbell_ring(bell); /* nobody sleeps: nothing to do */
-  CHECK_EQUAL(dsm_load_relaxed_u32(&bell->rung[0]), 0);
-  dsm_doorbell_lead(bell);
-  dsm_doorbell_leave(boxes, 2, 0);
-  CHECK_EQUAL(append(&boxes->nodes[1].to_owner, 3, 16), DSM_OK);
-  dsm_doorbell_ring(bell);
-  dsm_doorbell_ring(bell);
-  CHECK_EQUAL(dsm_load_relaxed_u32(&bell->rung[0]), 0);
-  CHECK_EQUAL(dsm_load_relaxed_u32(&bell->rung[1]), 1);
-  CHECK(dsm_mailbox_wait(boxes, 2, -1, 0, DSM_LISTENER_SECOND, &spin_ns, 1000));
-  dsm_doorbell_lead(bell); /* what is there belongs to the first listener now */
-  CHECK(!dsm_mailbox_wait(boxes, 2, -1, 0, DSM_LISTENER_SECOND, &spin_ns, 1000));
-  dsm_doorbell_leave(boxes, 2, 0); /* … and to the second again */
-  CHECK_EQUAL(dsm_load_relaxed_u32(&bell->rung[1]), 2);
+  dsm_wakeup_shm *wakeup = &boxes->wakeups[0];
+  CHECK(!dsm_mailbox_wait(sender_end(0), DSM_LISTENER_FIRST, &spin_ns, 1000));
+  dsm_wakeup_signal(wakeup); /* nobody sleeps: nothing to do */
+  CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
+  dsm_wakeup_lead(wakeup);
+  dsm_wakeup_leave(sender_end(0));
+  CHECK_EQUAL(append(&boxes->boxes[0][1].to_sender, 3, 16), DSM_OK);
+  dsm_wakeup_signal(wakeup);
+  dsm_wakeup_signal(wakeup);
+  CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
+  CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[1]), 1);
+  CHECK(dsm_mailbox_wait(sender_end(0), DSM_LISTENER_SECOND, &spin_ns, 1000));
+  dsm_wakeup_lead(wakeup); /* what is there belongs to the first listener, who leaves it there */
+  uint64_t led_ns = dsm_os_monotonic_ns();
+  CHECK(dsm_mailbox_wait(sender_end(0), DSM_LISTENER_SECOND, &spin_ns, 1000));
+  CHECK(dsm_os_monotonic_ns() - led_ns >= 1000000);
+  dsm_wakeup_leave(sender_end(0)); /* … and to the second again */
+  CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[1]), 2);
   dsm_record_shm record;
-  CHECK_EQUAL(take(&boxes->nodes[1].to_owner, &record), DSM_OK);
-  CHECK(!dsm_mailbox_news(boxes, 2, -1, 0));
-  dsm_doorbell_tell_death(bell);
-  CHECK(dsm_mailbox_news(boxes, 2, -1, 0));
-  CHECK(!dsm_mailbox_news(boxes, 2, -1, 1));
+  CHECK_EQUAL(take(&boxes->boxes[0][1].to_sender, &record), DSM_OK);
+  CHECK(!dsm_mailbox_news(sender_end(0)));
+  dsm_mailboxes_tell(boxes);
+  CHECK(dsm_mailbox_news(sender_end(0)));
+  CHECK(!dsm_mailbox_news(sender_end(1)));
 }
 
 /* A task comes after *ns of the node's sleep, and the kernel takes long to wake the node. */
 static void send_and_wake_late(void *ns) {
   dsm_sim_clock_advance(*(uint64_t *)ns);
-  CHECK_EQUAL(append(&boxes->nodes[1].to_node, 9, 16), DSM_OK);
-  dsm_doorbell_ring(&boxes->nodes[1].bell);
+  CHECK_EQUAL(append(&boxes->boxes[0][1].to_node, 9, 16), DSM_OK);
+  dsm_wakeup_signal(&boxes->workers[1].wakeup);
   dsm_sim_clock_advance(400000);
 }
 
@@ -195,8 +211,8 @@ static void send_and_wake_late(void *ns) {
 static uint32_t patience_after(uint64_t ns, uint32_t spin_ns) {
   dsm_record_shm record;
   dsm_sim_while_waiting(send_and_wake_late, &ns);
-  CHECK(dsm_mailbox_wait(boxes, 2, 1, 0, DSM_LISTENER_FIRST, &spin_ns, 50000));
-  CHECK_EQUAL(take(&boxes->nodes[1].to_node, &record), DSM_OK);
+  CHECK(dsm_mailbox_wait(node_end(1), DSM_LISTENER_FIRST, &spin_ns, 50000));
+  CHECK_EQUAL(take(&boxes->boxes[0][1].to_node, &record), DSM_OK);
   return spin_ns;
 }
 
@@ -213,7 +229,7 @@ static void test_patience_is_for_what_comes_soon(void) {
 /* When the sleep began, and what came then. */
 static void note_and_send(void *began_ns) {
   *(uint64_t *)began_ns = dsm_os_monotonic_ns();
-  CHECK_EQUAL(append(&boxes->nodes[1].to_node, 9, 16), DSM_OK);
+  CHECK_EQUAL(append(&boxes->boxes[0][1].to_node, 9, 16), DSM_OK);
 }
 
 /* Ns that the listener at `node` spun before it slept, if it slept; it had patience for 64,000. */
@@ -222,8 +238,8 @@ static uint64_t spun(int node, dsm_listener listener) {
   uint32_t spin_ns = 64000;
   uint64_t start = dsm_os_monotonic_ns(), slept = 0;
   dsm_sim_while_waiting(note_and_send, &slept);
-  dsm_mailbox_wait(boxes, 2, node, 0, listener, &spin_ns, 50000);
-  while (take(&boxes->nodes[1].to_node, &record) == DSM_OK) {
+  dsm_mailbox_wait(node < 0 ? sender_end(0) : node_end(node), listener, &spin_ns, 50000);
+  while (take(&boxes->boxes[0][1].to_node, &record) == DSM_OK) {
   }
   return slept - start;
 }
@@ -232,8 +248,8 @@ static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
   begin();
   CHECK(spun(1, DSM_LISTENER_FIRST) >= 64000);
   dsm_sim_processor_set(5);
-  dsm_doorbell_ring(&boxes->nodes[1].bell);
-  dsm_doorbell_ring(&boxes->bell);
+  dsm_wakeup_signal(&boxes->workers[1].wakeup);
+  dsm_wakeup_signal(&boxes->wakeups[0]);
   dsm_sim_processor_set(6);
   CHECK(spun(1, DSM_LISTENER_FIRST) >= 64000);
   CHECK(spun(-1, DSM_LISTENER_FIRST) >= 64000);
@@ -253,7 +269,42 @@ static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
   CHECK(dsm_os_processor() != 5);
 }
 
+/* Two senders and two processes of a node: nobody reads what is not of its session. */
+static void test_a_session_ends_with_either_process(void) {
+  begin();
+  dsm_record_shm record;
+  dsm_ring_shm *first = &boxes->boxes[0][1].to_node, *second = &boxes->boxes[1][1].to_node;
+  dsm_mailbox_open(boxes, 1, 1, 5ull << 32 | 1);
+  CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
+  CHECK_EQUAL(append(first, 1, 16), DSM_OK);
+  CHECK_EQUAL(append(second, 2, 16), DSM_OK);
+  CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), 0); /* in turn */
+  CHECK_EQUAL(dsm_mailbox_sender(node_end(1), 0), 1);
+  CHECK_EQUAL(dsm_mailbox_sender(node_end(1), 1), 0);
+  dsm_mailbox_end next = *node_end(1); /* the node's next process finds nothing of its own yet */
+  next.incarnation = 2;
+  CHECK(!dsm_mailbox_news(&next));
+  dsm_mailbox_open(boxes, 0, 1, 1ull << 32 | 2);
+  CHECK(!dsm_mailbox_news(&next));
+  CHECK_EQUAL(append(first, 3, 16), DSM_OK);
+  CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
+  CHECK(dsm_mailbox_heard(boxes, 0, 1, 1ull << 32 | 2));
+  /* Sender 1 is gone, and another has its slot: what the first had queued does not begin. */
+  dsm_store_release_u64(&boxes->boxes[1][1].claims[7], 2);
+  dsm_mailboxes_forget(boxes, 1);
+  CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
+  CHECK(!dsm_mailbox_heard(boxes, 1, 1, 5ull << 32 | 1));
+  dsm_mailbox_open(boxes, 1, 1, 6ull << 32 | 1);
+  CHECK_EQUAL(append(second, 4, 16), DSM_OK);
+  CHECK_EQUAL(take(second, &record), DSM_OK);
+  CHECK_EQUAL(record.serial, 2);
+  CHECK(!dsm_mailbox_claim(&boxes->boxes[1][1], 7, 2, 1));
+  CHECK_EQUAL(take(second, &record), DSM_OK);
+  CHECK_EQUAL(record.serial, 4);
+}
+
 int main(void) {
+  test_a_session_ends_with_either_process();
   test_random_runs_equal_a_naive_queue();
   test_records_have_a_largest_size_that_fits_wherever_the_ring_stands();
   test_damage_is_told();

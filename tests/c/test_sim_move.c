@@ -7,9 +7,9 @@
 #include <string.h>
 
 #include "../../csrc/node/registry.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/move.h"
-#include "../../csrc/store/route.h"
+#include "../../csrc/object/move.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/route.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -39,7 +39,7 @@ static void end(fixture *owner) {
 
 static fixture single_of(const fixture *self) {
   fixture single = *self;
-  dsm_region_settings settings = {1, 1}, actual;
+  dsm_region_settings settings = {.replicas = 1, .allow_pickle = 1}, actual;
   single.replicas = 1;
   CHECK_EQUAL(dsm_region_open(&single.call, "single", 6, &settings, true, &single.region, &actual),
               DSM_OK);

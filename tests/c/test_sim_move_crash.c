@@ -11,9 +11,9 @@
 #include <string.h>
 
 #include "../../csrc/node/registry.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/move.h"
-#include "../../csrc/store/route.h"
+#include "../../csrc/object/move.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/route.h"
 #include "check_main.h"
 #include "crash_story.h"
 #include "leaks_ignored.h"
@@ -52,7 +52,7 @@ typedef struct trial {
 
 static fixture single_of(const fixture *self) {
   fixture single = *self;
-  dsm_region_settings settings = {1, 1}, actual;
+  dsm_region_settings settings = {.replicas = 1, .allow_pickle = 1}, actual;
   single.replicas = 1;
   fixture_require(dsm_region_open(&single.call, "single", 6, &settings, true, &single.region,
                                   &actual) == DSM_OK,
@@ -146,7 +146,7 @@ static void judge(crash_story *story, fixture *by, bool rescued) {
   move_to(by, self->target, self->replicas, false);
   judge_keys(by);
   fixture_check_clean(by);
-  fixture_require(dsm_strays_read(by->call.space, 0) == 0, "nothing is left behind");
+  fixture_require(dsm_leftovers_read(by->call.space, 0) == 0, "nothing is left behind");
   for (uint32_t node = 0; node < NODES; node++) {
     uint32_t place = 0;
     while (place < self->replicas && self->target[place] != node) place++;

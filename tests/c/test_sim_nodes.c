@@ -1,22 +1,25 @@
 /* Nodes that come and go, in the simulated system: ids, builds and epochs; processes that are
  * behind and catch up by reading, writing and scanning; a stopped one; a killed adder and remover
  * at every planned crash point; a node whose segment is lost.
+ * Longer than 400 lines: a node's life is one story.
  */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/node/birth.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/move.h"
-#include "../../csrc/store/route.h"
-#include "../../csrc/store/route_restore.h"
-#include "../../csrc/store/scan.h"
-#include "../../csrc/store/snapshot.h"
+#include "../../csrc/base/crash.h"
+#include "../../csrc/node/node_lifecycle.h"
+#include "../../csrc/object/move.h"
+#include "../../csrc/object/scan.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/route.h"
+#include "../../csrc/stripe/route_restore.h"
+#include "../../csrc/transaction/read_set.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "fixture.h"
 #include "leaks_ignored.h"
+#include "../../csrc/object/stripe_lock.h"
 
 #define CLUSTER "ctest-nodes"
 #define KEYS 40u
@@ -112,7 +115,7 @@ static void an_id_is_used_again(void) {
   dsm_sim_process_run(owner_pid);
   uint64_t epoch = dsm_load_relaxed_u64(&dsm_space_control(owner.call.space)->epoch);
   CHECK_EQUAL(add(&owner), 2);
-  CHECK_EQUAL(entry_of(&owner, 2).build, 1);
+  CHECK_EQUAL(entry_of(&owner, 2).segment_number, 1);
   CHECK(dsm_load_relaxed_u64(&dsm_space_control(owner.call.space)->epoch) == epoch + 1);
   move_all(&owner, (const uint8_t[]){2}, 1);
   dsm_sim_process_run(reader_pid);
@@ -121,7 +124,7 @@ static void an_id_is_used_again(void) {
   dsm_sight sight;
   uint64_t present;
   fixture_key_make(&reader, &key, 0); /* 9,000 bytes: it can be pinned */
-  CHECK_EQUAL(dsm_snapshot_look(&reader.call, &key.key, &sight), DSM_OK);
+  CHECK_EQUAL(dsm_read_set_look(&reader.call, &key.key, &sight), DSM_OK);
   dsm_read pinned;
   CHECK_EQUAL(dsm_read_begin(&reader.call, &key.key, &pinned), DSM_OK);
   CHECK_EQUAL(dsm_read_pin(&reader.call, &pinned), DSM_OK);
@@ -133,13 +136,13 @@ static void an_id_is_used_again(void) {
   remove_node(&owner, 2);
   CHECK_EQUAL(entry_of(&owner, 2).state, DSM_NODE_FREE);
   CHECK_EQUAL(add(&owner), 2);
-  CHECK_EQUAL(entry_of(&owner, 2).build, 2);
+  CHECK_EQUAL(entry_of(&owner, 2).segment_number, 2);
   move_all(&owner, (const uint8_t[]){2}, 1);
 
   /* By reading, by comparing, by scanning: nothing of the old build is believed, and what was
    * pinned there is still what it was. */
   dsm_sim_process_run(reader_pid);
-  CHECK_EQUAL(dsm_snapshot_again(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
+  CHECK_EQUAL(dsm_read_set_again(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
   CHECK(item_equal(fixture_get(&reader, 0), (item){ITEM_VALUE, 9000, 500}));
   expect_keys(&reader, 1);
   CHECK_EQUAL(scan(&reader), KEYS);
@@ -314,6 +317,41 @@ static void change_membership(void *context) {
   dsm_node_remove(&self->victim->call, 2);
 }
 
+static fixture *latecomer;
+static uint32_t latecomer_pid;
+
+static void follow_meanwhile(const char *point) {
+  if (!latecomer || strcmp(point, "create.header") != 0) return;
+  uint32_t maker_pid = dsm_sim_process_pid();
+  dsm_sim_process_run(latecomer_pid);
+  CHECK_EQUAL(dsm_nodes_follow(&latecomer->call), DSM_OK);
+  CHECK_EQUAL(latecomer->call.space->segment_numbers[2], 1); /* from the maker, who still has it */
+  latecomer = NULL;
+  dsm_sim_process_run(maker_pid);
+}
+
+/* Who maps a node while it gets another segment does not take the half-made one for a damaged one
+ * of the build before, and write its header anew. */
+static void a_half_made_segment_is_left_alone(void) {
+  fixture owner = begin(2, 1);
+  uint32_t owner_pid = dsm_sim_process_pid();
+  dsm_os_segment old;
+  latecomer_pid = run_new();
+  fixture reader = fixture_attach(CLUSTER);
+  latecomer = &reader;
+  dsm_sim_process_run(owner_pid);
+  CHECK_EQUAL(add(&owner), 2);
+  dsm_crash_hook = follow_meanwhile;
+  CHECK_EQUAL(dsm_node_replace(&owner.call, 2, &old), DSM_OK);
+  dsm_crash_hook = NULL;
+  dsm_sim_process_run(latecomer_pid);
+  CHECK_EQUAL(dsm_nodes_follow(&reader.call), DSM_OK);
+  CHECK_EQUAL(reader.call.space->segment_numbers[2], 2);
+  fixture_close(&reader, false);
+  dsm_sim_process_run(owner_pid);
+  end(&owner);
+}
+
 /* Whatever instant who adds or removes is killed at, the survivor goes on to the same end. */
 static bool killed_at(bool removes, unsigned at) {
   fixture owner = begin(3, 1);
@@ -360,6 +398,7 @@ int main(void) {
   what_is_refused();
   a_stopped_mover_blocks_its_stripe_alone();
   a_lost_node_is_left_out();
+  a_half_made_segment_is_left_alone();
   killed_anywhere(false);
   killed_anywhere(true);
   return check_result("sim_nodes");

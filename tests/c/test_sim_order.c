@@ -9,8 +9,8 @@
 #include <string.h>
 
 #include "../../csrc/base/crash.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/table.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/table.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -65,7 +65,7 @@ static void look(void) {
     replica *of = &replicas[i];
     CHECK_EQUAL(dsm_table_find(&self.call, route.nodes[i], stripe, &name.key, &of->old), DSM_OK);
     fixture_require(of->old.offset != 0, "the key is there");
-    of->gen = &dsm_space_sub(space, route.nodes[i], stripe)->gen;
+    of->gen = &dsm_space_stripe_copy(space, route.nodes[i], stripe)->gen;
     of->gen_before = dsm_load_relaxed_u64(of->gen);
     of->old_version = &dsm_object_at(space, route.nodes[i], of->old.offset)->version;
   }

@@ -5,7 +5,7 @@
 
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/mem/pin.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "fixture.h"
 

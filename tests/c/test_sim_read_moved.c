@@ -5,8 +5,8 @@
 #include <string.h>
 
 #include "../../csrc/base/crash.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/move.h"
+#include "../../csrc/object/move.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "fixture.h"
 

@@ -5,8 +5,8 @@
 #include <string.h>
 
 #include "../../csrc/node/registry.h"
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/scan.h"
+#include "../../csrc/object/scan.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -16,7 +16,7 @@ static fixture self;
 
 static dsm_status open_named(const char *name, uint32_t replicas, bool match, uint32_t *region,
                              dsm_region_settings *actual) {
-  dsm_region_settings settings = {replicas, 1};
+  dsm_region_settings settings = {.replicas = replicas, .allow_pickle = 1};
   return dsm_region_open(&self.call, name, (uint32_t)strlen(name), &settings, match, region,
                          actual);
 }
@@ -38,7 +38,7 @@ static void test_settings(void) {
   CHECK(dsm_region_name(self.call.space, region, name, &name_bytes));
   CHECK(name_bytes == 6 && memcmp(name, "prices", 6) == 0);
   CHECK(!dsm_region_name(self.call.space, region + 1, name, &name_bytes));
-  CHECK(!dsm_region_name(self.call.space, DSM_REGIONS_MAX, name, &name_bytes));
+  CHECK(!dsm_region_name(self.call.space, UINT32_MAX, name, &name_bytes));
 }
 
 static void test_names_and_numbers_are_limited(void) {
@@ -52,7 +52,7 @@ static void test_names_and_numbers_are_limited(void) {
   CHECK_EQUAL(open_named(name, 2, true, &region, &actual), DSM_OK);
   CHECK_EQUAL(open_named("", 2, true, &region, &actual), DSM_USAGE);
   uint32_t opened = region + 1;
-  for (; opened < DSM_REGIONS_MAX; opened++) {
+  for (; opened < self.call.space->layout.region_max; opened++) {
     snprintf(name, sizeof name, "region %u", opened);
     CHECK_EQUAL(open_named(name, 2, true, &region, &actual), DSM_OK);
     CHECK_EQUAL(region, opened);

@@ -3,10 +3,11 @@
  */
 #include <stdlib.h>
 
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/stripe.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/stripe.h"
 #include "check_main.h"
 #include "fixture.h"
+#include "../../csrc/object/stripe_lock.h"
 
 enum { OUT_MAX = 3000, NODE = 0, STRIPE = 1 };
 
@@ -17,26 +18,26 @@ static uint64_t out[OUT_MAX];
 static uint64_t bytes_of_out[OUT_MAX];
 static unsigned out_count;
 
-/* The list of a slab and the mask of an extent against counting grain by grain. */
+/* The list of a slab and the mask of an extent against counting unit by unit. */
 static void test_bits(uint64_t random, unsigned rounds) {
   for (unsigned round = 0; round < rounds; round++) {
     uint64_t bits = random_below(&random, 1ull << 62);
     if (round % 2) bits &= random_below(&random, 1ull << 62);
     unsigned longest = 0, run = 0, fit = 0;
-    for (unsigned grain = 0; grain < DSM_SLAB_GRAINS; grain++) {
+    for (unsigned grain = 0; grain < DSM_SLAB_UNITS; grain++) {
       run = bits >> grain & 1 ? 0 : run + 1;
       if (run > longest) longest = run;
     }
     while (fit + 1 < DSM_FIT_COUNT && 2u << fit <= longest) fit++;
-    bool listed = longest > 0 && longest < DSM_SLAB_GRAINS;
+    bool listed = longest > 0 && longest < DSM_SLAB_UNITS;
     CHECK_EQUAL(dsm_slab_fit(bits), listed ? fit : DSM_FIT_COUNT);
   }
   for (uint64_t bytes = 1; bytes <= DSM_SMALL_BYTES_MAX; bytes++) {
-    uint64_t count = (bytes + DSM_GRAIN_BYTES - 1) / DSM_GRAIN_BYTES;
-    uint64_t first = DSM_SLAB_GRAINS - count;
-    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + first * DSM_GRAIN_BYTES, bytes),
+    uint64_t count = (bytes + DSM_ALLOC_UNIT_BYTES - 1) / DSM_ALLOC_UNIT_BYTES;
+    uint64_t first = DSM_SLAB_UNITS - count;
+    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + first * DSM_ALLOC_UNIT_BYTES, bytes),
                 ((1ull << count) - 1) << first);
-    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + (first + 1) * DSM_GRAIN_BYTES, bytes), 0);
+    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + (first + 1) * DSM_ALLOC_UNIT_BYTES, bytes), 0);
   }
   CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + 8, 16), 0);
   CHECK_EQUAL(dsm_slab_mask(0, 16), 0);
@@ -59,7 +60,7 @@ static void take(uint64_t bytes) {
   uint64_t offset = dsm_slab_take(&log, NODE, STRIPE, bytes, slab);
   dsm_slab_finish(&log, NODE, STRIPE);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_OK);
-  CHECK(offset != 0 && offset % DSM_GRAIN_BYTES == 0);
+  CHECK(offset != 0 && offset % DSM_ALLOC_UNIT_BYTES == 0);
   for (unsigned i = 0; i < out_count; i++)
     CHECK(offset + bytes <= out[i] || out[i] + bytes_of_out[i] <= offset);
   /* Live, to the last byte. */
@@ -80,7 +81,7 @@ static void give(unsigned i) {
   CHECK_EQUAL(dsm_log_commit(&log), DSM_OK);
   out[i] = out[--out_count];
   bytes_of_out[i] = bytes_of_out[out_count];
-  CHECK_EQUAL(dsm_stripe_settle(&self.call, STRIPE, NODE), DSM_OK);
+  CHECK_EQUAL(dsm_stripe_release_reserved(&self.call, STRIPE, NODE), DSM_OK);
 }
 
 static void test_random(uint64_t random, unsigned steps, uint64_t bytes_max, unsigned target) {

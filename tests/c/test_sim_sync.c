@@ -1,18 +1,20 @@
 /* Synchronisation objects whose users are killed at every planned point, in the simulated system.
  *
- * Each story × point of the victim × who buries it (the registry, as the service thread does, or a
- * waiter after a slice), and then × every point at which the one who buries is killed as well, so
+ * Each story × point of the victim × who reaps it (the registry, as the service thread does, or a
+ * waiter after a slice), and then × every point at which the one who reaps is killed as well, so
  * that a third one finishes. Then: making a record, limits, damage, slots that are taken anew.
  */
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/mem/sync_event.h"
-#include "../../csrc/mem/sync_lock.h"
-#include "../../csrc/mem/sync_queue.h"
-#include "../../csrc/mem/sync_semaphore.h"
 #include "../../csrc/node/registry.h"
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
+#include "../../csrc/sync/sync_block.h"
+#include "../../csrc/sync/sync_event.h"
+#include "../../csrc/sync/sync_lock.h"
+#include "../../csrc/sync/sync_names.h"
+#include "../../csrc/sync/sync_queue.h"
+#include "../../csrc/sync/sync_semaphore.h"
 #include "check_main.h"
 #include "crash_hook.h"
 #include "crash_story.h"
@@ -69,7 +71,7 @@ typedef struct aftermath {
   const char *last; /* the victim's point, NULL if it had finished */
 } aftermath;
 
-/* The one who buries dies at its n-th point; the second goes on. */
+/* The one who reaps dies at its n-th point; the second goes on. */
 static bool try_second_death(void *context, unsigned at) {
   const aftermath *self = context;
   size_t length = strlen(fixture_story);
@@ -145,27 +147,88 @@ static dsm_status open_numbered(fixture *by, uint32_t number, uint64_t heap, dsm
   return dsm_sync_open(&by->call, &request, out);
 }
 
-static void test_limits(void) {
+#define NAMES 3000u
+
+static void test_many_names(void) {
   begin(9);
   dsm_sync sync;
   dsm_sim_process_run(world.owner_pid);
-  CHECK_EQUAL(open_numbered(&world.owner, 0, DSM_SYNC_HEAP_BYTES + 1ull, &sync), DSM_TOO_MANY);
+  uint64_t heap = world.owner.call.space->layout.sync_heap_bytes;
+  CHECK_EQUAL(open_numbered(&world.owner, 0, heap + 1, &sync), DSM_TOO_MANY);
   dsm_sim_refuse_after(0);
   CHECK_EQUAL(open_numbered(&world.owner, 0, 8, &sync), DSM_STORE_FULL);
   dsm_sim_refuse_after(UINT64_MAX);
-  for (uint32_t i = 0; i < DSM_SYNCS_MAX; i++) {
+  for (uint32_t i = 0; i < NAMES; i++) {
     CHECK_EQUAL(open_numbered(&world.owner, i, 8, &sync), DSM_OK);
     CHECK_EQUAL(sync.index, i);
     for (uint32_t byte = 0; byte < 8; byte++) CHECK_EQUAL(sync.heap[byte], 0);
     sync.heap[0] = 1; /* shares of the heap do not overlap */
   }
-  CHECK_EQUAL(open_numbered(&world.owner, DSM_SYNCS_MAX, 8, &sync), DSM_TOO_MANY);
   CHECK_EQUAL(open_numbered(&world.owner, 5, 8, &sync), DSM_OK);
   CHECK_EQUAL(sync.index, 5);
   sync.record->heap_offset ^= 1ull << 40;
   CHECK_EQUAL(open_numbered(&world.owner, 5, 8, &sync), DSM_CORRUPT);
   CHECK_EQUAL(open_numbered(&world.owner, 4, 8, &sync), DSM_OK);
   end();
+}
+
+static dsm_status open_queue(fixture *by, const char *name, uint64_t maxsize, dsm_sync *out) {
+  dsm_sync_request request = {.kind = DSM_SYNC_QUEUE, .name = name, .settings = {maxsize}};
+  request.name_bytes = (uint32_t)strlen(name);
+  return dsm_sync_open(&by->call, &request, out);
+}
+
+static void take_name(void *context) {
+  dsm_sync sync;
+  open_queue(&world.victim, context, 7, &sync);
+}
+
+static void give_name_back(void *context) {
+  dsm_sync_delete(&world.victim.call, context);
+}
+
+/* Whoever is killed while a name is given or given back: each name leads to one record, which is
+ * whole, and an item that was put is found by the name that it was put by. */
+static bool try_naming(void *context, unsigned at) {
+  bool deletes = *(bool *)context, more;
+  dsm_sync kept, unused, found, other;
+  dsm_sync_item item;
+  dsm_sim_process_run(world.owner_pid);
+  CHECK_EQUAL(open_queue(&world.owner, "kept", 0, &kept), DSM_OK);
+  CHECK_EQUAL(dsm_sync_queue_put(&world.owner.call, &kept, 6, "k", 1, &more), DSM_OK);
+  CHECK_EQUAL(open_queue(&world.owner, "unused", 0, &unused), DSM_OK);
+  dsm_sync_close(world.owner.call.space, kept.index);
+  if (!deletes) dsm_sync_close(world.owner.call.space, unused.index);
+  dsm_sim_process_run(world.victim_pid);
+  char name[] = "new";
+  bool left = deletes ? crash_jump(at, give_name_back, &unused) : crash_jump(at, take_name, name);
+  snprintf(fixture_story, sizeof fixture_story, "naming, point %u %s", at, crash_point_name());
+  dsm_sim_process_kill(world.victim_pid);
+  dsm_sim_process_run(world.first_pid);
+  fixture_retire_dead(&world.first);
+  CHECK_EQUAL(open_queue(&world.first, "new", 9, &found), DSM_OK);
+  CHECK_EQUAL(found.settings[0], 9); /* nobody has it: it is made as it is asked for */
+  CHECK_EQUAL(open_queue(&world.first, "unused", 0, &other), DSM_OK);
+  CHECK(other.index != found.index);
+  CHECK_EQUAL(dsm_sync_queue_put(&world.first.call, &found, 6, "x", 1, &more), DSM_OK);
+  CHECK_EQUAL(dsm_sync_queue_get(&world.first.call, &other, &item), DSM_RETRY);
+  CHECK_EQUAL(open_queue(&world.first, "kept", 0, &other), DSM_OK);
+  CHECK_EQUAL(other.index, kept.index);
+  CHECK_EQUAL(dsm_sync_queue_get(&world.first.call, &other, &item), DSM_OK);
+  CHECK_EQUAL(item.bytes[0], 'k');
+  uint32_t count;
+  CHECK_EQUAL(dsm_sync_count(&world.first.call, &count), DSM_OK);
+  CHECK(count <= 4);
+  return left;
+}
+
+static void test_naming(void) {
+  for (int deletes = 0; deletes < 2; deletes++) {
+    bool how = deletes;
+    begin(13);
+    CHECK(crash_each(1, 1, try_naming, &how) > 2);
+    end();
+  }
 }
 
 /* Every word of a queue, one flipped bit at a time: told as damage or without effect. */
@@ -183,7 +246,8 @@ static void test_damage(void) {
   uint32_t offsets[] = {256, 264, 272, 280, 320, 0, 0, 0};
   uint8_t *places[8];
   for (int i = 0; i < 5; i++) places[i] = (uint8_t *)sync.record + offsets[i];
-  for (int i = 5; i < 8; i++) places[i] = sync.heap + 256 + (uint64_t)(i - 5) * 8;
+  for (int i = 5; i < 8; i++) /* of the second item */
+    places[i] = dsm_sync_block(by->call.space, 1) + 256 + (uint64_t)(i - 5) * 8;
   for (int i = 0; i < 8; i++)
     for (int bit = 0; bit < 64; bit++) {
       dsm_sim_picture_restore(picture);
@@ -201,7 +265,7 @@ static void test_damage(void) {
 }
 
 /* A later process in the slot of a dead one inherits nothing, and loses nothing when the dead one
- * is buried late. */
+ * is reaped late. */
 static void test_slots_taken_anew(void) {
   begin(11);
   told = &sync_stories[0];
@@ -224,7 +288,7 @@ static void test_slots_taken_anew(void) {
   CHECK_EQUAL(dsm_sync_lock_try(&heir.call, &world.sync, 7, &died, &died_pid), DSM_OK);
   CHECK(died);
   dsm_sim_process_run(world.first_pid);
-  CHECK_EQUAL(dsm_sync_bury_all(&world.first.call, slot, before, true), DSM_OK);
+  CHECK_EQUAL(dsm_sync_reap_all(&world.first.call, slot, before, true), DSM_OK);
   CHECK_EQUAL(dsm_sync_lock_try(&world.first.call, &world.sync, 7, &died, &died_pid), DSM_RETRY);
   /* Who leaves in good order leaves nothing taken. */
   dsm_sim_process_run(pid);
@@ -268,6 +332,21 @@ static void test_counter(void) {
   end();
 }
 
+/* The dead one may have written an entry of the node table without raising its epoch. */
+static void test_naming_after_a_death(void) {
+  begin(14);
+  dsm_sync sync;
+  const dsm_atomic_u64 *epoch = &dsm_space_control(world.owner.call.space)->epoch;
+  dsm_sim_process_run(world.victim_pid);
+  CHECK_EQUAL(dsm_registry_take(&world.victim.call), DSM_OK);
+  dsm_sim_process_kill(world.victim_pid);
+  dsm_sim_process_run(world.owner_pid);
+  uint64_t before = dsm_load_relaxed_u64(epoch);
+  CHECK_EQUAL(open_numbered(&world.owner, 1, 0, &sync), DSM_OK);
+  CHECK_EQUAL(dsm_load_relaxed_u64(epoch), before + 1);
+  end();
+}
+
 int main(void) {
   sync_story_run_as = dsm_sim_process_run;
   for (unsigned i = 0; i < sync_story_count; i++)
@@ -277,11 +356,13 @@ int main(void) {
       try_story();
     }
   test_making();
-  test_limits();
+  test_many_names();
+  test_naming();
   test_damage();
   test_slots_taken_anew();
   test_stopped_inside();
   test_counter();
+  test_naming_after_a_death();
   CHECK(deaths > 100);
   CHECK(second_deaths > 300);
   printf("%u deaths, %u second deaths\n", deaths, second_deaths);

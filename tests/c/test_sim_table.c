@@ -4,10 +4,11 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/os/os_sim.h"
-#include "../../csrc/store/stripe.h"
+#include "os_sim.h"
+#include "../../csrc/stripe/stripe.h"
 #include "check_main.h"
 #include "fixture.h"
+#include "../../csrc/object/stripe_lock.h"
 
 enum { KEYS = 6000 };
 
@@ -78,7 +79,7 @@ static void test_a_damaged_table_word(void) {
   dsm_route route;
   CHECK_EQUAL(dsm_stripe_take(&self.call, 0, &route), DSM_OK);
   dsm_stripe_drop(&self.call, 0, &route);
-  dsm_atomic_u64 *word = &dsm_space_sub(self.call.space, route.nodes[0], 0)->table;
+  dsm_atomic_u64 *word = &dsm_space_stripe_copy(self.call.space, route.nodes[0], 0)->table;
   uint64_t sound = dsm_load_relaxed_u64(word);
   fixture_key key;
   dsm_read read;

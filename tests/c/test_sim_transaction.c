@@ -1,7 +1,7 @@
 /* Transactions of one process, in the simulated system: conflicts, a full store, tables that grow
  * within a commit. What a death leaves of them is test_sim_transaction_crash.c's.
  */
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "tale.h"
 

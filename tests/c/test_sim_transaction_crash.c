@@ -6,7 +6,7 @@
  * the survivors can commit through the same stripes and records. Without DSM_TEST_ROUNDS=all the
  * second deaths are thinned.
  */
-#include "../../csrc/os/os_sim.h"
+#include "os_sim.h"
 #include "check_main.h"
 #include "crash_story.h"
 #include "leaks_ignored.h"

@@ -10,8 +10,8 @@
 
 #include "../../csrc/node/registry.h"
 #include "../../csrc/node/service.h"
-#include "../../csrc/store/scan.h"
-#include "../../csrc/store/settle.h"
+#include "../../csrc/object/scan.h"
+#include "../../csrc/stripe/fill_checksum.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -141,7 +141,7 @@ static void *settle_all(void *argument) {
   fixture self = own_call();
   while (running())
     for (unsigned node = 0; node < self.call.space->node_count; node++) {
-      dsm_settle_node(&self.call, node);
+      dsm_fill_checksum_node(&self.call, node);
       usleep(200);
     }
   return NULL;
@@ -154,7 +154,7 @@ static void *open_all(void *argument) {
     char name[16];
     uint32_t region;
     uint64_t length;
-    dsm_region_settings settings = {2, 1}, actual;
+    dsm_region_settings settings = {.replicas = 2, .allow_pickle = 1}, actual;
     int bytes = snprintf(name, sizeof name, "r%u", i % 20);
     if (dsm_region_open(&self.call, name, (uint32_t)bytes, &settings, true, &region, &actual) !=
         DSM_OK)

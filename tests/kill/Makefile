@@ -1,10 +1,11 @@
 # Kills at every instruction of the release build, and damaged segments under the sanitizers.
-#   make quick   put and delete, a few thousand mutations: part of `make test`
+#   make put     every instruction of put and delete: part of `make test`
+#   make quick   the same, and a few thousand mutations: part of `make test-all`
 #   make crash   everything, within ten minutes: `make crash` of the project
 # Leaves nothing in /dev/shm and no process.
 
 BUILD ?= ../../build/kill
-CORE := $(filter-out ../../csrc/os/os_sim%,$(sort $(wildcard ../../csrc/*/*.c)))
+CORE := $(sort $(wildcard ../../csrc/*/*.c))
 CORE_HEADERS := $(wildcard ../../csrc/*/*.h)
 WARN := -std=gnu11 -Wall -Wextra -Werror
 RELEASE := $(WARN) -O3 -DNDEBUG -g
@@ -18,11 +19,13 @@ DAMAGE := damage_main.c damage_cases.c damage_trial.c damage_mutate.c damage_map
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
-.PHONY: all quick crash clean
+.PHONY: all put quick crash clean
 all: $(BUILD)/step $(BUILD)/damage
 
-quick: all
+put: $(BUILD)/step
 	$(BUILD)/step --quick
+
+quick: put $(BUILD)/damage
 	$(BUILD)/damage --count 5000
 
 crash: all

@@ -10,8 +10,8 @@
 
 #include "../../csrc/node/cluster.h"
 #include "../../csrc/node/registry.h"
-#include "../../csrc/store/read.h"
-#include "../../csrc/store/write.h"
+#include "../../csrc/object/read.h"
+#include "../../csrc/object/write.h"
 #include "picture.h"
 
 #define DAMAGE_KEYS 60u

@@ -2,8 +2,8 @@
 #include <string.h>
 
 #include "../../csrc/mem/arena.h"
-#include "../../csrc/store/scan.h"
-#include "../../csrc/store/stripe.h"
+#include "../../csrc/object/scan.h"
+#include "../../csrc/stripe/stripe.h"
 #include "damage_cases.h"
 
 /* A key's slot and object at its primary. */
@@ -161,6 +161,23 @@ static const char *codec_of_a_counter(damage_world *world, dsm_call *call) {
              : "a conditional put believes a damaged header";
 }
 
+/* A control segment's header that reads as one nobody has filled yet: the cluster is there. */
+static const char *zeroed_control(damage_world *world, dsm_call *call) {
+  static const uint64_t lengths[] = {sizeof(uint64_t), offsetof(dsm_control_shm, registry)};
+  const char *wrong = NULL;
+  for (unsigned i = 0; i < sizeof lengths / sizeof *lengths && !wrong; i++) {
+    dsm_cluster *cluster;
+    dsm_fault fault;
+    memset(call->space->control.base, 0, lengths[i]);
+    if (dsm_cluster_attach(world->segments.name, -1, &cluster, &fault) != DSM_OK)
+      return "a cluster is taken for one that is being made";
+    dsm_call other = dsm_call_make(&cluster->space, 1000);
+    if (!all_hold(world, &other)) wrong = "a newcomer reads other values";
+    dsm_cluster_unref(cluster);
+  }
+  return wrong;
+}
+
 const damage_case damage_cases[] = {
     {"a zeroed slot", zeroed_slot},
     {"the flags of an object", flag_of_a_neighbour},
@@ -169,5 +186,6 @@ const damage_case damage_cases[] = {
     {"a slot that names a run in limbo", slot_to_limbo},
     {"the region of an object", region_of_a_key},
     {"the codec of a counter", codec_of_a_counter},
+    {"a control header that is zero", zeroed_control},
 };
 const unsigned damage_case_count = sizeof damage_cases / sizeof *damage_cases;

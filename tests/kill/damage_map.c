@@ -2,7 +2,7 @@
 #include <stdlib.h>
 
 #include "../../csrc/mem/arena.h"
-#include "../../csrc/store/table.h"
+#include "../../csrc/stripe/table.h"
 #include "damage.h"
 
 const char *const damage_area_names[AREA_COUNT] = {
@@ -81,9 +81,9 @@ static void map_node(damage_world *self, damage_image *image, unsigned node) {
   page_context context = {image, node + 1};
   append(image, AREA_NODE, node + 1, 0, offsetof(dsm_node_shm, arena));
   append(image, AREA_ARENA, node + 1, offsetof(dsm_node_shm, arena), sizeof(dsm_arena_shm));
-  append(image, AREA_UNSETTLED, node + 1, layout->node_unsettled, 8);
-  append(image, AREA_SUBS, node + 1, layout->subs,
-         self->owner->space.stripe_count * sizeof(dsm_sub_shm));
+  append(image, AREA_UNSETTLED, node + 1, layout->node_checksums_owed, 8);
+  append(image, AREA_SUBS, node + 1, layout->stripe_copies,
+         self->owner->space.stripe_count * sizeof(dsm_stripe_copy_shm));
   append(image, AREA_PAGES, node + 1, layout->pages + layout->data_page * sizeof(dsm_page_shm),
          (layout->page_count - layout->data_page) * sizeof(dsm_page_shm));
   /* Of a killed writer's image only the calm one's runs are known: looking would repair it. */
@@ -91,7 +91,7 @@ static void map_node(damage_world *self, damage_image *image, unsigned node) {
     give_up("arena is not valid");
 }
 
-/* The table of a sub, its objects, and the free extents between them. */
+/* The table of a copy, its objects, and the free extents between them. */
 static void map_sub(damage_world *self, damage_image *image, unsigned node, uint32_t stripe) {
   dsm_space *space = &self->owner->space;
   dsm_call call = dsm_call_make(space, 1000);
@@ -108,7 +108,7 @@ static void map_sub(damage_world *self, damage_image *image, unsigned node, uint
     uint64_t bytes = header.value_offset + header.value_bytes;
     append(image, AREA_OBJECT, node + 1, offset, bytes);
     /* What follows in the slab is free, or a neighbour's. */
-    uint64_t end = (offset + bytes + DSM_GRAIN_BYTES - 1) & ~(DSM_GRAIN_BYTES - 1ull);
+    uint64_t end = (offset + bytes + DSM_ALLOC_UNIT_BYTES - 1) & ~(DSM_ALLOC_UNIT_BYTES - 1ull);
     if (end % DSM_ARENA_PAGE_BYTES != 0)
       append(image, AREA_FREE_EXTENT, node + 1, end,
              DSM_ARENA_PAGE_BYTES - end % DSM_ARENA_PAGE_BYTES);
@@ -116,7 +116,7 @@ static void map_sub(damage_world *self, damage_image *image, unsigned node, uint
 }
 
 /* What lies in the slabs and runs, from the calm image. Not the free pages if the dead writer's
- * value may lie there, not yet settled: until then nobody notices damage to it. */
+ * value may lie there, not yet filled in: until then nobody notices damage to it. */
 static void copy_calm_areas(const damage_world *self, damage_image *image) {
   for (unsigned area = AREA_SLAB; area < AREA_COUNT; area++) {
     if (area == AREA_FREE_PAGE && image->doubt.length >= DSM_LAZY_BYTES_MIN) continue;

@@ -11,9 +11,9 @@
 #include <string.h>
 
 #include "../../csrc/mem/pin.h"
-#include "../../csrc/store/check.h"
-#include "../../csrc/store/scan.h"
-#include "../../csrc/store/settle.h"
+#include "../../csrc/object/check.h"
+#include "../../csrc/object/scan.h"
+#include "../../csrc/stripe/fill_checksum.h"
 #include "damage.h"
 
 typedef struct run {
@@ -207,7 +207,7 @@ static void length(run *self) {
 static void open_region(run *self) {
   char name[8];
   uint32_t which = (uint32_t)(damage_random(self->trial) % (DAMAGE_REGIONS + 1)), found;
-  dsm_region_settings settings = {2, which}, actual;
+  dsm_region_settings settings = {.replicas = 2, .allow_pickle = which}, actual;
   snprintf(name, sizeof name, "r%u", which);
   dsm_status status = dsm_region_open(&self->call, name, 2, &settings, true, &found, &actual);
   if (refused(self, status)) return;
@@ -220,9 +220,10 @@ static void pin(run *self) {
   dsm_key name = damage_key(self->world, key);
   dsm_read read;
   dsm_status status = dsm_read_begin(&self->call, &name, &read);
+  bool found = status == DSM_OK;
   if (status == DSM_OK) status = dsm_read_pin(&self->call, &read);
   if (status == DSM_OK) status = dsm_read_verify(&self->call, &read);
-  if (status == DSM_CORRUPT && read.pin != DSM_PIN_NONE) {
+  if (status == DSM_CORRUPT && found) { /* as every caller does: another copy is asked */
     dsm_read_unpin(self->call.space, &read);
     status = dsm_read_again(&self->call, &name, &read);
     if (status == DSM_OK) status = dsm_read_pin(&self->call, &read);
@@ -241,7 +242,7 @@ static void pin(run *self) {
 
 static void settle(run *self) {
   for (unsigned node = 0; node < self->call.space->node_count; node++)
-    dsm_settle_node(&self->call, node);
+    dsm_fill_checksum_node(&self->call, node);
 }
 
 static void tell(void *context, const dsm_fault *problem) {
@@ -266,21 +267,19 @@ static void check(run *self, bool repair) {
 static void attach(run *self) {
   dsm_cluster *cluster;
   dsm_fault fault;
-  bool cut = self->trial->area == AREA_TRUNCATION;
+  bool snapshot = self->trial->area == AREA_TRUNCATION;
   dsm_status status = dsm_cluster_attach(self->world->segments.name, -1, &cluster, &fault);
   if (status == DSM_OK) {
     dsm_call call = dsm_call_make(&cluster->space, 1000);
-    if (cut)
+    if (snapshot)
       wrong(self, "attach accepts a segment that was cut", 0, status);
     else
       get_all(self, &call);
-    dsm_cluster_drop(cluster);
+    dsm_cluster_unref(cluster);
     return;
   }
   self->call.fault = fault;
-  /* A state or a magic that reads as another true one says that there is no cluster. */
-  if (refused(self, status) || status == DSM_LAYOUT) return;
-  if (status == DSM_NO_CLUSTER && (cut || self->trial->area == AREA_CONTROL)) return;
+  if (refused(self, status) || (status == DSM_NO_CLUSTER && snapshot)) return;
   wrong(self, "attach", 0, status);
 }
 

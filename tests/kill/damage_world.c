@@ -10,7 +10,7 @@
 #include "../../csrc/base/crash.h"
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/mem/pin.h"
-#include "../../csrc/store/settle.h"
+#include "../../csrc/stripe/fill_checksum.h"
 #include "damage.h"
 
 extern uint64_t guard_random;
@@ -130,7 +130,11 @@ static void kill_writer(damage_world *self, damage_image *image, unsigned which)
 }
 
 void damage_world_open(damage_world *self, const char *name, uint64_t seed) {
-  dsm_options options = {name, 3, 2, 4, 160 * DSM_PAGE_BYTES, {0}, 0, 0};
+  dsm_options options = {.name = name,
+                         .node_count = 3,
+                         .replicas = 2,
+                         .stripe_count = 4,
+                         .node_segment_bytes = 160 * DSM_PAGE_BYTES};
   dsm_fault fault;
   memset(self, 0, sizeof *self);
   guard_random = seed | 1;
@@ -140,7 +144,7 @@ void damage_world_open(damage_world *self, const char *name, uint64_t seed) {
   outside_open(&self->segments, name, 3);
   for (uint32_t i = 0; i < DAMAGE_REGIONS; i++) {
     char region[8];
-    dsm_region_settings settings = {2, i}, actual;
+    dsm_region_settings settings = {.replicas = 2, .allow_pickle = i}, actual;
     snprintf(region, sizeof region, "r%u", i);
     must(&call, dsm_region_open(&call, region, 2, &settings, true, &self->regions[i], &actual),
          "region");
@@ -150,7 +154,7 @@ void damage_world_open(damage_world *self, const char *name, uint64_t seed) {
   calm->in_doubt = -1;
   fill(self, &call, calm->items);
   make_view(self, &call, calm->items);
-  for (unsigned node = 0; node < 3; node++) dsm_settle_node(&call, node);
+  for (unsigned node = 0; node < 3; node++) dsm_fill_checksum_node(&call, node);
   damage_map(self, calm);
   picture_take(&self->segments, &calm->bytes);
   for (unsigned i = 1; i < DAMAGE_IMAGES; i++) {
@@ -172,5 +176,5 @@ void damage_world_close(damage_world *self) {
   }
   outside_unlink(&self->segments);
   outside_close(&self->segments);
-  dsm_cluster_drop(self->owner);
+  dsm_cluster_unref(self->owner);
 }

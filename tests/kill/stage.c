@@ -66,7 +66,11 @@ void stage_open(stage *self, const scenario *scenario, uint32_t replicas) {
   role_name(name, sizeof name, 0);
   role_name(copy, sizeof copy, 1);
   role_name(second, sizeof second, 2);
-  dsm_options options = {name, replicas, replicas, STRIPES, NODE_PAGES * DSM_PAGE_BYTES, {0}, 0, 0};
+  dsm_options options = {.name = name,
+                         .node_count = replicas,
+                         .replicas = replicas,
+                         .stripe_count = STRIPES,
+                         .node_segment_bytes = NODE_PAGES * DSM_PAGE_BYTES};
   dsm_fault fault;
   dsm_status status = dsm_cluster_create(&options, &self->owner, &fault);
   if (status != DSM_OK) give_up("create: %s %s", dsm_status_name(status), fault.what);
@@ -90,7 +94,7 @@ void stage_close(stage *self) {
   outside_close(&self->copy);
   outside_close(&self->second);
   picture_free(&self->before);
-  dsm_cluster_drop(self->owner);
+  dsm_cluster_unref(self->owner);
 }
 
 void step_report(const stage *self, const char *phase, uint64_t step, const char *wrong) {

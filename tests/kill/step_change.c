@@ -4,8 +4,9 @@
 
 #include "../../csrc/base/hash.h"
 #include "../../csrc/mem/intent.h"
-#include "../../csrc/store/stripe.h"
+#include "../../csrc/stripe/stripe.h"
 #include "step.h"
+#include "../../csrc/object/stripe_lock.h"
 
 static dsm_status operate(dsm_call *call, const void *context) {
   const stage *self = context;
@@ -29,7 +30,7 @@ static uint64_t intent_progress(const outside *copy, const dsm_intent_shm *inten
   return count << 8 | done;
 }
 
-/* What recovery will find: locks, intents and their progress, what the subs have reserved. Two
+/* What recovery will find: locks, intents and their progress, what the copies have reserved. Two
  * states of the same digest differ in memory that nothing refers to. */
 static uint64_t recovery_digest(const stage *self) {
   const dsm_space *space = &self->owner->space;
@@ -53,8 +54,9 @@ static uint64_t recovery_digest(const stage *self) {
   }
   for (uint32_t node = 0; node < space->node_count; node++)
     for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
-      const dsm_sub_shm *sub =
-          (const dsm_sub_shm *)(const void *)(self->copy.segment[1 + node].base + layout->subs) +
+      const dsm_stripe_copy_shm *sub =
+          (const dsm_stripe_copy_shm *)(const void *)(self->copy.segment[1 + node].base +
+                                                      layout->stripe_copies) +
           stripe;
       digest = mix(digest, dsm_load_relaxed_u64(&sub->spare) & DSM_SEAL_VALUE_MASK);
       digest = mix(digest, dsm_load_relaxed_u64(&sub->reserved) & DSM_SEAL_VALUE_MASK);

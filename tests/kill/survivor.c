@@ -6,8 +6,9 @@
 
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/mem/pin.h"
-#include "../../csrc/store/check.h"
-#include "../../csrc/store/stripe.h"
+#include "../../csrc/object/check.h"
+#include "../../csrc/stripe/stripe.h"
+#include "../../csrc/object/stripe_lock.h"
 
 #define TRY(expression)                                                                            \
   do {                                                                                             \
@@ -132,7 +133,7 @@ static const char *nothing_leaked(dsm_call *call) {
     dsm_status status = dsm_arena_usage_read(call, node, &usage);
     if (status != DSM_OK) return status_text(call, status, "usage cannot be read");
     uint64_t used = usage.total_pages - usage.free_pages - usage.unbacked_pages;
-    /* One spare slab page per stripe may stay with its sub. */
+    /* One spare slab page per stripe may stay with its copy. */
     if (usage.limbo_pages || used > call->space->stripe_count) {
       fprintf(stderr, "  node %u: %llu pages in use, %llu in limbo\n", node,
               (unsigned long long)used, (unsigned long long)usage.limbo_pages);
@@ -177,6 +178,6 @@ const char *survivor_verify(const char *cluster, const world *before, const chan
   }
   dsm_call call = dsm_call_make(&self->space, 1000);
   const char *wrong = verify(&call, before, change, dead, outcome);
-  dsm_cluster_drop(self);
+  dsm_cluster_unref(self);
   return wrong;
 }

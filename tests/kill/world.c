@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "../../csrc/store/read.h"
+#include "../../csrc/object/read.h"
 #include "picture.h"
 
 /* A stripe's first table holds 7 slots and grows at the sixth key, the one of 251 at the 204th. */
@@ -88,7 +88,7 @@ static void choose_keys(world *self, const dsm_space *space) {
 
 void world_build(world *self, dsm_call *call, uint32_t replicas, const scenario *plan,
                  change *out) {
-  dsm_region_settings settings = {replicas, 1}, actual;
+  dsm_region_settings settings = {.replicas = replicas, .allow_pickle = 1}, actual;
   *self = (world){.replicas = replicas};
   dsm_status status = dsm_region_open(call, "world", 5, &settings, true, &self->region, &actual);
   choose_keys(self, call->space);

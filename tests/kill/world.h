@@ -8,7 +8,7 @@
 
 #include "../../csrc/node/cluster.h"
 #include "../../csrc/node/registry.h"
-#include "../../csrc/store/write.h"
+#include "../../csrc/object/write.h"
 
 #define WORLD_KEYS_MAX 240u
 #define WORLD_VALUE_BYTES_MAX 16384u

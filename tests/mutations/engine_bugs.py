@@ -1,4 +1,4 @@
-"""Bugs to plant in the read and write path of the engine: csrc/store and csrc/mem.
+"""Bugs to plant in the read and write path of the engine: csrc/mem to csrc/transaction.
 
 Each is a change of a few words and must be caught by the C programs that `plant.py` runs for the
 engine. `old` occurs exactly once in its file.
@@ -12,21 +12,21 @@ BUGS = (
     Bug(
         "a short read does not look at the generation again",
         "engine",
-        "store/peek.h",
-        "  return dsm_load_relaxed_u64(&peek->sub->gen) == peek->gen_word &&\n",
+        "object/fast_read.h",
+        "  return dsm_load_relaxed_u64(&found->copy->gen) == found->gen_word &&\n",
         "  return\n",
     ),
     Bug(
         "a short read does not look at the route again",
         "engine",
-        "store/peek.h",
-        "dsm_load_relaxed_u64(dsm_space_route(space, peek->stripe)) == peek->route_word &&",
+        "object/fast_read.h",
+        "dsm_load_relaxed_u64(dsm_space_route(space, found->stripe)) == found->route_word &&",
         "",
     ),
     Bug(
         "a copy is not validated before it is believed",
         "engine",
-        "store/read.c",
+        "object/read.c",
         "  if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read)))"
         " return DSM_RETRY;\n",
         "",
@@ -34,21 +34,21 @@ BUGS = (
     Bug(
         "what a read found in the table is believed without looking again",
         "engine",
-        "store/read.c",
+        "object/read_look.c",
         "  if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;\n",
         "",
     ),
     Bug(
         "the primary is written before the backups",
         "engine",
-        "store/put.c",
+        "stripe/put.c",
         "  for (uint32_t i = change->replicas; i-- > 0;) list_put(self, &log, i);",
         "  for (uint32_t i = 0; i < change->replicas; i++) list_put(self, &log, i);",
     ),
     Bug(
         "the slot is published before the object has its version",
         "engine",
-        "store/put.c",
+        "stripe/put.c",
         "  dsm_log_once(log, segment, &object->version, change->version);\n"
         "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));\n",
         "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));\n"
@@ -57,32 +57,32 @@ BUGS = (
     Bug(
         "a put does not raise the generation",
         "engine",
-        "store/put.c",
-        "  dsm_log_once_sealed(log, segment, &sub->gen, change->gen);\n",
+        "stripe/put.c",
+        "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n",
         "",
     ),
     Bug(
         "the old object's memory is free before the generation is raised",
         "engine",
-        "store/put.c",
-        "  dsm_log_once_sealed(log, segment, &sub->gen, change->gen);\n"
+        "stripe/put.c",
+        "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n"
         "  list_old(self, log, replica);\n",
         "  list_old(self, log, replica);\n"
-        "  dsm_log_once_sealed(log, segment, &sub->gen, change->gen);\n",
+        "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n",
     ),
     Bug(
         "an object that was overwritten keeps its version",
         "engine",
-        "store/swap.c",
+        "stripe/slab_overwrite.c",
         "  dsm_log_once(log, node + 1, (const dsm_atomic_u64 *)(const void *)extent, 0);\n",
         "  (void)extent;\n",
     ),
     Bug(
         "an overwritten object's memory stays taken",
         "engine",
-        "store/swap.c",
-        "  swap.bits = (bits | dsm_slab_mask(swap.offset, bytes)) & ~old;",
-        "  swap.bits = bits | dsm_slab_mask(swap.offset, bytes);",
+        "stripe/slab_overwrite.c",
+        "  overwrite.bits = (bits | dsm_slab_mask(overwrite.offset, bytes)) & ~old;",
+        "  overwrite.bits = bits | dsm_slab_mask(overwrite.offset, bytes);",
     ),
     Bug(
         "an intent is armed after its effects",
@@ -109,36 +109,36 @@ BUGS = (
     Bug(
         "a change saves nothing for the checkpoint",
         "engine",
-        "store/change.c",
-        "  if (DSM_UNLIKELY(cut != 0) && !self->copies) keep(self, cut);",
+        "stripe/change.c",
+        "  if (DSM_UNLIKELY(snapshot != 0) && !self->copies) keep(self, snapshot);",
         "  (void)cut, (void)keep;",
     ),
     Bug(
         "a commit saves nothing for the checkpoint",
         "engine",
-        "store/transaction.c",
-        "  if (DSM_UNLIKELY(cut != 0)) keep(self, cut);",
+        "transaction/transaction.c",
+        "  if (DSM_UNLIKELY(snapshot != 0)) keep(self, snapshot);",
         "  (void)cut, (void)keep;",
     ),
     Bug(
         "a move notes a generation for the checkpoint as if it were a change",
         "engine",
-        "store/change.c",
-        "DSM_UNLIKELY(cut != 0) && !self->copies",
-        "DSM_UNLIKELY(cut != 0)",
+        "stripe/change.c",
+        "DSM_UNLIKELY(snapshot != 0) && !self->copies",
+        "DSM_UNLIKELY(snapshot != 0)",
     ),
     Bug(
-        "a checkpoint takes what is younger than its cut",
+        "a checkpoint takes what is younger than its snapshot",
         "engine",
-        "store/walk_slice.c",
-        "  if (header.version > walk->gen || ",
+        "checkpoint/scan_slice.c",
+        "  if (header.version > scan->gen || ",
         "  if (",
     ),
     Bug(
         "runs that are kept for a checkpoint are used again",
         "engine",
         "mem/pin.c",
-        "  if (cut_holds(space, word, mask)) return true;",
-        "  (void)cut_holds;",
+        "  if (snapshot_holds(space, word, mask)) return true;",
+        "  (void)snapshot_holds;",
     ),
 )

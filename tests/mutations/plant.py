@@ -31,22 +31,21 @@ import engine
 import engine_bugs
 import protocol_bugs
 import raft_bugs
-import replica_bugs
 from bug import Bug
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "mutations.md"
+PROTOCOLS = Path("tests", "protocols")
 BUGS = (
     *raft_bugs.BUGS,
     *protocol_bugs.BUGS,
-    *replica_bugs.BUGS,
     *engine_bugs.BUGS,
     *elastic_bugs.BUGS,
 )
 SECONDS_MAX = 60
 SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 FLAGS = ("-std=gnu11", "-O1", "-fPIC", "-w")
-BASE = ("base/check", "base/status", "base/hash", "base/md5")
+BASE = ("base/check", "base/status", "base/hash")
 
 
 class Face(NamedTuple):
@@ -59,42 +58,28 @@ class Face(NamedTuple):
 
 FACES = {
     "raft": Face(
-        ("raft", "raft_apply", "raft_candidate", "raft_follower", "raft_leader", "raft_log",
-         "raft_look", "raft_membership", "raft_progress", "raft_read", "raft_session",
-         "raft_snapshot", "raft_start", "quorum"),
-        (),
+        ("raft", "raft_candidate", "raft_follower", "raft_leader", "raft_log", "raft_progress",
+         "raft_read", "raft_snapshot", "raft_start", "quorum"),
+        ("test_quorum",),
         ("test_raft_paper.py", "test_raft_core.py", "test_raft_reads.py",
          "test_scenarios.py", "test_raft_seeds.py"),
     ),
     "two_phase": Face(
-        ("two_phase_coordinator", "two_phase_participant"),
+        ("two_phase_commit",),
         ("test_two_phase_commit",),
         ("test_two_phase.py", "test_protocol_scenarios.py -k two_phase",
-         "test_two_phase_simulation.py", "test_trials.py -k two-phase"),
+         "test_trials.py -k two-phase"),
     ),
     "paxos": Face(
-        ("paxos", "paxos_proposer", "caspaxos", "caspaxos_collector"),
+        ("paxos", "caspaxos", "quorum"),
         ("test_paxos",),
-        ("test_paxos.py", "test_protocol_scenarios.py -k paxos", "test_paxos_simulation.py",
-         "test_trials.py -k paxos"),
+        ("test_paxos.py", "test_protocol_scenarios.py -k paxos", "test_trials.py -k paxos"),
     ),
     "detector": Face(
-        ("failure_detector", "membership", "membership_probe"),
+        ("failure_detector",),
         ("test_failure_detector",),
-        ("test_detector.py", "test_protocol_scenarios.py -k 'detector or membership'",
-         "test_membership.py", "test_trials.py -k 'membership or detector'"),
-    ),
-    "ring": Face(("ring", "ring_difference", "ketama"), ("test_ring",),
-                 ("test_ring.py", "test_trials.py -k ring")),
-    "clocks": Face(
-        ("vector_clock", "hybrid_clock", "dotted_version"),
-        ("test_vector_clock", "test_hybrid_clock", "test_dotted_version"),
-        ("test_clocks.py", "test_trials.py -k clocks"),
-    ),
-    "replicas": Face(
-        ("conflict", "quorum", "digest_tree", "anti_entropy", "repair_set"),
-        ("test_conflict", "test_quorum", "test_anti_entropy"),
-        ("test_replicas.py", "test_trials.py -k anti-entropy"),
+        ("test_detector.py", "test_protocol_scenarios.py -k detector",
+         "test_trials.py -k detector"),
     ),
 }  # fmt: skip
 
@@ -131,32 +116,29 @@ def compile_core(tree: Path, name: str) -> None:
 
 def compile_face(tree: Path, face: str) -> None:
     """A Cython face as C, once, and as an object, for each set of headers."""
-    source = ROOT / "dsm_native" / "_native" / f"{face}.pyx"
+    source = ROOT / PROTOCOLS / f"{face}.pyx"
     translated = tree.parent / f"{face}.c"
     if not translated.exists():
         run(sys.executable, "-m", "cython", "-3", source, "-o", translated)
     run("gcc", *FLAGS, "-I", sysconfig.get_paths()["include"], "-I", tree / "csrc",
-        "-c", translated, "-o", tree / "objects" / f"{face}.o")  # fmt: skip
+        "-I", tree / PROTOCOLS, "-c", translated, "-o", tree / "objects" / f"{face}.o")  # fmt: skip
 
 
 def link(tree: Path, face: str) -> None:
-    target = tree / "dsm_native" / "_native" / f"{face}{SUFFIX}"
+    target = tree / PROTOCOLS / f"{face}{SUFFIX}"
     run("gcc", "-shared", tree / "objects" / f"{face}.o", *objects(tree, face), "-lm", "-o", target)
 
 
 def clean_tree(work: Path) -> Path:
-    """Core, C tests and package without a bug; the tests import every face."""
+    """Core, tests and package without a bug; the tests import every face."""
     tree = work / "clean"
     shutil.copytree(ROOT / "csrc", tree / "csrc")
-    shutil.copytree(ROOT / "tests" / "c", tree / "tests" / "c")
+    for folder in (Path("tests", "c"), PROTOCOLS):
+        shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("*.so"))
     package = tree / "dsm_native"
     shutil.copytree(ROOT / "dsm_native" / "testing", package / "testing")
-    (package / "_native").mkdir()
-    for empty in (package / "__init__.py", package / "_native" / "__init__.py"):
-        empty.touch()
+    (package / "__init__.py").touch()
     shutil.copy(ROOT / "dsm_native" / "exceptions.py", package)
-    # What tests/conftest.py asks about segments left behind: a package without an engine has none.
-    (package / "sweep.py").write_text("def segments():\n    return []\n")
     for name in sorted({name for face in EXTENSIONS for name in core_names(face)}):
         compile_core(tree, name)
     for face in EXTENSIONS:
@@ -206,7 +188,7 @@ def failed_module(tree: Path, test: str) -> str | None:
     """The first test of a module that fails, if one does."""
     module, *selection = shlex.split(test)
     command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-p", "no:cacheprovider"]
-    command += ["--rootdir", str(ROOT / "tests"), str(ROOT / "tests" / module), *selection]
+    command += ["--rootdir", str(tree), str(tree / PROTOCOLS / module), *selection]
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, check=False, cwd=tree, timeout=SECONDS_MAX,
@@ -283,7 +265,7 @@ def page(caught: list[Caught], before: str) -> str:
 Written by `make mutations` (`tests/mutations/plant.py --write`); nothing here is typed by hand.
 
 A test that cannot fail proves nothing. Each line below is a change of a few words in one file of
-`csrc/proto`, or for the engine of `csrc/store` and `csrc/mem`, kept in `tests/mutations/*_bugs.py`:
+`csrc/proto`, or of the engine in the folders beside it, kept in `tests/mutations/*_bugs.py`:
 it is built into a copy of the core, and the tests of that core run against it, quickest first,
 until one fails. First all of them run against the core without a bug, and must pass.
 

@@ -1,4 +1,4 @@
-"""Bugs to plant in two-phase commit, Paxos, CASPaxos, failure detection and membership.
+"""Bugs to plant in two-phase commit, Paxos and failure detection.
 
 Each is a change of a few words in one file of csrc/proto and must be caught by the tests that
 `plant.py` runs for its face. `old` occurs exactly once in its file.
@@ -10,73 +10,55 @@ from bug import Bug
 
 BUGS = (
     Bug(
-        "a participant votes yes before its promise is durable",
+        "a commit is told before it is written",
         "two_phase",
-        "two_phase_participant.c",
-        "                       participant->coordinator, 0, true);\n"
-        "    say_once_durable(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);",
-        "                       participant->coordinator, 0, true);\n"
-        "    say_now(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);",
-    ),
-    Bug(
-        "a commit is told before its record is durable",
-        "two_phase",
-        "two_phase_coordinator.c",
-        "  if (coordinator->options.non_blocking)\n"
-        "    send_to_all(coordinator, silent, DSM_TWO_PHASE_COMMIT",
-        "  if (true)\n    send_to_all(coordinator, silent, DSM_TWO_PHASE_COMMIT",
+        "two_phase_commit.c",
+        "  coordinator->state = DSM_COORDINATOR_DECIDING;\n  outputs->decide = true;\n",
+        "  finish(coordinator, DSM_OUTCOME_COMMITTED, outputs);\n",
     ),
     Bug(
         "the coordinator commits with one vote missing",
         "two_phase",
-        "two_phase_coordinator.c",
-        "  if ((coordinator->yes | coordinator->read_only) == coordinator->participants)",
-        "  uint64_t missing = coordinator->participants & ~(coordinator->yes | "
-        "coordinator->read_only);\n  if ((missing & (missing - 1)) == 0)",
+        "two_phase_commit.c",
+        "  if (coordinator->yes != coordinator->participants) return DSM_OK;",
+        "  uint64_t missing = coordinator->participants & ~coordinator->yes;\n"
+        "  if (missing & (missing - 1)) return DSM_OK;",
     ),
     Bug(
-        "a prepared participant that waited long aborts alone",
+        "the coordinator does not look at what was written",
         "two_phase",
-        "two_phase_participant.c",
-        "      participant->state == DSM_PARTICIPANT_ASKED) {\n    finish(",
-        "      participant->state == DSM_PARTICIPANT_ASKED ||\n"
-        "      participant->state == DSM_PARTICIPANT_PREPARED) {\n    finish(",
+        "two_phase_commit.c",
+        "  finish(coordinator, held, outputs);",
+        "  finish(coordinator, DSM_OUTCOME_COMMITTED, outputs);",
     ),
     Bug(
-        "the COMMIT record is not written",
+        "whoever votes after the abort is not told of it",
         "two_phase",
-        "two_phase_coordinator.c",
-        "  dsm__two_phase_log(outputs, coordinator->transaction, DSM_RECORD_COMMIT,"
-        " coordinator->node,\n                     must_acknowledge(coordinator), forced);\n",
+        "two_phase_commit.c",
+        "  if (coordinator->outcome == DSM_OUTCOME_ABORTED && yes)",
+        "  if (false)",
+    ),
+    Bug(
+        "a lost PREPARE is not sent again",
+        "two_phase",
+        "two_phase_commit.c",
+        "  } else if (now_us >= coordinator->resend_at_us) {",
+        "  } else if (false) {",
+    ),
+    Bug(
+        "a participant commits what it has not prepared",
+        "two_phase",
+        "two_phase_commit.c",
+        "    if (!prepared && !committed) return DSM_CORRUPT;\n",
         "",
     ),
     Bug(
-        "without a record a commit is presumed",
+        "a participant that is asked again says nothing",
         "two_phase",
-        "two_phase_coordinator.c",
-        "held == DSM_OUTCOME_COMMITTED ? DSM_TWO_PHASE_COMMIT : DSM_TWO_PHASE_ABORT",
-        "held != DSM_OUTCOME_NONE ? DSM_TWO_PHASE_COMMIT : DSM_TWO_PHASE_ABORT",
-    ),
-    Bug(
-        "the decision word may be swapped twice",
-        "two_phase",
-        "two_phase_decision.h",
-        "  uint64_t expected = transaction << 2;",
-        "  uint64_t expected = dsm_load_acquire_u64(word);",
-    ),
-    Bug(
-        "a prepared participant never swaps the word",
-        "two_phase",
-        "two_phase_participant.c",
-        "      outputs->decide = DSM_OUTCOME_ABORTED;",
-        "      outputs->decide = DSM_OUTCOME_NONE;",
-    ),
-    Bug(
-        "the coordinator forgets a commit at the first acknowledgement",
-        "two_phase",
-        "two_phase_coordinator.c",
-        "  if ((must_acknowledge(coordinator) & ~coordinator->acknowledged) != 0) return;",
-        "",
+        "two_phase_commit.c",
+        "  case DSM_PARTICIPANT_PREPARED:\n"
+        "    answer(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);\n",
+        "  case DSM_PARTICIPANT_PREPARED:\n",
     ),
     Bug(
         "an acceptor takes a ballot below its promise",
@@ -96,9 +78,8 @@ BUGS = (
         "a promise is given before it is durable",
         "paxos",
         "paxos.c",
-        "dsm__paxos_say(outputs->once_durable, &outputs->once_durable_count, kind,"
-        " message->key, node,",
-        "dsm__paxos_say(outputs->now, &outputs->now_count, kind, message->key, node,",
+        "say(outputs->once_durable, &outputs->once_durable_count, kind, node,",
+        "say(outputs->now, &outputs->now_count, kind, node,",
     ),
     Bug(
         "a proposer offers the first accepted value that it hears of",
@@ -110,16 +91,17 @@ BUGS = (
     Bug(
         "a proposer offers its own value whatever was accepted",
         "paxos",
-        "paxos_proposer.c",
-        "    if (!round->value.present) round->value = proposer->wanted;",
-        "    round->value = proposer->wanted;",
+        "paxos.c",
+        "    round->value = message->value;\n",
+        "",
     ),
     Bug(
         "one promise fewer than a quorum is enough",
         "paxos",
         "paxos.c",
-        "  if (count_of(round->replied) < round->config.prepare_quorum) return false;",
-        "  if (count_of(round->replied) + 1 < round->config.prepare_quorum) return false;",
+        "  if (!dsm_quorum_reached(round->nodes, round->replied)) return false;\n"
+        "  round->phase = DSM_ROUND_PROMISED;",
+        "  round->phase = DSM_ROUND_PROMISED;",
     ),
     Bug(
         "two proposers may use the same ballot",
@@ -131,9 +113,9 @@ BUGS = (
     Bug(
         "the one-round path needs no carried promise",
         "paxos",
-        "caspaxos.c",
-        "    reg->stable = carried >= round->config.prepare_quorum;",
-        "    reg->stable = carried + 1 >= round->config.prepare_quorum;",
+        "paxos.c",
+        "  round->is_carried = dsm_quorum_reached(round->nodes, round->carried);",
+        "  round->is_carried = round->carried != 0;",
     ),
     Bug(
         "a change of unknown fate is applied again",
@@ -151,43 +133,6 @@ BUGS = (
         "  if (no_ballot(reg->first_tried))\n    want_change(reg, outputs);\n"
         "  else if (dsm_ballot_compare(highest, reg->first_tried) < 0)\n"
         "    finish(reg, DSM_CHANGE_DONE, outputs);",
-    ),
-    Bug(
-        "erasing ignores a later promise",
-        "paxos",
-        "paxos.c",
-        "                   dsm_ballot_compare(acceptor->promised, message->ballot) == 0 &&\n",
-        "",
-    ),
-    Bug(
-        "a proposer that forgets keeps its counter",
-        "paxos",
-        "caspaxos.c",
-        "  if (message->ballot.counter > identity->counter) identity->counter ="
-        " message->ballot.counter;\n",
-        "",
-    ),
-    Bug(
-        "the fence admits every age",
-        "paxos",
-        "caspaxos.c",
-        "  return message->from < DSM_PAXOS_NODES_MAX && message->age >="
-        " fence->age[message->from];",
-        "  return message->from < DSM_PAXOS_NODES_MAX;",
-    ),
-    Bug(
-        "growing an odd set of acceptors skips the step between",
-        "paxos",
-        "caspaxos.c",
-        "  if (__builtin_popcountll(nodes) % 2 == 1)",
-        "  if (__builtin_popcountll(nodes) % 2 == 1 && nodes == 0)",
-    ),
-    Bug(
-        "shrinking an odd set of acceptors does not rescan",
-        "paxos",
-        "caspaxos.c",
-        "(dsm_member_step){dsm_paxos_config_majority(rest), !odd};",
-        "(dsm_member_step){dsm_paxos_config_majority(rest), false};",
     ),
     Bug(
         "a silent peer goes from alive to dead in one check",
@@ -209,54 +154,5 @@ BUGS = (
         "failure_detector.c",
         "  return over ? UINT64_MAX : stretched_us;",
         "  return over ? UINT64_MAX : timeout_us;",
-    ),
-    Bug(
-        "the silence that raised a suspicion becomes a sample",
-        "detector",
-        "failure_detector.c",
-        "  if (detector->options.accrual && was_alive && now_us > detector->last_beat_us)",
-        "  if (detector->options.accrual && now_us > detector->last_beat_us)",
-    ),
-    Bug(
-        "the same accuser confirms a suspicion twice",
-        "detector",
-        "membership.c",
-        "    if (member->confirmers[i] == news->accuser) return;",
-        "    if (member->confirmers[i] == news->accuser && i > 7) return;",
-    ),
-    Bug(
-        "a member refutes with the incarnation that was accused",
-        "detector",
-        "membership.c",
-        "  dsm_member_news alive = {news->incarnation + 1,",
-        "  dsm_member_news alive = {news->incarnation,",
-    ),
-    Bug(
-        "older news replace newer ones",
-        "detector",
-        "membership.c",
-        "return news->incarnation > member->incarnation;",
-        "return news->incarnation != member->incarnation;",
-    ),
-    Bug(
-        "a suspect is buried at once",
-        "detector",
-        "membership_probe.c",
-        "    if (now_us - member->suspect_since_us < timeout_us) continue;\n",
-        "",
-    ),
-    Bug(
-        "nobody is asked to ping in another's stead",
-        "detector",
-        "membership_probe.c",
-        "choose(membership, membership->options.indirect, membership->probed, relays);",
-        "choose(membership, 0, membership->probed, relays);",
-    ),
-    Bug(
-        "the dead are never probed again",
-        "detector",
-        "membership_probe.c",
-        "  bool for_the_dead = options->dead_every != 0 &&",
-        "  bool for_the_dead = options->dead_every == UINT32_MAX &&",
     ),
 )

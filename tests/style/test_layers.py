@@ -4,18 +4,36 @@ from __future__ import annotations
 
 import ast
 import re
+from graphlib import TopologicalSorter
 
-import pytest
-from sources import core, python, relative, skins, text, without_comments
+from sources import ROOT, core, each, python, relative, skins, text, without_comments
 
 MAY_INCLUDE = {
     "base": {"base"},
     "os": {"os", "base"},
     "mem": {"mem", "base", "os"},
-    "store": {"store", "base", "mem", "os"},
+    "sync": {"sync", "base", "mem", "os"},
+    "stripe": {"stripe", "base", "mem", "os"},
+    "repair": {"repair", "stripe", "base", "mem", "os"},
+    "object": {"object", "repair", "stripe", "base", "mem", "os"},
+    "array": {"array", "base", "mem", "os"},
+    "transaction": {"transaction", "object", "repair", "stripe", "base", "mem", "os"},
+    "checkpoint": {"checkpoint", "object", "array", "repair", "stripe", "base", "mem", "os"},
     "proto": {"proto", "base"},
-    "node": {"node", "base", "os", "mem", "store", "proto"},
+    "replica": {"replica", "object", "stripe", "sync", "base", "mem", "os"},
+    "agreement": {
+        "agreement",
+        "replica",
+        "object",
+        "stripe",
+        "sync",
+        "proto",
+        "base",
+        "mem",
+        "os",
+    },
 }
+MAY_INCLUDE["node"] = {"node", *MAY_INCLUDE}
 # Freestanding headers, and what every hosted C11 offers without asking the kernel for anything.
 C_HEADERS = {
     "assert.h", "float.h", "inttypes.h", "limits.h", "math.h", "stdalign.h", "stdarg.h",
@@ -23,36 +41,21 @@ C_HEADERS = {
     "string.h", "immintrin.h", "x86intrin.h", "arm_neon.h", "arm_acle.h", "nmmintrin.h",
 }  # fmt: skip
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
-# Which of our own modules a Python module may import. Later ones may import earlier ones.
+# The packages and modules of dsm_native, low to high: each imports only what stands before it.
 PYTHON_ORDER = [
-    "exceptions", "_native", "testing", "sweep", "settings", "reports", "waiting", "sync",
-    "barriers", "atomics", "transaction", "key_wait", "key_lock", "region",
-    "recovery", "checking", "array_geometry", "array_blocks",
-    "arrays", "checkpoint_frames", "checkpoint_arrays", "checkpoint", "checkpoint_file",
-    "checkpoint_directory", "checkpoint_chain", "saved", "filling", "checkpoint_timer", "queues",
-    "named",
-    "detection", "failures", "subscription", "injection", "membership", "progress",
-    "outcomes", "parcels", "functions", "placement", "nesting", "callbacks", "requester", "node",
-    "workers", "elastic", "losses", "backlog", "upkeep", "leadership", "scheduler", "executor",
-    "contents", "safekeeping", "tasks", "cluster",
-    "restore_arrays", "restore",
-    "joblib_backend", "top", "demo", "chaos", "cli", "__main__", "__init__",
+    "exceptions", "threads", "_native", "testing", "progress", "stale_segments", "settings",
+    "attached",
+    "objects", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
+    "backends", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
+    "django", "cachelib", "dogpile", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
-# A node is started by the workers but is itself a program that uses a cluster; handles that were
-# pickled find their cluster where they arrive.
-MAY_LOOK_UP = {
-    ("node", "cluster"),
-    ("region", "cluster"),
-    ("arrays", "cluster"),
-    ("sync", "cluster"),
-}
 
 
 def includes(path):
     return re.findall(r'^\s*#\s*include\s+([<"])([^>"]+)[>"]', text(path), flags=re.M)
 
 
-@pytest.mark.parametrize("path", core(), ids=relative)
+@each(core())
 def test_a_layer_includes_only_lower_ones(path):
     layer = path.parent.name
     assert layer in MAY_INCLUDE, f"csrc/{layer} is no layer"
@@ -65,9 +68,7 @@ def test_a_layer_includes_only_lower_ones(path):
             assert header in C_HEADERS, f"<{header}> is for csrc/os alone"
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in core() if path.parent.name == "proto"], ids=relative
-)
+@each([path for path in core() if path.parent.name == "proto"])
 def test_protocols_are_pure(path):
     for bracket, header in includes(path):
         assert bracket == '"' or header in PURE_HEADERS, f"<{header}> lets the world in"
@@ -75,13 +76,13 @@ def test_protocols_are_pure(path):
     assert not re.search(calls, without_comments(path))
 
 
-@pytest.mark.parametrize("path", core(), ids=relative)
+@each(core())
 def test_raw_atomics_are_in_one_header(path):
     if relative(path) != "csrc/base/atomic.h":
         assert ("<", "stdatomic.h") not in includes(path)
 
 
-@pytest.mark.parametrize("path", skins(), ids=relative)
+@each(skins())
 def test_skins_import_only_what_is_below(path):
     for line in text(path).splitlines():
         match = re.match(r"\s*(?:from|import|cimport)\s+(dsm_native[\w.]*)(.*)", line)
@@ -91,26 +92,47 @@ def test_skins_import_only_what_is_below(path):
             assert below or (module == "dsm_native" and rest.strip() == "import exceptions"), line
 
 
-@pytest.mark.parametrize("path", python(), ids=relative)
-def test_python_modules_import_downwards(path):
-    here = relative(path).removeprefix("dsm_native/").removesuffix(".py").split("/")[0]
-    if here == "setup":
-        return
-    assert here in PYTHON_ORDER, f"where does {here} stand? say so in this test"
-    tree = ast.parse(text(path))
-    for node in imports_at_run_time(tree):
-        names = []
-        if (
-            isinstance(node, ast.ImportFrom)
-            and node.module
-            and node.module.startswith("dsm_native")
-        ):
-            parts = node.module.split(".")
-            names = [parts[1]] if len(parts) > 1 else [alias.name for alias in node.names]
-        for name in names:
-            if name not in PYTHON_ORDER or name == here or (here, name) in MAY_LOOK_UP:
-                continue
-            assert PYTHON_ORDER.index(name) < PYTHON_ORDER.index(here), f"{here} imports {name}"
+def test_python_imports_run_one_way():
+    """Also those inside functions, which are there only to start fast."""
+    modules = {module_of(path): imported(path) for path in python() if path.name != "setup.py"}
+    upwards = [
+        f"{module} imports {other}"
+        for module, others in modules.items()
+        for other in others
+        if room(other) != room(module) and floor(other) >= floor(module)
+    ]
+    assert not upwards, "\n".join(upwards)
+    TopologicalSorter(modules).prepare()  # CycleError names the modules of a circle
+
+
+def module_of(path):
+    return relative(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def room(module):
+    return (module.split(".") + ["__init__"])[1]
+
+
+def floor(module):
+    assert room(module) in PYTHON_ORDER, f"where does {module} stand? say so in this test"
+    return PYTHON_ORDER.index(room(module))
+
+
+def imported(path):
+    """Our modules that a module needs when it runs."""
+    names = set()
+    for node in imports_at_run_time(ast.parse(text(path))):
+        if isinstance(node, ast.Import):
+            names |= {alias.name for alias in node.names}
+        elif node.module:
+            whole = [f"{node.module}.{alias.name}" for alias in node.names]
+            names |= {name if is_module(name) else node.module for name in whole}
+    return {name for name in names if name.startswith("dsm_native.")}
+
+
+def is_module(name):
+    path = ROOT / name.replace(".", "/")
+    return path.with_suffix(".py").exists() or path.is_dir()
 
 
 def imports_at_run_time(tree):

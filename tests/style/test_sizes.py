@@ -5,9 +5,8 @@ from __future__ import annotations
 import ast
 import re
 
-import pytest
 import sources
-from sources import core, everything, found, python, relative, skins, text, without_comments
+from sources import core, each, everything, found, python, skins, text, without_comments
 
 LINES_MAX = 400
 FUNCTION_MAX = 70
@@ -16,16 +15,14 @@ COLUMNS_MAX = 100
 LONGER = re.compile(r"longer than \d+ lines", re.IGNORECASE)
 
 
-@pytest.mark.parametrize("path", everything(), ids=relative)
+@each(everything())
 def test_files_are_short(path):
     lines = text(path).count("\n")
     head = "\n".join(text(path).splitlines()[:20])
     assert lines <= LINES_MAX or LONGER.search(head), f"{lines} lines"
 
 
-@pytest.mark.parametrize(
-    "path", [*everything(), *found("docs/**/*.md", "tests/c/Makefile")], ids=relative
-)
+@each([*everything(), *found("docs/**/*.md", "tests/c/Makefile")])
 def test_lines_are_short(path):
     if path.suffix == ".md":
         return
@@ -35,9 +32,7 @@ def test_lines_are_short(path):
     assert text(path) == "" or text(path).endswith("\n")
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in [*python(), *sources.tests()] if path.suffix == ".py"], ids=relative
-)
+@each([path for path in [*python(), *sources.tests()] if path.suffix == ".py"])
 def test_python_functions_are_short(path):
     for node in ast.walk(ast.parse(text(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -51,11 +46,7 @@ def test_python_functions_are_short(path):
             assert length - sum(scripts) <= FUNCTION_MAX, f"{node.name} has {length} lines"
 
 
-@pytest.mark.parametrize(
-    "path",
-    [path for path in [*core(), *sources.tests()] if path.suffix in (".c", ".h")],
-    ids=relative,
-)
+@each([path for path in [*core(), *sources.tests()] if path.suffix in (".c", ".h")])
 def test_c_functions_are_short(path):
     start = None
     for number, line in enumerate(without_comments(path).splitlines(), 1):
@@ -66,7 +57,7 @@ def test_c_functions_are_short(path):
             start = None
 
 
-@pytest.mark.parametrize("path", [path for path in skins() if path.suffix == ".pyx"], ids=relative)
+@each([path for path in skins() if path.suffix == ".pyx"])
 def test_cython_functions_are_short(path):
     start, indent = None, 0
     lines = text(path).splitlines()

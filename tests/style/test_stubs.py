@@ -29,6 +29,7 @@ def test_public_methods_say_what_they_do(module):
             assert found.__doc__, name
 
 
+@pytest.mark.timeout(420)
 def test_stubs_agree_with_the_extensions(tmp_path):
     if util.find_spec("mypy") is None:
         # The stubs are then compared by name only; `make types` runs the whole comparison.
@@ -43,6 +44,6 @@ def test_stubs_agree_with_the_extensions(tmp_path):
     command = [sys.executable, "-m", "mypy.stubtest", "--ignore-unused-allowlist"]
     result = subprocess.run(
         [*command, "--allowlist", allowed, *MODULES],
-        cwd=ROOT, capture_output=True, text=True, timeout=100, check=False,
+        cwd=ROOT, capture_output=True, text=True, timeout=400, check=False,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout

@@ -4,29 +4,35 @@ from __future__ import annotations
 
 import re
 
-import pytest
-from sources import ROOT, core, everything, found, python, relative, skins, text, without_comments
+from sources import (
+    ROOT,
+    core,
+    each,
+    everything,
+    found,
+    python,
+    skins,
+    text,
+    without_comments,
+)
 
 FORBIDDEN_NAMES = re.compile(r"(?:^|_)(?:util|utils|helper|helpers|common|manager|misc)(?:_|$)")
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 HEAD_LINES_MAX = 20
 
 
-@pytest.mark.parametrize("path", everything(), ids=relative)
+@each(everything())
 def test_names_of_files_are_nouns_of_their_own(path):
     assert not FORBIDDEN_NAMES.search(path.stem)
     assert path.stem == path.stem.lower()
 
 
-@pytest.mark.parametrize(
-    "path", [*everything(), *found("docs/**/*.md", "*.md", "Makefile", "tests/*/Makefile")],
-    ids=relative,
-)  # fmt: skip
+@each([*everything(), *found("docs/**/*.md", "*.md", "Makefile", "tests/*/Makefile")])
 def test_nothing_is_promised(path):
     assert not re.search(rf"\b(?:{PROMISES})\b", text(path))
 
 
-@pytest.mark.parametrize("path", everything(), ids=relative)
+@each(everything())
 def test_a_file_opens_with_its_law(path):
     if path.suffix in (".pyi", ".pxd", ".pxi") or not text(path):
         return
@@ -42,11 +48,9 @@ def test_a_file_opens_with_its_law(path):
     assert head <= HEAD_LINES_MAX, f"the head has {head} lines"
 
 
-@pytest.mark.parametrize("path", [path for path in core() if path.suffix == ".c"], ids=relative)
+@each([path for path in core() if path.suffix == ".c"])
 def test_the_core_has_no_mutable_state_of_its_own(path):
-    """State is in a segment or in a handle passed in; the simulated kernel is one big state."""
-    if path.name.startswith("os_sim"):
-        return
+    """State is in a segment or in a handle passed in."""
     depth = 0
     for number, line in enumerate(without_comments(path).splitlines(), 1):
         if depth == 0 and re.match(r"(?:static\s+)?(?!typedef|extern|const|static const)\w", line):
@@ -62,7 +66,7 @@ def test_the_core_has_no_mutable_state_of_its_own(path):
         depth += line.count("{") - line.count("}")
 
 
-@pytest.mark.parametrize("path", [path for path in core() if path.suffix == ".h"], ids=relative)
+@each([path for path in core() if path.suffix == ".h"])
 def test_headers_guard_themselves_and_name_the_folder(path):
     if re.search(r"no\s+(?:\*\s+)?include guard", text(path)):
         return  # expanded several times on purpose, and says so
@@ -70,7 +74,7 @@ def test_headers_guard_themselves_and_name_the_folder(path):
     assert f"#ifndef {guard}\n#define {guard}\n" in text(path)
 
 
-@pytest.mark.parametrize("path", [path for path in core() if path.suffix == ".h"], ids=relative)
+@each([path for path in core() if path.suffix == ".h"])
 def test_structures_of_segments_hold_no_pointers_and_state_their_size(path):
     for body, name in re.findall(
         r"typedef struct \w+ \{([^}]*)\} (\w+_shm);", without_comments(path), re.S
@@ -79,7 +83,7 @@ def test_structures_of_segments_hold_no_pointers_and_state_their_size(path):
         assert not re.search(r"\b(?:int|long|size_t|unsigned|bool)\s+\w+;", body), name
 
 
-@pytest.mark.parametrize("path", [*core(), *python(), *skins()], ids=relative)
+@each([*core(), *python(), *skins()])
 def test_plain_assert_is_not_used_in_c(path):
     if path.suffix in (".c", ".h"):
         assert not re.search(r"(?<![\w_])assert\s*\(", without_comments(path))

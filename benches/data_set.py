@@ -1,0 +1,80 @@
+"""A data set of 200,000 records read at random by four loaders, beside LMDB.
+
+Both lie in /dev/shm, so that no disk is compared. Each loader reads as the pages of the two
+libraries tell it to: a record by its number, as a private copy, LMDB's within one transaction that
+is open for the whole epoch. The slowest loader counts.
+"""
+
+import os
+import random
+import tempfile
+import time
+from functools import partial
+
+from rounds import Findings, ratio, spread
+
+import dsm_native as dsm
+
+LOADERS = 4
+RECORD_BYTES = 2_048
+
+
+def epoch(how: str, folder: str, records: int, share: int) -> float:
+    """Microseconds that one of the loaders takes for a record."""
+    cluster = dsm.current()
+    order = random.Random(os.getpid()).sample(range(records), share)
+    if how == "lmdb":
+        import lmdb
+
+        environment = lmdb.open(folder, readonly=True, lock=False, readahead=False)
+        transaction = environment.begin()
+        names = [b"%d" % number for number in order]
+        cluster.barrier("epoch", LOADERS).wait()
+        started = time.perf_counter()
+        for name in names:
+            transaction.get(name)
+        taken = time.perf_counter() - started
+        environment.close()
+    else:
+        read = cluster.region("data set").get
+        cluster.barrier("epoch", LOADERS).wait()
+        started = time.perf_counter()
+        for number in order:
+            read(number)
+        taken = time.perf_counter() - started
+    return 1e6 * taken / share
+
+
+def data_set(rounds: int, records: int = 200_000) -> Findings:
+    """The two in turn."""
+    record = bytes(RECORD_BYTES)
+    taken: dict[str, list[float]] = {"dsm": []}
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder, dsm.Cluster(LOADERS, 1) as cluster:
+        cluster.region("data set").update(dict.fromkeys(range(records), record))
+        try:
+            import lmdb
+        except ImportError:
+            pass
+        else:
+            taken["lmdb"] = []
+            size = 4 * records * RECORD_BYTES
+            with (
+                lmdb.open(folder, map_size=size, sync=False) as environment,
+                environment.begin(write=True) as transaction,
+            ):
+                for number in range(records):
+                    transaction.put(b"%d" % number, record)
+        share = records // LOADERS
+        for _ in range(rounds + 1):  # the first one imports what is needed
+            for how, times in taken.items():
+                times.append(
+                    max(cluster.map(partial(epoch, how, folder, records), [share] * LOADERS))
+                )
+    taken = {how: times[1:] for how, times in taken.items()}
+    found = Findings(raw={"data_set_us_per_record": taken})
+    found.figures["data_set"] = spread(taken["dsm"])
+    if "lmdb" in taken:
+        found.figures["data_set_lmdb"] = ratio(taken["dsm"], taken["lmdb"])
+    else:
+        found.unmeasured["data_set_lmdb"] = "py-lmdb: not installed"
+    return found

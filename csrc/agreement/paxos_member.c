@@ -1,0 +1,323 @@
+/* Multi-Paxos for a member, over the register and the acceptor of proto/caspaxos.h.
+ *
+ * Instance n decides step n (steps.h). As only the latest step matters all instances share one
+ * register, and an acceptor keeps one record.
+ *
+ *   I  a value that a prepare has found, and that is not known to be chosen, is proposed unchanged:
+ *      it may be chosen. Hence what is accepted above the ballot of a chosen step is that step, or
+ *      one that came after it
+ *   I  an acceptor's record, with the incarnation that ballots name, is kept before it answers
+ *
+ * Reading: each majority has an acceptor which took the step that was chosen last, or a later one.
+ * So the member asks a majority for their numbers, and answers once it knows the highest.
+ *
+ * Who prepared last leads, as long as nobody else prepares: its acceptors' promises are carried
+ * along, so that a step takes one round. Killed anywhere: what a majority has accepted is found by
+ * the next one that prepares, and the rest is asked for again.
+ */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "../base/hash.h"
+#include "../proto/caspaxos.h"
+#include "steps.h"
+
+#define RESEND_US 30000u
+#define BACKOFF_US 2000u
+#define REMIND_US 100000u /* a leader tells again what was chosen, for who has missed it */
+#define OWN_MAX 8u
+
+enum { KEPT_ACCEPTOR = 1 };
+
+typedef struct kept_acceptor {
+  uint64_t incarnation;
+  dsm_acceptor acceptor;
+} kept_acceptor;
+
+typedef struct paxos_state {
+  dsm_steps steps;
+  dsm_proposer_identity identity;
+  dsm_acceptor acceptor;
+  dsm_register latest;
+  uint64_t remind_us;
+  unsigned leader;
+  unsigned own_count;
+  dsm_paxos_message own[OWN_MAX]; /* to ourselves */
+} paxos_state;
+
+static dsm_step step_of(const dsm_paxos_value *value) {
+  dsm_step out = {0};
+  if (value->present && value->size == sizeof out) memcpy(&out, value->bytes, sizeof out);
+  return out;
+}
+
+static uint64_t accepted_number(const paxos_state *self) {
+  return step_of(&self->acceptor.value).number;
+}
+
+/* Who leads, as far as we know: whom our acceptor has promised, or else the first seat. */
+static unsigned leader_of(const dsm_member *member) {
+  const paxos_state *self = member->state;
+  dsm_ballot promised = self->acceptor.promised;
+  bool is_there = promised.counter && promised.node < member->group.seat_count &&
+                  dsm_member_is_driven(member, promised.node);
+  return is_there ? promised.node : dsm_member_first(member, DSM_SEATS_MAX);
+}
+
+/* ---- said and kept -----------------------------------------------------------------------------
+ */
+
+static void keep(dsm_member *member) {
+  const paxos_state *self = member->state;
+  kept_acceptor kept = {self->identity.incarnation, self->acceptor};
+  dsm_member_keep(member, KEPT_ACCEPTOR, &kept, sizeof kept);
+}
+
+static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t count) {
+  paxos_state *self = member->state;
+  for (uint32_t i = 0; i < count; i++) {
+    const dsm_paxos_message *message = &messages[i];
+    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
+      if (message->to & dsm_seat_bit(seat) && seat != member->seat)
+        dsm_member_send(member, seat, (uint8_t)message->kind, message, sizeof *message);
+    bool own = message->to & dsm_seat_bit(member->seat) && !dsm_member_stops(member);
+    if (own && self->own_count < OWN_MAX) self->own[self->own_count++] = *message;
+  }
+}
+
+/* What was chosen last, to all others. */
+static void remind(dsm_member *member, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_paxos_message chosen = {.kind = DSM_PAXOS_CHOSEN,
+                              .from = member->seat,
+                              .to = dsm_everybody(member) & ~dsm_seat_bit(member->seat)};
+  dsm_paxos_value_set(&chosen.value, &self->steps.latest, sizeof self->steps.latest);
+  if (self->steps.latest.number) say(member, &chosen, 1);
+  self->remind_us = now_us + REMIND_US;
+}
+
+/* ---- what the core wants done ------------------------------------------------------------------
+ */
+
+/* The register's next value, after the one that it was found to hold. */
+static dsm_paxos_value next_value(const dsm_member *member) {
+  const paxos_state *self = member->state;
+  dsm_paxos_value value = self->latest.round.value;
+  if (step_of(&value).number > self->steps.latest.number) return value;
+  dsm_step next = dsm_steps_next(member, &self->steps);
+  dsm_paxos_value_set(&value, &next, sizeof next);
+  return value;
+}
+
+static void carry_out(dsm_member *member, const dsm_paxos_outputs *out, uint64_t now_us) {
+  paxos_state *self = member->state;
+  if (out->persist) keep(member);
+  say(member, out->now, out->now_count);
+  say(member, out->once_durable, out->once_durable_count);
+  if (out->change_wanted) {
+    dsm_paxos_outputs more;
+    dsm_paxos_value value = next_value(member);
+    dsm_paxos_outputs_clear(&more);
+    dsm_register_change(&self->latest, &self->identity, &value, now_us, &more);
+    say(member, more.now, more.now_count);
+  }
+  if (out->outcome != DSM_CHANGE_DONE) return;
+  dsm_step chosen = step_of(&self->latest.round.value);
+  dsm_steps_learn(member, &self->steps, &chosen);
+  remind(member, now_us);
+}
+
+/* Our acceptor has promised another one, so what we have begun is for that one to end. */
+static void step_down(dsm_member *member) {
+  paxos_state *self = member->state;
+  dsm_paxos_options options = self->latest.options;
+  if (!self->latest.busy && !self->latest.stable) return;
+  dsm_register_init(&self->latest, dsm_everybody(member), &options);
+  dsm_steps_yield(member, &self->steps);
+}
+
+static void take(dsm_member *member, const dsm_paxos_message *message, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_paxos_outputs out;
+  dsm_paxos_outputs_clear(&out);
+  if (message->kind == DSM_PAXOS_CHOSEN) {
+    dsm_step chosen = step_of(&message->value);
+    dsm_steps_learn(member, &self->steps, &chosen);
+  } else if (message->kind == DSM_PAXOS_PREPARE || message->kind == DSM_PAXOS_ACCEPT) {
+    dsm_acceptor_receive(&self->acceptor, member->seat, message, &out);
+    if (self->acceptor.promised.node != member->seat) step_down(member);
+  } else {
+    dsm_register_receive(&self->latest, &self->identity, message, now_us, &out);
+  }
+  carry_out(member, &out, now_us);
+}
+
+static void begin(dsm_member *member, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_paxos_outputs out;
+  dsm_paxos_outputs_clear(&out);
+  self->steps.lead = false;
+  if (self->identity.counter < self->acceptor.promised.counter)
+    self->identity.counter = self->acceptor.promised.counter;
+  dsm_register_begin(&self->latest, &self->identity, true, now_us, UINT64_MAX, &out);
+  carry_out(member, &out, now_us);
+}
+
+/* After anything that has happened. */
+static void go_on(dsm_member *member, uint64_t now_us) {
+  paxos_state *self = member->state;
+  while (self->own_count || (!self->latest.busy && dsm_steps_wanted(member, &self->steps))) {
+    dsm_paxos_message first = self->own[0];
+    if (self->own_count) {
+      memmove(self->own, self->own + 1, --self->own_count * sizeof first);
+      take(member, &first, now_us);
+    } else {
+      begin(member, now_us);
+    }
+  }
+  if (dsm_steps_told(member, &self->steps) &&
+      self->steps.latest.number >= self->steps.asking.number)
+    dsm_steps_answer(member, &self->steps);
+  unsigned leader = leader_of(member);
+  if (leader != self->leader) dsm_member_show(member, self->acceptor.promised.counter, leader);
+  self->leader = leader;
+  member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
+  if (self->latest.busy && self->latest.wake_us < member->wake_us)
+    member->wake_us = self->latest.wake_us;
+}
+
+/* ---- the protocol ------------------------------------------------------------------------------
+ */
+
+static void paxos_close(dsm_member *member) {
+  free(member->state);
+  member->state = NULL;
+}
+
+static dsm_status load(dsm_member *member, paxos_state *self) {
+  kept_acceptor kept = {0};
+  uint32_t length;
+  dsm_status status = DSM_OK;
+  if (dsm_member_has_kept(member))
+    status = dsm_member_kept(member, KEPT_ACCEPTOR, &kept, sizeof kept, &length);
+  if (status == DSM_NOT_FOUND) status = DSM_NO_REPLICAS;
+  self->acceptor = kept.acceptor;
+  self->identity =
+      (dsm_proposer_identity){.node = member->seat, .incarnation = (uint32_t)kept.incarnation + 1};
+  self->steps.asking.ticket = (kept.incarnation + 1) << 32;
+  return status;
+}
+
+static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
+  dsm_paxos_options options = {RESEND_US, BACKOFF_US, dsm_os_random_u64()};
+  paxos_state *self = calloc(1, sizeof *self);
+  if (!self) return DSM_OS;
+  member->state = self;
+  self->leader = DSM_SEATS_MAX;
+  dsm_status status = load(member, self);
+  dsm_register_init(&self->latest, dsm_everybody(member), &options);
+  if (status != DSM_OK) {
+    paxos_close(member);
+    return status;
+  }
+  keep(member);
+  self->steps.lead = leader_of(member) == member->seat; /* finds out what was chosen last */
+  go_on(member, now_us);
+  return DSM_OK;
+}
+
+/* The core goes on asking as long as a quorum may yet agree. Once somebody has refused, whoever is
+ * still silent when it is time to ask again counts as refusing: it may be dead, or cut off. */
+static void stop_waiting(paxos_state *self, uint64_t now_us, dsm_paxos_outputs *out) {
+  const dsm_round *round = &self->latest.round;
+  if (!self->latest.busy || !round->refused || now_us < self->latest.wake_us) return;
+  for (unsigned seat = 0; seat < DSM_SEATS_MAX; seat++) {
+    dsm_paxos_message silent = {.kind = DSM_PAXOS_REFUSE, .from = seat, .ballot = round->ballot};
+    if (!(round->replied & dsm_seat_bit(seat)))
+      dsm_register_receive(&self->latest, &self->identity, &silent, now_us, out);
+  }
+}
+
+static void paxos_tick(dsm_member *member, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_paxos_outputs out;
+  dsm_paxos_outputs_clear(&out);
+  stop_waiting(self, now_us, &out);
+  dsm_register_tick(&self->latest, &self->identity, now_us, &out);
+  carry_out(member, &out, now_us);
+  if (self->leader == member->seat && now_us >= self->remind_us) remind(member, now_us);
+  go_on(member, now_us);
+}
+
+static void paxos_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_steps_propose(member, &self->steps, cut, leader_of(member), now_us);
+  go_on(member, now_us);
+}
+
+static void paxos_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_paxos_message message;
+  if (!dsm_steps_receive(member, &self->steps, letter, leader_of(member), accepted_number(self))) {
+    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof message) return;
+    memcpy(&message, letter->body, sizeof message);
+    if (message.from != letter->from || message.kind != letter->kind ||
+        (message.value.present && message.value.size != sizeof(dsm_step)))
+      return;
+    take(member, &message, now_us);
+  }
+  go_on(member, now_us);
+}
+
+static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
+  paxos_state *self = member->state;
+  dsm_steps_ask(member, &self->steps, upto, accepted_number(self), now_us);
+  /* What was begun there nobody has ended. */
+  if (dsm_steps_told(member, &self->steps) &&
+      dsm_steps_late(&self->steps, &self->steps.asking.since_us, now_us))
+    self->steps.lead = true;
+  go_on(member, now_us);
+}
+
+/* The first of those who live leads in place of one who has ended. */
+static void paxos_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+  paxos_state *self = member->state;
+  if (self->leader != seat) return;
+  dsm_member_ask_anew(member);
+  self->steps.lead = dsm_member_first(member, seat) == member->seat;
+  go_on(member, now_us);
+}
+
+/* One number that orders as ballots do. */
+static uint64_t rank_of(dsm_ballot ballot) {
+  return ballot.counter << 19 | ballot.node << 16 | (uint16_t)ballot.incarnation;
+}
+
+static int describe(const dsm_letter *letter, char *text, size_t room) {
+  static const char *const names[] = {"?",        "prepare", "promise", "accept",
+                                      "accepted", "refuse",  "chosen"};
+  dsm_paxos_message said;
+  if (letter->kind >= sizeof names / sizeof *names) return dsm_steps_describe(letter, text, room);
+  memcpy(&said, letter->body, sizeof said);
+  dsm_step step = step_of(&said.value);
+  char ballot[48] = "", number[32] = "";
+  if (letter->kind != DSM_PAXOS_CHOSEN)
+    snprintf(ballot, sizeof ballot, " ballot %" PRIu64 ".%u%s", said.ballot.counter,
+             said.ballot.node, step.number ? "," : "");
+  if (step.number) snprintf(number, sizeof number, " step %" PRIu64, step.number);
+  return snprintf(text, room,
+                  "%s%s%s\tballot=%" PRIu64 " accepted=%" PRIu64 " step=%" PRIu64 " value=%u",
+                  names[letter->kind], ballot, number, rank_of(said.ballot), rank_of(said.accepted),
+                  step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));
+}
+
+const dsm_protocol dsm_paxos_protocol = {.name = "paxos",
+                                         .describe = describe,
+                                         .open = paxos_open,
+                                         .close = paxos_close,
+                                         .receive = paxos_receive,
+                                         .tick = paxos_tick,
+                                         .propose = paxos_propose,
+                                         .read = paxos_read,
+                                         .died = paxos_died};

@@ -1,0 +1,33 @@
+/* Raft's messages as letters between members, and back. An entry of the log is a cut (member.h). */
+#ifndef DSM_AGREEMENT_RAFT_LETTER_H
+#define DSM_AGREEMENT_RAFT_LETTER_H
+
+#include "../proto/raft.h"
+#include "member.h"
+
+#define DSM_RAFT_ENTRIES_SENT 100u /* at once */
+
+/* What a snapshot holds: the latest cuts, as of an entry. The copies themselves lie in the cluster.
+ */
+typedef struct dsm_raft_point {
+  uint64_t index, term, walk[DSM_SEATS_MAX];
+} dsm_raft_point;
+
+/* A message that has come, with all that it points to. */
+typedef struct dsm_raft_received {
+  dsm_raft_message message;
+  dsm_raft_point point; /* of a SNAPSHOT */
+  dsm_raft_entry entries[DSM_RAFT_ENTRIES_SENT];
+  uint64_t cuts[DSM_RAFT_ENTRIES_SENT];
+} dsm_raft_received;
+
+void dsm_raft_letter_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
+                          const dsm_raft_message *message);
+/* False if it makes no sense. */
+bool dsm_raft_letter_read(const dsm_letter *letter, dsm_raft_received *out);
+int dsm_raft_letter_describe(const dsm_letter *letter, char *text, size_t room);
+
+dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
+                                  const uint64_t *cut);
+
+#endif

@@ -1,0 +1,360 @@
+/* Raft for a member: what proto/raft.h wants carried out.
+ *
+ * An entry of its log is a cut. Kept are the vote with its term, each entry under its index modulo
+ * the log's capacity, and what the log was cut off at; the commit index is learnt anew. An entry
+ * that does not follow the one before it is from before a cut, and is not loaded.
+ *
+ * All members that a region will ever have are its seats: a node that goes leaves its seat, with
+ * all that was kept, to another node. So there are no changes of membership.
+ */
+#include <stdlib.h>
+
+#include "raft_letter.h"
+
+#define LOG_ENTRIES 4096u
+#define SNAPSHOT_EVERY (LOG_ENTRIES / 4)
+#define OWN_MAX 64u
+#define ELECTION_US 300000u /* to twice that, without a word from the leader */
+#define HEARTBEAT_US 100000u
+#define TURN_US 5000u  /* for each of those who may take a dead leader's place */
+#define FRESH_US 1000u /* between looks whether the members of a new region are there */
+
+enum { KEPT_VOTE = 1, KEPT_SNAPSHOT = 2, KEPT_ENTRIES = 16 };
+
+typedef struct kept_vote {
+  uint64_t term, vote;
+} kept_vote;
+
+typedef struct kept_entry {
+  uint64_t index, term, cut, kind;
+  uint64_t before; /* term of the entry before: what it follows no more was cut off */
+} kept_entry;
+
+typedef struct raft_state {
+  dsm_raft *raft;
+  void *memory;
+  dsm_raft_point snapshot;
+  uint64_t led_term, proposed[DSM_SEATS_MAX]; /* what this leader has proposed in its term */
+  uint64_t read_context, read_upto, read_index, read_us;
+  unsigned leader;
+  uint64_t lead_us; /* when to take the place of a leader that has ended; 0: never */
+  bool fresh;       /* nobody has led yet */
+} raft_state;
+
+/* ---- kept --------------------------------------------------------------------------------------
+ */
+
+static void keep_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_entry *entry) {
+  kept_entry kept = {.index = entry->index, .term = entry->term, .kind = entry->kind};
+  dsm_raft_term_at(raft, entry->index - 1, &kept.before);
+  if (entry->payload_bytes == sizeof kept.cut) memcpy(&kept.cut, entry->payload, sizeof kept.cut);
+  dsm_member_keep(member, KEPT_ENTRIES + (uint32_t)(entry->index % LOG_ENTRIES), &kept,
+                  sizeof kept);
+}
+
+static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
+  if (out->persist_vote) {
+    dsm_raft_state state;
+    dsm_raft_state_get(self->raft, &state);
+    kept_vote vote = {state.term, state.vote};
+    dsm_member_keep(member, KEPT_VOTE, &vote, sizeof vote);
+  }
+  if (out->persist_snapshot)
+    dsm_member_keep(member, KEPT_SNAPSHOT, &self->snapshot, sizeof self->snapshot);
+  for (uint64_t i = out->persist_first; out->persist_entries && i <= out->persist_last; i++) {
+    dsm_raft_entry entry;
+    if (dsm_raft_entry_at(self->raft, i, &entry)) keep_entry(member, self->raft, &entry);
+  }
+}
+
+static dsm_status load(dsm_member *member, raft_state *self) {
+  kept_vote vote;
+  kept_entry kept;
+  uint32_t length;
+  uint64_t last_term = 0, index = 0;
+  self->fresh = !dsm_member_has_kept(member);
+  if (self->fresh) return DSM_OK;
+  dsm_status status = dsm_member_kept(member, KEPT_VOTE, &vote, sizeof vote, &length);
+  if (status == DSM_NOT_FOUND) return DSM_NO_REPLICAS; /* a vote is the first thing that is kept */
+  DSM_TRY(status);
+  DSM_TRY(dsm_raft_load_vote(self->raft, vote.term, (uint8_t)vote.vote));
+  status = dsm_member_kept(member, KEPT_SNAPSHOT, &self->snapshot, sizeof self->snapshot, &length);
+  if (status == DSM_OK) {
+    dsm_raft_snapshot snapshot = {self->snapshot.index, self->snapshot.term};
+    DSM_TRY(dsm_raft_load_snapshot(self->raft, &snapshot));
+    dsm_member_decide_all(member, self->snapshot.walk);
+    index = snapshot.index;
+    last_term = snapshot.term;
+  } else if (status != DSM_NOT_FOUND) {
+    return status;
+  }
+  for (index++;; index++) {
+    status = dsm_member_kept(member, KEPT_ENTRIES + (uint32_t)(index % LOG_ENTRIES), &kept,
+                             sizeof kept, &length);
+    if (status == DSM_NOT_FOUND) return DSM_OK;
+    DSM_TRY(status);
+    if (kept.index != index || kept.before != last_term) return DSM_OK;
+    last_term = kept.term;
+    dsm_raft_entry entry = dsm_raft_cut_entry(index, kept.term, kept.kind, &kept.cut);
+    DSM_TRY(dsm_raft_load_entry(self->raft, &entry));
+  }
+}
+
+/* ---- decided -----------------------------------------------------------------------------------
+ */
+
+static void apply(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
+  if (out->apply_snapshot) dsm_member_decide_all(member, self->snapshot.walk);
+  for (uint64_t i = out->apply_first; i && i <= out->apply_last; i++) {
+    dsm_raft_entry entry;
+    uint64_t cut;
+    if (!dsm_raft_entry_at(self->raft, i, &entry) || entry.payload_bytes != sizeof cut) continue;
+    memcpy(&cut, entry.payload, sizeof cut);
+    dsm_member_decide(member, dsm_cut_unpack(cut));
+  }
+  if (out->apply_snapshot || (out->apply_first && out->apply_first <= out->apply_last))
+    dsm_member_publish(member);
+  for (uint32_t i = 0; i < out->read_count; i++)
+    if (out->reads[i].context == self->read_context) self->read_index = out->reads[i].index;
+}
+
+static void serve_reads(dsm_member *member, raft_state *self, const dsm_raft_state *state) {
+  if (self->read_index == 0 || self->read_index > state->commit) return;
+  self->read_index = 0;
+  dsm_member_answer(member, self->read_upto);
+  self->read_upto = 0;
+}
+
+static void look_around(dsm_member *member, raft_state *self, uint64_t now_us) {
+  dsm_raft_state state;
+  dsm_raft_state_get(self->raft, &state);
+  serve_reads(member, self, &state);
+  unsigned leader = state.leader == DSM_RAFT_NONE ? DSM_SEATS_MAX : state.leader;
+  if (leader != self->leader) {
+    self->leader = leader;
+    self->lead_us = 0;
+    self->fresh = false;
+    dsm_member_ask_anew(member);
+    member->reads_asked = 0;
+    self->read_upto = 0;
+  }
+  dsm_member_show(member, state.term, leader);
+  /* Not put off by what happens meanwhile, and at the same time in all groups. */
+  uint64_t beat_us = (now_us / (HEARTBEAT_US / 2) + 1) * (HEARTBEAT_US / 2);
+  if (state.role != DSM_RAFT_LEADER)
+    member->wake_us = state.election_at;
+  else if (member->wake_us <= now_us || member->wake_us > beat_us)
+    member->wake_us = beat_us;
+  if (self->fresh && member->seat == 0) member->wake_us = now_us + FRESH_US;
+  if (self->lead_us && self->lead_us < member->wake_us) member->wake_us = self->lead_us;
+}
+
+static void carry_out(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_message own[OWN_MAX];
+  unsigned own_count = 0, next = 0;
+  for (;;) {
+    const dsm_raft_outputs *out = dsm_raft_outputs_get(self->raft);
+    for (uint32_t i = 0; i < out->send_now_count; i++)
+      dsm_raft_letter_send(member, self->raft, &self->snapshot, &out->send_now[i]);
+    persist(member, self, out);
+    for (uint32_t i = 0; i < out->send_after_persist_count; i++) {
+      const dsm_raft_message *message = &out->send_after_persist[i];
+      if (message->target != member->seat)
+        dsm_raft_letter_send(member, self->raft, &self->snapshot, message);
+      else if (own_count < OWN_MAX)
+        own[own_count++] = *message;
+    }
+    apply(member, self, out);
+    if (next == own_count) break;
+    dsm_raft_step(self->raft, &own[next++], now_us);
+    if (next == own_count) next = own_count = 0;
+  }
+  look_around(member, self, now_us);
+}
+
+/* Hands the lead over, if somebody has asked for that. */
+static void hand_over(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_atomic_u64 *wish = &member->group.seats[0].state->led_by;
+  uint64_t wanted = dsm_load_relaxed_u64(wish);
+  if (DSM_LIKELY(wanted == 0) || self->leader != member->seat) return;
+  dsm_cas_acq_rel_u64(wish, &wanted, 0);
+  if (wanted - 1 != member->seat && wanted <= member->group.seat_count &&
+      dsm_raft_transfer(self->raft, (uint8_t)(wanted - 1), now_us) == DSM_OK)
+    carry_out(member, now_us);
+}
+
+static void trim(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_state state;
+  dsm_raft_state_get(self->raft, &state);
+  if (state.commit < state.first_index + SNAPSHOT_EVERY) return;
+  if (dsm_raft_take_snapshot(self->raft, now_us) != DSM_OK) return;
+  const dsm_raft_snapshot *taken = dsm_raft_last_snapshot(self->raft);
+  self->snapshot = (dsm_raft_point){.index = taken->index, .term = taken->term};
+  memcpy(self->snapshot.walk, member->walk, sizeof member->walk);
+  carry_out(member, now_us);
+  dsm_raft_compact(self->raft, self->snapshot.index - SNAPSHOT_EVERY / 2);
+}
+
+/* ---- the protocol ------------------------------------------------------------------------------
+ */
+
+static void raft_close(dsm_member *member) {
+  raft_state *self = member->state;
+  member->state = NULL;
+  if (!self) return;
+  free(self->memory);
+  free(self);
+}
+
+static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
+  dsm_raft_config config = {.seed = dsm_os_random_u64(),
+                            .election_timeout_us = ELECTION_US,
+                            .heartbeat_us = HEARTBEAT_US,
+                            .log_capacity = LOG_ENTRIES,
+                            .payload_capacity_bytes = LOG_ENTRIES * sizeof(uint64_t) * 2,
+                            .entries_per_message_max = DSM_RAFT_ENTRIES_SENT,
+                            .payload_bytes_per_message_max =
+                                DSM_RAFT_ENTRIES_SENT * sizeof(uint64_t),
+                            .inflight_max = 64,
+                            .message_capacity = 512,
+                            .read_capacity = 16,
+                            .node = (uint8_t)member->seat,
+                            .pre_vote = true,
+                            .check_quorum = true,
+                            .voters = (1ull << member->group.seat_count) - 1};
+  raft_state *self = calloc(1, sizeof *self);
+  if (!self) return DSM_OS;
+  member->state = self;
+  self->leader = DSM_SEATS_MAX;
+  self->read_context = dsm_os_random_u64();
+  self->memory = malloc(dsm_raft_bytes(&config));
+  dsm_status status = self->memory ? DSM_OK : DSM_OS;
+  if (status == DSM_OK)
+    status = dsm_raft_init(self->memory, dsm_raft_bytes(&config), &config, &self->raft);
+  if (status == DSM_OK) status = load(member, self);
+  if (status == DSM_OK) status = dsm_raft_start(self->raft, now_us);
+  if (status == DSM_OK)
+    carry_out(member, now_us);
+  else
+    raft_close(member);
+  return status;
+}
+
+/* Has this member become a candidate at once. What makes it safe to pass the promise that others
+ * gave to the leader: it has ended, or there was none. */
+static void take_the_lead(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_state state;
+  dsm_raft_state_get(self->raft, &state);
+  dsm_raft_message now = {.kind = DSM_RAFT_TIMEOUT_NOW,
+                          .source = (uint8_t)member->seat,
+                          .target = (uint8_t)member->seat,
+                          .term = state.term ? state.term : 1};
+  if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) carry_out(member, now_us);
+}
+
+static void raft_tick(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  if (self->fresh &&
+      member->seat == 0) { /* a new region: its first leader need not be waited for */
+    unsigned driven = 0;
+    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
+      driven += dsm_member_is_driven(member, seat);
+    if (driven == member->group.seat_count) {
+      self->fresh = false;
+      take_the_lead(member, now_us);
+      return;
+    }
+  }
+  if (self->lead_us && now_us >= self->lead_us) {
+    self->lead_us = 0;
+    take_the_lead(member, now_us);
+  }
+  if (dsm_raft_tick(self->raft, now_us) == DSM_OK) carry_out(member, now_us);
+  trim(member, now_us);
+  hand_over(member, now_us);
+}
+
+static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_state state;
+  uint64_t packed = dsm_cut_pack(cut);
+  dsm_raft_state_get(self->raft, &state);
+  if (state.role != DSM_RAFT_LEADER) {
+    if (state.leader != DSM_RAFT_NONE)
+      dsm_member_send(member, state.leader, DSM_LETTER_PROPOSE, &packed, sizeof packed);
+    return;
+  }
+  if (self->led_term != state.term) {
+    self->led_term = state.term;
+    memset(self->proposed, 0, sizeof self->proposed);
+  }
+  if (!dsm_member_has(member, cut) || cut.upto <= self->proposed[cut.seat]) return;
+  dsm_raft_entry entry = dsm_raft_cut_entry(0, 0, DSM_RAFT_COMMAND, &packed);
+  if (dsm_raft_propose(self->raft, &entry, 1, now_us) != DSM_OK) return;
+  self->proposed[cut.seat] = cut.upto;
+  carry_out(member, now_us);
+}
+
+static void raft_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_received in;
+  if (letter->kind == DSM_LETTER_PROPOSE) {
+    uint64_t packed;
+    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof packed) return;
+    memcpy(&packed, letter->body, sizeof packed);
+    raft_propose(member, dsm_cut_unpack(packed), now_us);
+    return;
+  }
+  if (!dsm_raft_letter_read(letter, &in)) return;
+  dsm_raft_point ours = self->snapshot;
+  bool is_snapshot = in.message.kind == DSM_RAFT_SNAPSHOT;
+  if (is_snapshot) self->snapshot = in.point;
+  dsm_status status = dsm_raft_step(self->raft, &in.message, now_us);
+  if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
+    self->snapshot = ours;
+  if (status == DSM_OK) carry_out(member, now_us);
+  trim(member, now_us); /* a follower's clock need not ring for as long as its leader speaks */
+}
+
+static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
+  raft_state *self = member->state;
+  if (self->read_upto && now_us - self->read_us < ELECTION_US)
+    return; /* its answer may be on its way */
+  self->read_context++;
+  self->read_us = now_us;
+  self->read_upto = upto;
+  self->read_index = 0;
+  if (dsm_raft_read_index(self->raft, self->read_context, now_us) == DSM_OK)
+    carry_out(member, now_us);
+  else
+    self->read_upto = 0;
+}
+
+/* Those who live try to take the place of a leader that has ended, one after the other: the first
+ * may lack an entry, and then gets no vote. */
+static void raft_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+  raft_state *self = member->state;
+  if (self->leader != seat) return;
+  unsigned before = 0;
+  for (unsigned other = 0; other < member->seat; other++)
+    before += other != seat && dsm_member_is_driven(member, other);
+  self->lead_us = now_us + before * TURN_US;
+  if (before == 0)
+    raft_tick(member, now_us);
+  else if (self->lead_us < member->wake_us)
+    member->wake_us = self->lead_us;
+}
+
+const dsm_protocol dsm_raft_protocol = {.name = "raft",
+                                        .describe = dsm_raft_letter_describe,
+                                        .open = raft_open,
+                                        .close = raft_close,
+                                        .receive = raft_receive,
+                                        .tick = raft_tick,
+                                        .propose = raft_propose,
+                                        .read = raft_read,
+                                        .died = raft_died};

@@ -1,0 +1,47 @@
+/* Noting a message. */
+#include "trace.h"
+
+#include <stdio.h>
+
+#include "../sync/sync_queue.h"
+
+static bool open_queue(dsm_member *member) {
+  char name[DSM_SYNC_NAME_BYTES] = {0}; /* names of our own begin with a zero */
+  int bytes = snprintf(name + 1, sizeof name - 1, "trace.%u", member->group.region);
+  dsm_call call = dsm_call_make(member->space, DSM_LOCK_SLICE_MS);
+  dsm_sync_request request = {
+      .kind = DSM_SYNC_QUEUE, .name = name, .name_bytes = (uint32_t)bytes + 1};
+  request.settings[DSM_SYNC_QUEUE_MAXSIZE] = DSM_TRACE_SLOTS;
+  return dsm_sync_open(&call, &request, &member->trace) == DSM_OK;
+}
+
+void dsm_trace_write(dsm_member *member, const dsm_letter *letter, uint64_t came_ns) {
+  char item[DSM_SYNC_ITEM_BYTES];
+  if (!member->trace.record && !open_queue(member)) return;
+  dsm_call call = dsm_call_make(member->space, 0);
+  const dsm_group *group = &member->group;
+  dsm_trace_item head = {.sent_ns = letter->sent_ns,
+                         .came_ns = came_ns,
+                         .epoch = letter->epoch,
+                         .from_seat = letter->from,
+                         .to_seat = letter->to,
+                         .from = (uint8_t)dsm_group_driver(member->space, group, letter->from),
+                         .to = (uint8_t)dsm_group_driver(member->space, group, letter->to)};
+  memcpy(item, &head, DSM_TRACE_HEAD_BYTES);
+  int length;
+  if (letter->kind == DSM_LETTER_PROPOSE) {
+    uint64_t packed;
+    memcpy(&packed, letter->body, sizeof packed);
+    dsm_cut cut = dsm_cut_unpack(packed);
+    length = snprintf(item + DSM_TRACE_HEAD_BYTES, sizeof item - DSM_TRACE_HEAD_BYTES,
+                      "propose seat %u up to %llu", cut.seat, (unsigned long long)cut.upto);
+  } else {
+    length = member->protocol->describe(letter, item + DSM_TRACE_HEAD_BYTES,
+                                        sizeof item - DSM_TRACE_HEAD_BYTES);
+  }
+  uint32_t bytes = DSM_TRACE_HEAD_BYTES + (length > 0 ? (uint32_t)length : 0);
+  if (bytes >= sizeof item) bytes = sizeof item - 1;
+  bool more;
+  if (dsm_sync_queue_put(&call, &member->trace, DSM_CODEC_BYTES, item, bytes, &more) == DSM_OK)
+    dsm_sync_wake(&member->trace, 0, 1);
+}

@@ -1,0 +1,315 @@
+/* Two-phase commit for a member, over the coordinator and participant of proto/two_phase_commit.h.
+ *
+ * Transaction after transaction decides a step (steps.h). Whoever coordinates prepares the members
+ * that answer, and when all have voted yes it writes the step into one record that all share, if
+ * that still holds the step before. This write is the decision; after it nobody is waited for.
+ *
+ *   I  the record's steps are the only order, whatever two coordinators believe of themselves. One
+ *      that finds the number taken has been aborted, and learns what was decided
+ *   I  only who has just heard from a majority looks at the record: it is a store beside the links,
+ *      which a side that is cut off does not reach, so that side neither decides nor learns
+ *   I  who has not voted in time is left out as long as a majority is left, until it answers again
+ *
+ * Reading: a majority has answered, so the record may be looked at; it has all that was decided.
+ *
+ * What is prepared are requests, which lie in their logs anyway, and who has voted is bound to
+ * nothing. So no member keeps anything, and a participant has no doubts to settle. Killed before
+ * the write: the cuts are asked for again; after it: the next one finds it.
+ */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "../proto/two_phase_commit.h"
+#include "steps.h"
+
+#define VOTE_US 60000u
+#define RESEND_US 25000u
+#define REMIND_US 100000u /* who leads tells again what was decided, and finds out who answers */
+#define OWN_MAX 8u
+
+/* A step, and which transaction decided it: number << 19 | serial << 3 | coordinator. */
+typedef struct decision {
+  dsm_step step;
+  uint64_t transaction;
+} decision;
+
+/* Every letter says what its sender knows to be decided. */
+typedef struct wire_message {
+  dsm_two_phase_message message;
+  decision latest;
+} wire_message;
+
+typedef struct two_phase_state {
+  dsm_steps steps;
+  uint64_t transaction; /* that has decided the latest step */
+  dsm_coordinator coordinator;
+  dsm_step proposed; /* by it */
+  dsm_participant participant;
+  uint64_t missed; /* seats that did not vote in time */
+  uint64_t remind_us;
+  uint16_t serial;
+  unsigned leader;
+  unsigned own_count;
+  dsm_two_phase_message own[OWN_MAX]; /* to ourselves */
+} two_phase_state;
+
+static const dsm_two_phase_options OPTIONS = {VOTE_US, RESEND_US};
+
+static bool is_preparing(const two_phase_state *self) {
+  return self->coordinator.state == DSM_COORDINATOR_PREPARING;
+}
+
+/* Whoever decided last leads, or else the first seat. */
+static unsigned leader_of(const dsm_member *member) {
+  const two_phase_state *self = member->state;
+  unsigned last = self->transaction & 7;
+  bool is_there =
+      self->transaction && last < member->group.seat_count && dsm_member_is_driven(member, last);
+  return is_there ? last : dsm_member_first(member, DSM_SEATS_MAX);
+}
+
+static void learn(dsm_member *member, const decision *decided) {
+  two_phase_state *self = member->state;
+  if (decided->step.number <= self->steps.latest.number) return;
+  self->transaction = decided->transaction;
+  dsm_steps_learn(member, &self->steps, &decided->step);
+}
+
+static void say(dsm_member *member, const dsm_two_phase_message *messages, uint32_t count) {
+  two_phase_state *self = member->state;
+  for (uint32_t i = 0; i < count; i++) {
+    wire_message wire = {messages[i], {self->steps.latest, self->transaction}};
+    if (messages[i].to != member->seat)
+      dsm_member_send(member, messages[i].to, (uint8_t)messages[i].kind, &wire, sizeof wire);
+    else if (self->own_count < OWN_MAX)
+      self->own[self->own_count++] = messages[i];
+  }
+}
+
+/* ---- the record --------------------------------------------------------------------------------
+ */
+
+/* For who has just heard from a majority. */
+static dsm_status look(dsm_member *member, uint64_t *version) {
+  decision held = {0};
+  DSM_TRY(dsm_member_shared(member, &held, sizeof held, version));
+  learn(member, &held);
+  return DSM_OK;
+}
+
+/* All have voted yes: writes the step, unless another one has that number. */
+static dsm_two_phase_outcome decide(dsm_member *member) {
+  two_phase_state *self = member->state;
+  decision ours = {self->proposed, self->coordinator.transaction};
+  while (!dsm_member_stops(member)) {
+    uint64_t version;
+    dsm_status status = look(member, &version);
+    if (status == DSM_NO_REPLICAS || (status == DSM_OK && !version && ours.step.number > 1))
+      break; /* lost */
+    if (status != DSM_OK) continue;
+    if (self->steps.latest.number >= ours.step.number)
+      return self->transaction == ours.transaction ? DSM_OUTCOME_COMMITTED : DSM_OUTCOME_ABORTED;
+    dsm_member_share(member, &ours, sizeof ours, version); /* the next look tells what came of it */
+  }
+  memset(self->steps.wanted, 0, sizeof self->steps.wanted); /* until it is asked for again */
+  return DSM_OUTCOME_ABORTED;
+}
+
+/* ---- the two sides -----------------------------------------------------------------------------
+ */
+
+static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
+  two_phase_state *self = member->state;
+  if (out->decide) {
+    dsm_two_phase_outputs_clear(out);
+    dsm_coordinator_decided(&self->coordinator, decide(member), out);
+  }
+  say(member, out->messages, out->message_count);
+  if (out->outcome == DSM_OUTCOME_COMMITTED) self->missed &= ~self->coordinator.participants;
+  bool taken =
+      out->outcome == DSM_OUTCOME_ABORTED && self->steps.latest.number >= self->proposed.number;
+  if (taken && leader_of(member) != member->seat) dsm_steps_yield(member, &self->steps);
+}
+
+static void take_part(dsm_member *member, const dsm_two_phase_message *message) {
+  two_phase_state *self = member->state;
+  dsm_participant *side = &self->participant;
+  uint64_t transaction = message->transaction;
+  dsm_two_phase_outputs out;
+  dsm_two_phase_outputs_clear(&out);
+  if (side->transaction != transaction) {
+    dsm_participant_init(side, transaction, member->seat, message->from);
+    if (message->kind == DSM_TWO_PHASE_COMMIT) dsm_participant_recover(side);
+  }
+  dsm_participant_receive(side, message, &out);
+  if (out.vote_wanted) {
+    bool is_next = transaction >> 19 > self->steps.latest.number;
+    dsm_participant_vote(side, is_next ? DSM_VOTE_YES : DSM_VOTE_NO, &out);
+  }
+  say(member, out.messages, out.message_count);
+}
+
+static void take(dsm_member *member, const dsm_two_phase_message *message, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  dsm_two_phase_outputs out;
+  if (message->kind == DSM_TWO_PHASE_ACKNOWLEDGE) {
+    bool in_time = now_us + REMIND_US - self->remind_us < VOTE_US;
+    if (in_time) self->missed &= ~dsm_seat_bit(message->from);
+  } else if (message->kind == DSM_TWO_PHASE_VOTE) {
+    dsm_two_phase_outputs_clear(&out);
+    dsm_coordinator_receive(&self->coordinator, message, &out);
+    coordinate(member, &out);
+  } else {
+    take_part(member, message);
+  }
+}
+
+static void begin(dsm_member *member, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  uint64_t seats = 0;
+  dsm_two_phase_outputs out;
+  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
+    if (dsm_member_is_driven(member, seat)) seats |= dsm_seat_bit(seat);
+  seats &= ~self->missed | dsm_seat_bit(member->seat);
+  if (!dsm_is_majority(member, seats)) seats = dsm_everybody(member);
+  self->steps.lead = false;
+  self->proposed = dsm_steps_next(member, &self->steps);
+  uint64_t transaction = self->proposed.number << 19 | (uint64_t)++self->serial << 3 | member->seat;
+  dsm_two_phase_outputs_clear(&out);
+  dsm_coordinator_init(&self->coordinator, transaction, member->seat, seats, &OPTIONS);
+  dsm_coordinator_begin(&self->coordinator, now_us, &out);
+  coordinate(member, &out);
+}
+
+static void remind(dsm_member *member, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  self->remind_us = now_us + REMIND_US;
+  for (unsigned seat = 0; self->transaction && seat < member->group.seat_count; seat++) {
+    dsm_two_phase_message commit = {.transaction = self->transaction,
+                                    .kind = DSM_TWO_PHASE_COMMIT,
+                                    .from = member->seat,
+                                    .to = seat};
+    if (seat != member->seat) say(member, &commit, 1);
+  }
+}
+
+/* After anything that has happened. */
+static void go_on(dsm_member *member, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  uint64_t version;
+  while (self->own_count || (!is_preparing(self) && dsm_steps_wanted(member, &self->steps))) {
+    dsm_two_phase_message first = self->own[0];
+    if (self->own_count) {
+      memmove(self->own, self->own + 1, --self->own_count * sizeof first);
+      take(member, &first, now_us);
+    } else {
+      begin(member, now_us);
+    }
+  }
+  if (dsm_steps_told(member, &self->steps) && look(member, &version) == DSM_OK)
+    dsm_steps_answer(member, &self->steps);
+  unsigned leader = leader_of(member);
+  if (leader != self->leader) dsm_member_show(member, self->steps.latest.number, leader);
+  self->leader = leader;
+  member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
+  if (is_preparing(self) && self->coordinator.resend_at_us < member->wake_us)
+    member->wake_us = self->coordinator.resend_at_us;
+}
+
+/* ---- the protocol ------------------------------------------------------------------------------
+ */
+
+static void two_phase_close(dsm_member *member) {
+  free(member->state);
+  member->state = NULL;
+}
+
+static dsm_status two_phase_open(dsm_member *member, uint64_t now_us) {
+  two_phase_state *self = calloc(1, sizeof *self);
+  if (!self) return DSM_OS;
+  member->state = self;
+  self->leader = DSM_SEATS_MAX;
+  self->serial = (uint16_t)dsm_os_random_u64();
+  self->steps.asking.ticket = dsm_os_random_u64();
+  self->steps.lead = true; /* whoever knows of a later step votes no, and tells it */
+  go_on(member, now_us);
+  return DSM_OK;
+}
+
+static void two_phase_tick(dsm_member *member, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  dsm_two_phase_outputs out;
+  dsm_two_phase_outputs_clear(&out);
+  if (is_preparing(self)) {
+    uint64_t asked = self->coordinator.participants, silent = asked & ~self->coordinator.yes;
+    dsm_coordinator_tick(&self->coordinator, now_us, &out);
+    if (out.outcome) self->missed = (self->missed & ~asked) | silent;
+    coordinate(member, &out);
+  }
+  if (self->leader == member->seat && now_us >= self->remind_us) remind(member, now_us);
+  go_on(member, now_us);
+}
+
+static void two_phase_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  dsm_steps_propose(member, &self->steps, cut, leader_of(member), now_us);
+  go_on(member, now_us);
+}
+
+static void two_phase_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  wire_message wire;
+  if (!dsm_steps_receive(member, &self->steps, letter, leader_of(member), 0)) {
+    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof wire) return;
+    memcpy(&wire, letter->body, sizeof wire);
+    if (wire.message.from != letter->from || wire.message.kind != letter->kind) return;
+    learn(member, &wire.latest);
+    take(member, &wire.message, now_us);
+  }
+  go_on(member, now_us);
+}
+
+static void two_phase_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  dsm_steps_ask(member, &self->steps, upto, 0, now_us);
+  go_on(member, now_us);
+}
+
+/* A transaction that waits for its vote begins anew without it; if it led, the first one leads. */
+static void two_phase_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+  two_phase_state *self = member->state;
+  dsm_two_phase_outputs out;
+  dsm_two_phase_outputs_clear(&out);
+  self->missed |= dsm_seat_bit(seat);
+  if (is_preparing(self) && self->coordinator.participants & dsm_seat_bit(seat)) {
+    dsm_coordinator_abort(&self->coordinator, &out);
+    coordinate(member, &out);
+  }
+  if (self->leader == seat) {
+    dsm_member_ask_anew(member);
+    self->steps.lead = dsm_member_first(member, seat) == member->seat;
+  }
+  go_on(member, now_us);
+}
+
+static int describe(const dsm_letter *letter, char *text, size_t room) {
+  static const char *const names[] = {"?", "prepare", "vote", "commit", "abort", "acknowledge"};
+  wire_message said;
+  if (letter->kind >= sizeof names / sizeof *names) return dsm_steps_describe(letter, text, room);
+  memcpy(&said, letter->body, sizeof said);
+  const char *no = said.message.vote == DSM_VOTE_NO ? ": no" : "";
+  uint64_t transaction = said.message.transaction, step = transaction >> 19;
+  return snprintf(text, room, "%s step %" PRIu64 "%s\tstep=%" PRIu64 " transaction=%" PRIu64,
+                  names[letter->kind], step, no, step, transaction);
+}
+
+const dsm_protocol dsm_two_phase_protocol = {.name = "two_phase_commit",
+                                             .describe = describe,
+                                             .open = two_phase_open,
+                                             .close = two_phase_close,
+                                             .receive = two_phase_receive,
+                                             .tick = two_phase_tick,
+                                             .propose = two_phase_propose,
+                                             .read = two_phase_read,
+                                             .died = two_phase_died};

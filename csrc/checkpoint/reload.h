@@ -1,0 +1,37 @@
+/* Putting back what a checkpoint holds.
+ *
+ * The payload of a frame that was verified is still input: every length is bounded, every key must
+ * belong to the stripe that the frame names, and every region must be known, else DSM_CORRUPT with
+ * the offset in the payload. A key that is present is left alone, so the newest file of a chain
+ * comes first, and marks say what of an older file was still there.
+ *
+ * Any thread; blocks for a stripe's lock, at most call->wait_ms. A kill leaves whole objects.
+ */
+#ifndef DSM_CHECKPOINT_RELOAD_H
+#define DSM_CHECKPOINT_RELOAD_H
+
+#include "../object/write.h"
+#include "frame.h"
+
+#define DSM_RELOAD_SKIPPED UINT32_MAX /* in place of a region's copies: leave its objects out */
+
+typedef struct dsm_reload {
+  uint32_t stripe;
+  const uint32_t *replicas; /* of each region, DSM_REGIONS_MAX of them; 0: no such region */
+  const dsm_mark *marks;    /* sorted; what may be put back. NULL: everything */
+  uint64_t mark_count;
+  bool lost_only; /* into a cluster that lives, with new versions (dsm_put_lost); else a new one */
+  uint64_t objects, value_bytes; /* out: put back so far */
+} dsm_reload;
+
+void dsm_marks_sort(dsm_mark *marks, uint64_t count);
+/* All records of an OBJECTS payload. */
+dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
+                              uint64_t bytes);
+/* One record whose key and whole value are at hand. */
+dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
+                             const uint8_t *key, const uint8_t *value);
+/* No version up to `gen` will be given to a key of the stripe any more. */
+dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen);
+
+#endif

@@ -1,0 +1,175 @@
+/* Stripe by stripe: slices, saved objects, marks. */
+#include "scan.h"
+
+#include <stdlib.h>
+
+#include "../base/crash.h"
+#include "../mem/pin.h"
+#include "../mem/region_record.h"
+#include "../stripe/stripe.h"
+#include "scan_slice.h"
+#include "../object/stripe_lock.h"
+
+void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan, uint64_t number,
+                              const uint64_t *gens_before, uint64_t *gens) {
+  *scan = (dsm_checkpoint_scan){.number = number,
+                                .incremental = gens_before != NULL,
+                                .gens_before = gens_before,
+                                .gens = gens,
+                                .large = {.pin = DSM_PIN_NONE}};
+  dsm_call call = dsm_call_make((dsm_space *)(uintptr_t)space, 0);
+  uint64_t regions;
+  if (dsm_region_count(&call, &regions) != DSM_OK) regions = 0; /* told when the scan begins */
+  for (uint32_t i = 0; i < regions; i++) scan->hidden[i] = !dsm_region_is_saved(space, i);
+}
+
+void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan) {
+  if (scan->large.active && scan->large.pin != DSM_PIN_NONE)
+    dsm_pin_release(space, scan->large.pin);
+  scan->large.active = false;
+  free(scan->marks);
+  scan->marks = NULL;
+}
+
+/* Parts of the large value, while there is room. */
+static void write_value(dsm_space *space, dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  dsm_scan_value *large = &scan->large;
+  uint64_t head = sizeof(dsm_record) + dsm_padded(large->record.key_bytes);
+  for (;;) {
+    uint64_t left = large->record.value_bytes - large->done, part = DSM_FRAME_BYTES_MAX - head;
+    if (part > left) part = left;
+    uint8_t *payload = dsm_frame_payload(frames, head + part);
+    if (!payload) return;
+    dsm_scan_put_head(payload, &large->record, large->key);
+    dsm_copy_out(payload + head, large->value + large->done, part);
+    dsm_frame frame = {.kind = DSM_FRAME_VALUE,
+                       .bytes = (uint32_t)(head + part),
+                       .subject = scan->stripe,
+                       .detail = {large->done}};
+    dsm_frame_seal(frames, &frame);
+    large->done += part;
+    if (large->done == large->record.value_bytes) break;
+  }
+  scan->objects++;
+  scan->value_bytes += large->record.value_bytes;
+  if (large->pin != DSM_PIN_NONE) dsm_pin_release(space, large->pin);
+  large->active = false;
+  DSM_CRASH_POINT("scan.value");
+}
+
+/* Reads what the snapshot knows of the stripe, whose lock is held, and where it lies. */
+static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route) {
+  dsm_preimage_stripe look;
+  DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &look));
+  for (uint32_t i = 0; i < route->count && !look.noted; i++) {
+    dsm_log log = dsm_log_make(call, NULL, 0);
+    unsigned node = route->nodes[i];
+    uint64_t gen = dsm_log_read_sealed(
+        &log, node + 1, &dsm_space_stripe_copy(call->space, node, scan->stripe)->gen);
+    if (log.status != DSM_OK) return log.status;
+    if (gen > look.gen) look.gen = gen;
+  }
+  scan->gen = scan->gens[scan->stripe] = look.gen;
+  scan->after = scan->incremental ? scan->gens_before[scan->stripe] : 0;
+  scan->saved = look.saved;
+  return DSM_OK;
+}
+
+static void begin_stripe(dsm_checkpoint_scan *scan) {
+  scan->within = true;
+  scan->scanned = false;
+  scan->slot = 0;
+  scan->table_word = 0;
+  scan->mark_count = scan->marks_done = 0;
+}
+
+/* One slice under the lock. *same: nothing of the stripe is to be written. */
+static dsm_status hold(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *part, bool *same) {
+  dsm_route route;
+  DSM_TRY(dsm_scan_room_for_marks(call, scan));
+  DSM_TRY(dsm_stripe_take(call, scan->stripe, &route));
+  dsm_status status = enter(call, scan, &route);
+  *same = scan->incremental && scan->gen == scan->after;
+  if (status == DSM_OK && !*same) status = dsm_slice_fill(call, scan, &route, part);
+  if (status == DSM_OK && (*same || scan->scanned)) {
+    scan->scanned = true;
+    dsm_preimage_stripe_done(call, scan->number, scan->stripe);
+  }
+  dsm_stripe_drop(call, scan->stripe, &route);
+  return status;
+}
+
+/* Slices, each under the lock anew, as many as one frame takes; it is sealed after the lock was
+ * dropped, also if a later slice did not get it: the scan has passed what is in there. */
+static dsm_status slices(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  dsm_slice part;
+  bool same = false;
+  if (!scan->within) begin_stripe(scan);
+  DSM_TRY(dsm_slice_open(frames, &part));
+  dsm_status status = DSM_OK;
+  while (status == DSM_OK && !scan->scanned && !scan->large.active &&
+         part.used <= DSM_CHECKPOINT_SCAN_BYTES)
+    status = hold(call, scan, &part, &same);
+  if (same) scan->saved = 0;
+  dsm_slice_seal(frames, scan, &part);
+  DSM_CRASH_POINT("scan.slice");
+  return status;
+}
+
+/* Objects that changes saved: nothing of theirs moves any more, so no lock. */
+static dsm_status write_saved(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  dsm_slice part;
+  DSM_TRY(dsm_scan_room_for_marks(call, scan));
+  DSM_TRY(dsm_slice_open(frames, &part));
+  dsm_status status = dsm_slice_preimage(call, scan, &part);
+  if (status == DSM_OK) dsm_slice_seal(frames, scan, &part);
+  DSM_CRASH_POINT("scan.saved");
+  return status;
+}
+
+/* The marks of the stripe's objects; true when all are written. */
+static bool write_marks(dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  for (;;) {
+    uint64_t count = scan->mark_count - scan->marks_done;
+    if (count > DSM_FRAME_BYTES_MAX / sizeof(dsm_mark))
+      count = DSM_FRAME_BYTES_MAX / sizeof(dsm_mark);
+    uint8_t *payload = dsm_frame_payload(frames, count * sizeof(dsm_mark));
+    if (!payload) return false;
+    memcpy(payload, scan->marks + scan->marks_done, count * sizeof(dsm_mark));
+    scan->marks_done += count;
+    dsm_frame frame = {.kind = DSM_FRAME_LIVE,
+                       .bytes = (uint32_t)(count * sizeof(dsm_mark)),
+                       .subject = scan->stripe,
+                       .detail = {scan->marks_done == scan->mark_count}};
+    dsm_frame_seal(frames, &frame);
+    if (scan->marks_done == scan->mark_count) return true;
+  }
+}
+
+/* The next step of the stripe: a large value, a slice, saved objects, marks. */
+static dsm_status step(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  if (scan->large.active) {
+    if (scan->large.done == 0) DSM_TRY(dsm_slice_value_verify(call, scan));
+    write_value(call->space, scan, frames);
+    return DSM_OK;
+  }
+  if (!scan->within || !scan->scanned) return slices(call, scan, frames);
+  if (scan->saved) return write_saved(call, scan, frames);
+  bool same = scan->gen == scan->after;
+  if (scan->incremental && !same && !write_marks(scan, frames)) return DSM_OK;
+  scan->stripes += !scan->incremental || !same;
+  scan->within = false;
+  scan->stripe++;
+  return DSM_OK;
+}
+
+dsm_status dsm_checkpoint_scan_fill(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames,
+                                    bool *done) {
+  *done = false;
+  while (scan->stripe < call->space->stripe_count) {
+    if (frames->capacity - frames->used < DSM_CHECKPOINT_SCAN_ROOM) return DSM_OK;
+    DSM_TRY(step(call, scan, frames));
+  }
+  *done = true;
+  return DSM_OK;
+}

@@ -1,0 +1,101 @@
+/* The arena's lock, and reading what it protects. */
+#include "../base/crash.h"
+#include "lock.h"
+#include "nodes.h"
+#include "run.h"
+
+#define ARENA_SALT 0x4152454E41ull
+
+dsm_log dsm__arena_log(dsm_call *call, unsigned node) {
+  return dsm_log_make(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
+}
+
+/* Damage: the intent is finished or given up, and all that follows from the heads is made anew. The
+ * lock is held, and dropped if that fails. */
+dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
+  dsm_intent_shm *intent = dsm_space_arena_intent(call->space, node);
+  dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
+  if (dsm_intent_replay(call, intent, ARENA_SALT + node) != DSM_OK) dsm_intent_give_up(intent);
+  dsm_status status = dsm__arena_follow(call, node);
+  if (status == DSM_OK) return status;
+  dsm_store_release_u32(&lock->quarantined, 1);
+  dsm_lock_drop(lock);
+  return status;
+}
+
+dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
+  bool must_repair;
+  dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
+  dsm_status status;
+  /* Under this lock the id keeps its segment (mem/nodes.h), once we have seen that we have it. */
+  for (;;) {
+    status = dsm_lock_take_any(call, lock, &must_repair);
+    if (status != DSM_OK) {
+      call->fault.node = (int32_t)node;
+      return status;
+    }
+    if (DSM_LIKELY(dsm_space_current(call->space, dsm_space_epoch(call->space)))) break;
+    dsm_lock_drop(lock);
+    dsm_nodes_follow(call);
+  }
+  if (DSM_UNLIKELY(!dsm_space_present(call->space, node))) {
+    dsm_lock_drop(lock);
+    DSM_TRY(dsm_nodes_whole(call));
+    return dsm_fail(call, DSM_CORRUPT, "there is no such node", (int)node, -1, 0, 0);
+  }
+  if (DSM_UNLIKELY(must_repair)) {
+    status = dsm_intent_replay(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
+    /* The dead holder may have taken the hint down and looked at nothing, or owed it (reclaim,
+     * give).
+     */
+    dsm_store_release_u32(&dsm_space_node(call->space, node)->arena.limbo_hint, 1);
+    DSM_CRASH_POINT("arena.recovered");
+    dsm_lock_repaired(lock, status);
+  }
+  if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->quarantined) != 0))
+    return dsm__arena_rebuild(call, node);
+  return DSM_OK;
+}
+
+void dsm__arena_unlock(dsm_call *call, unsigned node) {
+  dsm_lock_drop(dsm_space_node_lock(call->space, node));
+}
+
+dsm_status dsm_arena_rebuild(dsm_call *call, unsigned node) {
+  DSM_TRY(dsm__arena_lock(call, node));
+  DSM_TRY(dsm__arena_rebuild(call, node));
+  dsm__arena_unlock(call, node);
+  return DSM_OK;
+}
+
+dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
+  dsm_log log = dsm__arena_log(call, node);
+  *out = dsm_run_get(&log, node, page);
+  if (log.status != DSM_OK) return log.status;
+  if (out->kind >= DSM_RUN_SLAB && out->kind <= DSM_RUN_COLD) {
+    bool ok;
+    const dsm_atomic_u64 *link = &dsm_space_page(call->space, node, page)->link;
+    out->stripe = (uint32_t)dsm_link_unseal(dsm_load_relaxed_u64(link),
+                                            dsm_space_locator(call->space, node + 1, link), &ok);
+    if (!ok)
+      return dsm_fail(call, DSM_CORRUPT, "run's owner does not verify", (int)node, -1, page, 0);
+  }
+  return DSM_OK;
+}
+
+dsm_status dsm_arena_look(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
+  DSM_TRY(dsm__arena_lock(call, node));
+  dsm_status status = dsm_run_read(call, node, page, out);
+  dsm__arena_unlock(call, node);
+  return status;
+}
+
+dsm_status dsm_arena_usage_read(dsm_call *call, unsigned node, dsm_arena_usage *out) {
+  dsm_log log = dsm__arena_log(call, node);
+  const dsm_arena_shm *arena = dsm_arena_of(&log, node);
+  out->total_pages = call->space->layout.page_count - call->space->layout.data_page;
+  out->free_pages = dsm_log_get_sealed(&log, node + 1, &arena->free_pages);
+  out->unbacked_pages = dsm_log_get_sealed(&log, node + 1, &arena->unbacked_pages);
+  out->limbo_pages = dsm_log_get_sealed(&log, node + 1, &arena->limbo_pages);
+  return log.status;
+}

@@ -1,0 +1,84 @@
+/* Taking memory back from the arenas. */
+#include "room.h"
+
+#include "../base/crash.h"
+#include "run.h"
+
+#define PAGES_MIN 16u          /* shorter runs are not worth two system calls */
+#define BYTES_MIN (256u << 10) /* at a time */
+#define TRIES 4                /* what comes back may be taken by others */
+
+/* Cuts up to `pages` off a free run; about how many bytes the kernel has got. */
+static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
+  dsm_log log = dsm__arena_log(call, node);
+  dsm_run run = dsm_run_get(&log, node, page);
+  if (log.status != DSM_OK) return 0;
+  if (pages > run.pages || run.pages - pages < PAGES_MIN) pages = run.pages;
+  dsm_run_bin_remove(&log, node, page, run.pages);
+  if (run.pages > pages) dsm_run_bin_insert(&log, node, page + pages, run.pages - pages);
+  dsm_run_merge(&log, node, page, pages, DSM_RUN_UNBACKED);
+  if (dsm_log_commit(&log) != DSM_OK) return 0;
+  DSM_CRASH_POINT("room.given");
+  dsm_os_segment_discard(&call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
+                         pages * DSM_ARENA_PAGE_BYTES);
+  return pages * DSM_ARENA_PAGE_BYTES;
+}
+
+/* Long runs first: they are few. */
+static uint64_t give_of(dsm_call *call, unsigned node, uint64_t bytes, uint64_t pages_min) {
+  uint64_t given = 0, wanted = bytes / DSM_ARENA_PAGE_BYTES;
+  if (wanted > call->space->layout.page_count) wanted = call->space->layout.page_count;
+  while (given < bytes && wanted >= pages_min) {
+    dsm_log log = dsm__arena_log(call, node);
+    uint64_t page = dsm_run_find(&log, node, wanted);
+    uint64_t most = bytes == UINT64_MAX ? bytes : wanted;
+    uint64_t got = page && log.status == DSM_OK ? give(call, node, page, most) : 0;
+    if (log.status != DSM_OK) return given;
+    if (got == 0) wanted /= 2;
+    given += got;
+  }
+  return given;
+}
+
+uint64_t dsm_room_empty(dsm_call *call, unsigned node) {
+  dsm_call own = dsm_call_make(call->space, 0);
+  return give_of(&own, node, UINT64_MAX, 1);
+}
+
+/* Whether it can be enough: what is asked for in vain costs nobody the memory that he has free. */
+static bool suffices(dsm_call *call, uint64_t bytes) {
+  uint64_t room = dsm_os_room_bytes();
+  for (unsigned node = 0; node < call->space->node_count && room < bytes; node++) {
+    dsm_call own = dsm_call_make(call->space, 0);
+    dsm_arena_usage usage;
+    /* Read without the locks: a stale count costs a vain try, or the caller's next one. */
+    if (dsm_space_present(call->space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK)
+      room += usage.free_pages * DSM_ARENA_PAGE_BYTES;
+  }
+  return room >= bytes;
+}
+
+uint64_t dsm_room_make(dsm_call *call, uint64_t bytes, int held) {
+  const dsm_space *space = call->space;
+  uint64_t given = 0;
+  if (!suffices(call, bytes)) return 0;
+  if (bytes < BYTES_MIN) bytes = BYTES_MIN;
+  for (unsigned node = 0; node < space->node_count && given < bytes; node++) {
+    dsm_call own = dsm_call_make(call->space, 0);
+    if (!dsm_space_present(space, node)) continue;
+    if ((int)node != held && dsm__arena_lock(&own, node) != DSM_OK) continue;
+    given += give_of(&own, node, bytes - given, PAGES_MIN);
+    if ((int)node != held) dsm__arena_unlock(&own, node);
+  }
+  return given;
+}
+
+dsm_status dsm_room_take(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
+                         uint64_t bytes) {
+  dsm_status status = dsm_os_segment_back(segment, offset, bytes);
+  for (int tries = 0; status == DSM_STORE_FULL && tries < TRIES; tries++) {
+    if (dsm_room_make(call, bytes, -1) == 0) break;
+    status = dsm_os_segment_back(segment, offset, bytes);
+  }
+  return status;
+}

@@ -1,0 +1,40 @@
+/* Ending a cluster: its state, the names of its segments. */
+#include "cluster_state.h"
+
+#include "../array/array_directory.h"
+#include "../base/crash.h"
+#include "../mem/lock.h"
+#include "registry.h"
+
+#define UNLINK_WAIT_MS 200u
+
+void dsm_cluster_unlink_own(dsm_cluster *cluster) {
+  char segment[DSM_SEGMENT_NAME_BYTES];
+  dsm_space *space = &cluster->space;
+  dsm_call call = dsm_call_make(space, UNLINK_WAIT_MS);
+  dsm_lock_shm *lock = &dsm_space_control(space)->registry;
+  bool must_repair = false;
+  /* Under the lock nobody of this cluster removes a name between our look and our removal, and
+   * nobody else may while we hold the segment. Without it, if its holder is stopped, we go on: the
+   * gap is some microseconds wide. */
+  bool locked = dsm_lock_take(&call, lock, &must_repair) == DSM_OK;
+  if (locked && must_repair) dsm_lock_repaired(lock, DSM_OK);
+  /* All nodes there are, also those that came since this process last looked. */
+  dsm_nodes_catch_up(&call);
+  for (uint32_t node = 0; node < space->node_count; node++) {
+    if (!space->nodes[node].base) continue;
+    dsm_segment_name(segment, cluster->name, (int)node);
+    dsm_os_segment_unlink_own(segment, &space->nodes[node]);
+    DSM_CRASH_POINT("cluster.unlinked");
+  }
+  dsm_array_unlink_all(space);
+  dsm_segment_name(segment, cluster->name, -1);
+  dsm_os_segment_unlink_own(segment, &space->control);
+  if (locked) dsm_lock_drop(lock);
+}
+
+void dsm_cluster_stop(dsm_cluster *cluster) {
+  dsm_store_relaxed_u32(&cluster->guard.stopped, 1);
+  dsm_store_release_u32(&dsm_space_control(&cluster->space)->state, DSM_STATE_STOPPING);
+  dsm_registry_wake(&cluster->space);
+}

@@ -1,0 +1,341 @@
+/* Letters, seats and sleep. */
+#include "driver.h"
+
+#include <stdlib.h>
+
+#include "../agreement/trace.h"
+#include "../mem/region_record.h"
+#include "../replica/link.h"
+#include "background.h"
+#include "post.h"
+
+#define MEMBERS_MAX DSM_REGIONS_MAX
+#define LOOK_US 20000u       /* between looks at who sits where */
+#define TAKE_OVER_US 3000u   /* until others know as well that a process has ended */
+#define REOPEN_US 1000000u   /* until a member that could not begin tries again */
+#define HUNG_NS 100000000ull /* so old is a request that its own member does not look after */
+#define AGAIN_US 20000u      /* until a proposal, or a read, is asked for again */
+#define IDLE_MS 100u
+#define BUSY_ROUNDS 64u
+#define LETTERS_AT_ONCE 256u
+
+#define SOCKET (DSM_POST_INBOX + 1u) /* in the poller */
+
+struct dsm_driver {
+  dsm_cluster *cluster;
+  dsm_space *space;
+  dsm_background background;
+  unsigned node;
+  bool custom;
+  uint64_t self; /* what a seat's word says if we drive it */
+  int socket, poller;
+  uint64_t look_us;
+  dsm_post *post;
+  uint32_t member_count;
+  dsm_member *members[MEMBERS_MAX];
+};
+
+static uint64_t now_us(void) {
+  return dsm_os_monotonic_ns() / 1000;
+}
+
+static bool is_for(const dsm_region_shm *record, bool custom) {
+  return record && record->protocol != DSM_PROTOCOL_DIRECT &&
+         (record->protocol == DSM_PROTOCOL_CUSTOM) == custom;
+}
+
+bool dsm_driver_wanted(const dsm_space *space, bool custom, uint64_t *regions) {
+  dsm_call call = dsm_call_make((dsm_space *)(uintptr_t)space, 0);
+  uint64_t count;
+  if (dsm_region_count(&call, &count) != DSM_OK) return false;
+  for (; *regions < count; ++*regions) {
+    if (is_for(dsm_region_record(space, (uint32_t)*regions), custom)) return true;
+  }
+  return false;
+}
+
+static bool post(void *context, dsm_member *member, dsm_letter *letter) {
+  return dsm_post_send(((dsm_driver *)context)->post, member, letter);
+}
+
+static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned seat) {
+  for (uint32_t i = 0; i < self->member_count; i++)
+    if (self->members[i]->group.region == region && self->members[i]->seat == seat)
+      return self->members[i];
+  return NULL;
+}
+
+static void deliver(dsm_driver *self, const dsm_letter *letter) {
+  dsm_member *member = member_at(self, letter->region, letter->to);
+  if (!member || !member->state || letter->epoch != member->epoch ||
+      letter->from >= member->group.seat_count)
+    return;
+  dsm_trace(member, letter, dsm_os_monotonic_ns());
+  member->protocol->receive(member, letter, now_us());
+}
+
+/* Takes what has come. True if there was something. */
+static bool read_letters(dsm_driver *self) {
+  dsm_letter letter;
+  bool news = false;
+  for (unsigned i = 0; i < LETTERS_AT_ONCE && dsm_post_take(self->post, &letter); i++) {
+    deliver(self, &letter);
+    news = true;
+  }
+  return news;
+}
+
+/* ---- seats -------------------------------------------------------------------------------------
+ */
+
+static bool is_gone(const dsm_space *space, uint64_t driver) {
+  dsm_os_process process;
+  dsm_sync_party party = dsm_driver_party(driver);
+  uint32_t participant = dsm_sync_party_participant(party);
+  if (!party || participant >= DSM_PARTICIPANTS_MAX) return true;
+  uint32_t incarnation =
+      dsm_load_acquire_u32(&dsm_space_participant(space, participant)->incarnation);
+  return dsm_sync_party_make(participant, incarnation) != party ||
+         !dsm_space_living(space, participant, &process);
+}
+
+static const dsm_protocol *protocol_of(const dsm_driver *self, uint8_t id) {
+  const dsm_protocol *const protocols[] = {[DSM_PROTOCOL_RAFT] = &dsm_raft_protocol,
+                                           [DSM_PROTOCOL_PAXOS] = &dsm_paxos_protocol,
+                                           [DSM_PROTOCOL_TWO_PHASE_COMMIT] =
+                                               &dsm_two_phase_protocol,
+                                           [DSM_PROTOCOL_CUSTOM] = self->cluster->custom};
+  return id < sizeof protocols / sizeof *protocols ? protocols[id] : NULL;
+}
+
+static void resign(dsm_driver *self, uint32_t index) {
+  dsm_member *member = self->members[index];
+  dsm_member_shm *words = dsm_member_words(member);
+  if (member->state) member->protocol->close(member);
+  if (dsm_load_relaxed_u64(&words->driver) == self->self) dsm_store_release_u64(&words->driver, 0);
+  self->members[index] = self->members[--self->member_count];
+  free(member);
+}
+
+static void take_seat(dsm_driver *self, const dsm_group *group, unsigned seat) {
+  dsm_member_shm *words = &group->seats[seat].state->member;
+  uint64_t before = dsm_load_acquire_u64(&words->driver);
+  const dsm_protocol *protocol = protocol_of(self, group->protocol);
+  if (!protocol || before == self->self || self->member_count == MEMBERS_MAX ||
+      !is_gone(self->space, before))
+    return;
+  dsm_member *member = calloc(1, sizeof *member);
+  if (!member) return;
+  if (!dsm_cas_acq_rel_u64(&words->driver, &before, self->self)) {
+    free(member);
+    return;
+  }
+  *member = (dsm_member){.protocol = protocol,
+                         .space = self->space,
+                         .post = post,
+                         .driver = self,
+                         .stopping = &self->background.stop,
+                         .group = *group,
+                         .seat = seat};
+  self->members[self->member_count++] = member;
+  dsm_status status = dsm_member_open(member, now_us());
+  if (status == DSM_RETRY)
+    resign(self, self->member_count - 1); /* until the next look */
+  else if (status != DSM_OK)
+    member->wake_us = now_us() + REOPEN_US; /* what it has kept may only be in repair */
+}
+
+static bool is_over(const dsm_driver *self, const dsm_member *member) {
+  uint32_t joined = dsm_load_relaxed_u32(&member->group.seats[member->seat].state->joined);
+  return dsm_group_driver(self->space, &member->group, member->seat) != self->node ||
+         member->epoch != dsm_member_epoch_wanted(member) || member->epoch != joined ||
+         (!member->state && !self->custom && now_us() > member->wake_us);
+}
+
+/* Takes the seats that have come to our node, and gives back those that have left it. */
+static void look_at_seats(dsm_driver *self) {
+  const dsm_space *space = self->space;
+  dsm_call call = dsm_call_make(self->space, DSM_LOCK_SLICE_MS);
+  uint64_t count;
+  self->look_us = now_us() + LOOK_US;
+  for (uint32_t i = self->member_count; i-- > 0;)
+    if (is_over(self, self->members[i])) resign(self, i);
+  if (dsm_region_count(&call, &count) != DSM_OK) return;
+  for (uint32_t region = 0; region < count; region++) {
+    const dsm_region_shm *record = dsm_region_record(space, region);
+    dsm_group group = {0};
+    if (!is_for(record, self->custom)) continue;
+    for (unsigned seat = 0; seat < record->seat_count; seat++) {
+      group.seat_count = record->seat_count;
+      memcpy(group.nodes, record->seat_nodes, sizeof group.nodes);
+      if (dsm_group_driver(space, &group, seat) != self->node ||
+          member_at(self, (uint16_t)region, seat))
+        continue;
+      dsm_group whole;
+      if (dsm_group_open(&call, (uint16_t)region, &whole) == DSM_OK) take_seat(self, &whole, seat);
+    }
+  }
+}
+
+/* Whether the next request of that seat waits although it could have been decided. */
+static bool is_left_alone(const dsm_member *member, unsigned seat) {
+  dsm_op next;
+  const dsm_member_shm *words = &member->group.seats[seat].state->member;
+  return !dsm_member_is_driven(member, seat) ||
+         dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_SILENT ||
+         (dsm_oplog_read(&member->group, DSM_REQUESTS(seat), member->walk[seat], &next) == DSM_OK &&
+          dsm_os_monotonic_ns() > next.written_ns + HUNG_NS);
+}
+
+/* Whether this member looks after the requests of that seat: its own, and those that are left alone
+ * and that it can reach. */
+static bool looks_after(const dsm_member *member, unsigned seat) {
+  if (seat == member->seat) return true;
+  if (!is_left_alone(member, seat)) return false;
+  const dsm_space *space = member->space;
+  return dsm_links_clean(space) ||
+         !dsm_link_get(space, dsm_group_driver(space, &member->group, seat),
+                       dsm_group_driver(space, &member->group, member->seat))
+              .cut;
+}
+
+/* Proposes what clients have left. True if there was something new. */
+static bool propose(dsm_member *member, uint64_t now) {
+  bool news = false;
+  for (unsigned seat = 0; seat < member->group.seat_count && member->state; seat++) {
+    uint64_t tail = 0;
+    dsm_call call = dsm_call_make(member->space, 0);
+    if (dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(seat)], &tail) != DSM_OK ||
+        tail <= member->walk[seat] ||
+        (tail <= member->asked[seat] && now <= member->asked_us[seat] + AGAIN_US))
+      continue;
+    if (!looks_after(member, seat)) {
+      member->asked[seat] = 0;
+      continue;
+    }
+    news |= tail > member->asked[seat];
+    member->asked[seat] = tail;
+    member->asked_us[seat] = now;
+    member->protocol->propose(member, (dsm_cut){tail, (uint8_t)seat}, now);
+  }
+  return news;
+}
+
+/* What clients want of a seat, and the clock. True if there was something new. */
+static bool serve(dsm_member *member) {
+  dsm_member_shm *words = dsm_member_words(member);
+  uint64_t now = now_us(), reads = dsm_load_acquire_u64(&words->reads);
+  bool busy = member->state && propose(member, now);
+  if (dsm_load_relaxed_u64(&words->answered) >= member->reads_asked) member->reads_asked = 0;
+  if (member->state && reads > dsm_load_relaxed_u64(&words->answered) &&
+      (member->reads_asked == 0 || now > member->reads_us + AGAIN_US)) {
+    member->reads_asked = reads;
+    member->reads_us = now;
+    member->protocol->read(member, reads, now);
+  }
+  if (member->state && now >= member->wake_us) member->protocol->tick(member, now);
+  return busy;
+}
+
+static void set_asleep(dsm_driver *self, uint32_t value) {
+  for (uint32_t i = 0; i < self->member_count; i++)
+    dsm_store_relaxed_u32(&dsm_member_words(self->members[i])->asleep, value);
+  dsm_fence_seq_cst(); /* either who leaves something sees this, or we see that */
+}
+
+/* ---- the thread --------------------------------------------------------------------------------
+ */
+
+static void tell_death(dsm_driver *self, uint32_t participant) {
+  uint64_t ended = dsm_post_forget(self->post, participant);
+  if (!ended || !is_gone(self->space, ended)) return; /* it was told late: another is there */
+  self->look_us = now_us() + TAKE_OVER_US;
+  for (uint32_t i = 0; i < self->member_count; i++) {
+    dsm_member *member = self->members[i];
+    for (unsigned seat = 0; member->state && seat < member->group.seat_count; seat++) {
+      dsm_member_shm *words = &member->group.seats[seat].state->member;
+      uint64_t driver = ended;
+      if (seat == member->seat || dsm_load_acquire_u64(&words->driver) != ended) continue;
+      member->protocol->died(member, seat, now_us());
+      dsm_cas_acq_rel_u64(&words->driver, &driver, 0);
+    }
+  }
+}
+
+static uint32_t sleep_ms(const dsm_driver *self) {
+  uint64_t now = now_us(), until = now + IDLE_MS * 1000;
+  if (self->member_count && self->look_us < until) until = self->look_us;
+  for (uint32_t i = 0; i < self->member_count; i++) {
+    const dsm_member *member = self->members[i];
+    if (!member->state) continue;
+    if (member->wake_us < until) until = member->wake_us;
+    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
+      if (member->asked[seat] > member->walk[seat] && member->asked_us[seat] + AGAIN_US < until)
+        until = member->asked_us[seat] + AGAIN_US;
+  }
+  uint64_t due = dsm_post_due_ns(self->post) / 1000;
+  if (due < until) until = due;
+  return until > now ? (uint32_t)((until - now + 999) / 1000) : 0;
+}
+
+static void run(void *argument) {
+  dsm_driver *self = argument;
+  uint32_t tags[DSM_NODES_MAX];
+  dsm_os_thread_prompt();
+  while (!dsm_background_stopping(&self->background)) {
+    bool busy = false;
+    if (now_us() >= self->look_us && dsm_cluster_running(self->cluster)) look_at_seats(self);
+    for (uint32_t i = 0; i < BUSY_ROUNDS; i++) {
+      busy = read_letters(self);
+      for (uint32_t at = 0; at < self->member_count; at++) busy |= serve(self->members[at]);
+      if (!busy) break;
+    }
+    if (busy) continue;
+    set_asleep(self, 1);
+    for (uint32_t at = 0; at < self->member_count; at++) busy |= serve(self->members[at]);
+    if (!busy) {
+      unsigned count = dsm_os_poller_wait(self->poller, tags, DSM_NODES_MAX, sleep_ms(self));
+      for (unsigned i = 0; i < count; i++) {
+        if (tags[i] == SOCKET) dsm_os_wakeup_socket_clear(self->socket);
+        if (tags[i] >= DSM_POST_PEERS) tell_death(self, tags[i] - DSM_POST_PEERS);
+      }
+    }
+    set_asleep(self, 0);
+  }
+  while (self->member_count) resign(self, self->member_count - 1);
+}
+
+static void dispose(dsm_driver *self) {
+  dsm_post_close(self->post);
+  dsm_os_wakeup_socket_close(self->socket);
+  dsm_os_poller_close(self->poller);
+  free(self);
+}
+
+dsm_driver *dsm_driver_open(dsm_cluster *cluster, unsigned node, bool custom) {
+  dsm_driver *self = calloc(1, sizeof *self);
+  if (!self) return NULL;
+  self->cluster = cluster;
+  self->space = &cluster->space;
+  self->node = node;
+  self->custom = custom;
+  self->poller = dsm_os_poller_open();
+  self->socket =
+      dsm_os_wakeup_socket_open(dsm_driver_socket(self->space, self->space->participant, custom));
+  if (self->poller >= 0) self->post = dsm_post_open(self->space, node, self->poller);
+  if (self->post) self->self = dsm_post_address(self->post);
+  /* A forked child of the one before may still have the socket: then we look now and then. */
+  if (self->socket >= 0) dsm_os_poller_add(self->poller, self->socket, SOCKET);
+  if (self->post && dsm_background_start(&self->background, run, self) == DSM_OK) return self;
+  dispose(self);
+  return NULL;
+}
+
+void dsm_driver_close(dsm_driver *driver) {
+  if (!driver) return;
+  dsm_store_release_u32(&driver->background.stop, 1);
+  uint64_t socket = dsm_driver_socket(driver->space, driver->space->participant, driver->custom);
+  dsm_os_wakeup_socket_wake(&socket, 1);
+  dsm_background_stop(&driver->background);
+  dispose(driver);
+}

@@ -1,0 +1,147 @@
+/* Round after round over all groups, for as long as there is something to be applied. */
+#include "follower.h"
+
+#include <stdlib.h>
+
+#include "../replica/graves.h"
+#include "../replica/follow.h"
+#include "../replica/wake.h"
+#include "../mem/region_record.h"
+#include "background.h"
+
+#define BATCH 128u      /* records applied under one hold of a seat's lock */
+#define SPIN_ROUNDS 400 /* about twenty microseconds: a writer that goes on wakes nobody */
+#define NAP_US 100000u  /* for a wake that was lost */
+#define LONG_NAP_US 10000000u
+#define BUSY_US 200u  /* until a seat that is in use is looked at again */
+#define HELD_US 5000u /* … and one that a cut link, or a full store, holds back */
+#define TIDY_NS 1000000000ull
+
+typedef struct followed {
+  dsm_group group;
+  dsm_graves graves;
+} followed;
+
+struct dsm_follower {
+  dsm_cluster *cluster;
+  dsm_background background;
+  followed *groups;
+  uint32_t count, room;
+  uint64_t regions; /* of them that were looked at */
+  uint64_t tidy_ns;
+};
+
+/* Opens the groups of regions that have come since. */
+static void find_groups(dsm_follower *self) {
+  dsm_call call = dsm_call_make(&self->cluster->space, DSM_LOCK_SLICE_MS);
+  uint64_t count;
+  if (dsm_region_count(&call, &count) != DSM_OK) return;
+  for (; self->regions < count; self->regions++) {
+    const dsm_region_shm *record = dsm_region_record(call.space, (uint32_t)self->regions);
+    if (!record || record->level == DSM_LEVEL_STRONG) continue;
+    if (self->count == self->room) {
+      uint32_t room = self->room ? self->room * 2 : 4;
+      followed *groups = realloc(self->groups, room * sizeof *groups);
+      if (!groups) return;
+      self->groups = groups;
+      self->room = room;
+    }
+    followed *next = &self->groups[self->count];
+    if (dsm_group_open(&call, (uint16_t)self->regions, &next->group) != DSM_OK) return;
+    next->graves = (dsm_graves){0};
+    self->count++;
+  }
+}
+
+/* Without any lock: whether the seat has everything. */
+static bool is_behind(dsm_call *call, const dsm_group *group, unsigned seat) {
+  if (!dsm_seat_is_whole(call->space, &group->seats[seat])) return true;
+  for (unsigned log = 0; log < group->log_count; log++) {
+    uint64_t tail, position;
+    if (dsm_oplog_tail(call, &group->logs[log], &tail) == DSM_OK &&
+        dsm_seat_position(call, group, seat, log, &position) == DSM_OK && position != tail)
+      return true;
+  }
+  return false;
+}
+
+/* *wait_us: how long until it is worth to look again, if that is sooner than what stands there. */
+static bool follow(dsm_follower *self, uint32_t *wait_us) {
+  bool progress = false;
+  for (uint32_t i = 0; i < self->count; i++) {
+    const dsm_group *group = &self->groups[i].group;
+    for (unsigned seat = 0; seat < group->seat_count; seat++) {
+      dsm_call call = dsm_call_make(&self->cluster->space, 0);
+      if (!is_behind(&call, group, seat)) continue;
+      dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX};
+      dsm_status status = dsm_seat_follow(&call, group, seat, &some);
+      progress |= some.applied > 0;
+      if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;
+      if ((status != DSM_OK || some.behind) && *wait_us > HELD_US) *wait_us = HELD_US;
+      if (some.due_ns == UINT64_MAX) continue;
+      uint64_t now_ns = dsm_os_monotonic_ns();
+      uint64_t due_us = some.due_ns > now_ns ? (some.due_ns - now_ns) / 1000 + 1 : 1;
+      if (due_us < *wait_us) *wait_us = (uint32_t)due_us;
+    }
+  }
+  return progress;
+}
+
+static void tidy(dsm_follower *self) {
+  uint64_t now_ns = dsm_os_monotonic_ns();
+  bool all = now_ns >= self->tidy_ns;
+  if (all) self->tidy_ns = now_ns + TIDY_NS;
+  for (uint32_t i = 0; i < self->count; i++) {
+    dsm_call call = dsm_call_make(&self->cluster->space, 0);
+    dsm_graves_step(&call, &self->groups[i].group, &self->groups[i].graves, all);
+  }
+}
+
+/* Whether somebody writes within the time that it would take to fall asleep and be woken. */
+static bool writers_go_on(dsm_follower *self) {
+  for (int round = 0; round < SPIN_ROUNDS; round++) {
+    const dsm_group *group = &self->groups[(uint32_t)round % self->count].group;
+    dsm_call call = dsm_call_make(&self->cluster->space, 0);
+    for (unsigned seat = 0; seat < group->seat_count; seat++)
+      if (is_behind(&call, group, seat)) return true;
+    dsm_cpu_relax();
+  }
+  return false;
+}
+
+static void run(void *argument) {
+  dsm_follower *self = argument;
+  const dsm_space *space = &self->cluster->space;
+  const dsm_atomic_u32 *word = &dsm_space_control(space)->followers;
+  while (!dsm_background_stopping(&self->background)) {
+    uint32_t wait_us = NAP_US;
+    find_groups(self);
+    if (dsm_cluster_running(self->cluster) && follow(self, &wait_us)) continue;
+    tidy(self);
+    if (self->count && wait_us == NAP_US && writers_go_on(self)) continue;
+    uint32_t resting = dsm_followers_rest(space);
+    wait_us = self->count ? NAP_US : LONG_NAP_US;
+    if (dsm_cluster_running(self->cluster) && follow(self, &wait_us)) continue;
+    if (!dsm_background_stopping(&self->background)) dsm_os_word_wait(word, resting, wait_us);
+  }
+}
+
+dsm_follower *dsm_follower_open(dsm_cluster *cluster) {
+  dsm_follower *self = calloc(1, sizeof *self);
+  if (!self) return NULL;
+  self->cluster = cluster;
+  if (dsm_background_start(&self->background, run, self) == DSM_OK) return self;
+  free(self);
+  return NULL;
+}
+
+void dsm_follower_close(dsm_follower *self) {
+  if (!self) return;
+  dsm_atomic_u32 *word = &dsm_space_control(&self->cluster->space)->followers;
+  dsm_store_release_u32(&self->background.stop, 1);
+  dsm_fetch_add_relaxed_u32(word, 2);
+  dsm_os_word_wake(word, UINT32_MAX);
+  dsm_background_stop(&self->background);
+  free(self->groups);
+  free(self);
+}

@@ -1,0 +1,128 @@
+/* The claim that keeps a cluster, and the two words that say how long it stays without. */
+#include "lifetime.h"
+
+#include "../base/crash.h"
+#include "registry.h"
+
+#define KEEPING 0u /* the number of the claim; 1 + n is for who starts node n */
+#define LINGER_SALT 0x4C494E47ull
+#define ENDS_SALT 0x454E4453ull
+
+static uint64_t now_ms(void) {
+  return dsm_os_monotonic_ns() / 1000000u;
+}
+
+uint64_t dsm_lifetime_linger_ms(const dsm_space *space) {
+  bool ok;
+  uint64_t word = dsm_load_relaxed_u64(&dsm_space_control(space)->linger);
+  uint64_t ms = dsm_unseal(word, LINGER_SALT, &ok);
+  return ok ? ms : DSM_LINGER_FOREVER;
+}
+
+static uint64_t ends_ms(const dsm_space *space) {
+  bool ok;
+  return dsm_unseal(dsm_load_acquire_u64(&dsm_space_control(space)->ends), ENDS_SALT, &ok);
+}
+
+static void note_end(const dsm_space *space, uint64_t ms) {
+  dsm_store_release_u64(&dsm_space_control(space)->ends, dsm_seal(ms, ENDS_SALT));
+}
+
+void dsm_lifetime_init(const dsm_space *space, uint64_t ms) {
+  dsm_store_relaxed_u64(&dsm_space_control(space)->linger, dsm_seal(ms, LINGER_SALT));
+  note_end(space, 0);
+}
+
+dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone) {
+  const dsm_os_segment *control = &call->space->control;
+  *alone = dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE);
+  if (*alone || dsm_os_segment_claim(control, KEEPING, DSM_OS_SHARED)) return DSM_OK;
+  return dsm_fail(call, DSM_RETRY, "the cluster is being made or ended", -1, -1, 0, 0);
+}
+
+void dsm_lifetime_begin(dsm_cluster *cluster) {
+  const dsm_space *space = &cluster->space;
+  if (ends_ms(space)) note_end(space, 0);
+  dsm_os_segment_claim(&space->control, KEEPING, DSM_OS_SHARED);
+  cluster->keeps = true;
+}
+
+static void end(dsm_cluster *cluster) {
+  DSM_CRASH_POINT("lifetime.ending");
+  dsm_cluster_stop(cluster);
+  DSM_CRASH_POINT("lifetime.stopped");
+  dsm_cluster_unlink_own(cluster);
+}
+
+/* Of several that leave at once, the last to let go finds nobody else. */
+static bool last(const dsm_os_segment *control) {
+  if (dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE)) return true;
+  dsm_os_segment_claim(control, KEEPING, DSM_OS_FREE);
+  return dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE);
+}
+
+static bool owner_ended(const dsm_cluster *cluster) {
+  const dsm_space *space = &cluster->space;
+  uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind);
+  return !dsm_header_guard_detached(&cluster->guard, space) &&
+         (kind == DSM_PARTICIPANT_DEAD ||
+          (kind == DSM_PARTICIPANT_OWNER && dsm_registry_ended(space, 0)));
+}
+
+/* Again is harmless, from any process. */
+static void disown(const dsm_space *space) {
+  dsm_control_shm *control = dsm_space_control(space);
+  dsm_store_release_u64(&control->linger, dsm_seal(0, LINGER_SALT));
+  DSM_CRASH_POINT("lifetime.disowning");
+  dsm_store_release_u32(&control->detached, DSM_DETACHED);
+}
+
+void dsm_lifetime_leave(dsm_cluster *cluster) {
+  const dsm_space *space = &cluster->space;
+  if (!cluster->keeps) return;
+  cluster->keeps = false;
+  if (owner_ended(cluster)) disown(space);
+  uint64_t linger = dsm_lifetime_linger_ms(space);
+  bool ends = dsm_header_guard_detached(&cluster->guard, space) && linger < DSM_LINGER_SERVED;
+  if (ends && dsm_cluster_running(cluster) && last(&space->control)) {
+    if (linger == 0)
+      end(cluster);
+    else
+      note_end(space, now_ms() + linger);
+  }
+  dsm_os_segment_claim(&space->control, KEEPING, DSM_OS_FREE);
+}
+
+bool dsm_lifetime_bequeath(const dsm_cluster *cluster) {
+  bool heirs = dsm_os_segment_claimed(&cluster->space.control, KEEPING);
+  if (heirs) disown(&cluster->space);
+  return heirs;
+}
+
+bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
+  return owner_ended(cluster) && !dsm_lifetime_bequeath(cluster);
+}
+
+bool dsm_lifetime_kept(const dsm_cluster *cluster) {
+  return dsm_lifetime_linger_ms(&cluster->space) >= DSM_LINGER_SERVED ||
+         dsm_os_segment_claimed(&cluster->space.control, KEEPING);
+}
+
+/* The first to ask begins to count. */
+static bool due(const dsm_cluster *cluster) {
+  const dsm_space *space = &cluster->space;
+  uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
+  bool longer = linger > DSM_ABANDONED_MS && linger < DSM_LINGER_SERVED;
+  if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
+  return ends && now >= ends;
+}
+
+bool dsm_lifetime_over(const dsm_cluster *cluster) {
+  return dsm_header_guard_detached(&cluster->guard, &cluster->space) &&
+         !dsm_lifetime_kept(cluster) && due(cluster);
+}
+
+bool dsm_lifetime_expired(const dsm_cluster *cluster) {
+  return !dsm_header_guard_detached(&cluster->guard, &cluster->space) ||
+         (dsm_lifetime_linger_ms(&cluster->space) != DSM_LINGER_FOREVER && due(cluster));
+}

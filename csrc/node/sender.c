@@ -1,0 +1,49 @@
+/* A sender's look at a node's process, and its mailbox with it. */
+#include "sender.h"
+
+#include "../mem/room.h"
+#include "registry.h"
+
+uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) {
+  const dsm_participant_shm *slot = dsm_space_participant(call->space, 1 + node);
+  bool retired;
+  if (dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
+      dsm_registry_ended(call->space, 1 + node))
+    dsm_registry_retire(call, 1 + node, &retired);
+  uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
+  return dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
+                 dsm_load_acquire_u32(&slot->ready) == 1
+             ? incarnation
+             : 0;
+}
+
+dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
+  const dsm_space *space = call->space;
+  const dsm_mailboxes_shm *all = dsm_space_mailboxes(space);
+  const dsm_mailbox_shm *box = &all->boxes[space->participant][node];
+  uint64_t offset = (uint64_t)((const uint8_t *)box - space->control.base);
+  dsm_status status = dsm_room_take(call, &space->control, offset, sizeof *box);
+  offset = (uint64_t)((const uint8_t *)&all->traces[node] - space->control.base);
+  if (status == DSM_OK)
+    status = dsm_room_take(call, &space->control, offset, sizeof all->traces[node]);
+  return status == DSM_STORE_FULL
+             ? dsm_fail(call, status, "no room for a mailbox", (int)node, -1, sizeof *box, 0)
+             : status;
+}
+
+static uint64_t session_with(const dsm_space *space, uint32_t incarnation) {
+  const dsm_participant_shm *self = dsm_space_participant(space, space->participant);
+  return (uint64_t)dsm_load_relaxed_u32(&self->incarnation) << 32 | incarnation;
+}
+
+void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation) {
+  const dsm_space *space = call->space;
+  dsm_mailbox_open(dsm_space_mailboxes(space), space->participant, node,
+                   session_with(space, incarnation));
+}
+
+bool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation) {
+  const dsm_space *space = call->space;
+  return dsm_mailbox_valid(dsm_space_mailboxes(space), space->participant, node,
+                           session_with(space, incarnation));
+}

@@ -1,0 +1,185 @@
+/* Noting the command, starting successors, reaping them. */
+#include "spawner.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "../base/crash.h"
+#include "../mem/nodes.h"
+#include "coordinator.h"
+#include "lifetime.h"
+#include "registry.h"
+#include "report.h"
+
+#define MS 1000000ull
+#define SETTLED_NS (1000 * MS)  /* a process that has lived that long was no vain start */
+#define OVERDUE_NS (30000 * MS) /* it must have joined by then */
+#define BACK_OFF_NS (50 * MS)
+#define BACK_OFF_DOUBLINGS 9u /* at most 25.6 s between two tries */
+#define PROMPT_TRIES 3u
+
+typedef struct successor {
+  dsm_os_process process; /* pid 0: none under way */
+  uint32_t tries;         /* in a row that came to nothing */
+  uint64_t started_ns, start_at_ns;
+} successor;
+
+struct dsm_spawner {
+  char **command; /* with room for the node's number, "-1" and NULL */
+  char **environment;
+  unsigned words; /* of the command as it was given */
+  successor nodes[DSM_NODES_MAX];
+};
+
+static void free_list(char **list) {
+  for (char **each = list; list && *each; each++) free(*each);
+  free(list);
+}
+
+static char **copy_list(const char *const *list, unsigned room, unsigned *count) {
+  for (*count = 0; list[*count]; ++*count) continue;
+  char **copy = calloc(*count + room + 1, sizeof *copy);
+  for (unsigned i = 0; copy && i < *count; i++) {
+    copy[i] = malloc(strlen(list[i]) + 1);
+    if (!copy[i]) {
+      free_list(copy);
+      return NULL;
+    }
+    memcpy(copy[i], list[i], strlen(list[i]) + 1);
+  }
+  return copy;
+}
+
+void dsm_spawner_free(struct dsm_spawner *spawner) {
+  if (!spawner) return;
+  free_list(spawner->command);
+  free_list(spawner->environment);
+  free(spawner);
+}
+
+dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
+                           const char *const *environment) {
+  unsigned unused;
+  struct dsm_spawner *self = calloc(1, sizeof *self);
+  if (!self) return DSM_OS;
+  self->command = copy_list(command, 2, &self->words);
+  self->environment = copy_list(environment, 0, &unused);
+  if (!self->command || !self->environment) {
+    dsm_spawner_free(self);
+    return DSM_OS;
+  }
+  uint64_t former = dsm_exchange_acq_rel_u64(&cluster->next_spawner, (uintptr_t)self);
+  dsm_spawner_free((struct dsm_spawner *)(uintptr_t)former);
+  return DSM_OK;
+}
+
+void dsm_spawner_take(dsm_cluster *cluster) {
+  if (!dsm_load_relaxed_u64(&cluster->next_spawner)) return;
+  uint64_t next = dsm_exchange_acq_rel_u64(&cluster->next_spawner, 0);
+  struct dsm_spawner *self = (struct dsm_spawner *)(uintptr_t)next;
+  if (cluster->spawner) memcpy(self->nodes, cluster->spawner->nodes, sizeof self->nodes);
+  dsm_spawner_free(cluster->spawner);
+  cluster->spawner = self;
+}
+
+static bool joined(const dsm_space *space, uint32_t node, const successor *next) {
+  const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
+  return dsm_load_relaxed_u32(&slot->pid) == next->process.pid &&
+         dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE;
+}
+
+/* A successor that has ended is reaped; one that does not come to join is killed. */
+static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
+  int32_t status;
+  bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next);
+  if (late) {
+    int descriptor = dsm_os_process_watch(&next->process);
+    if (descriptor >= 0) dsm_os_process_signal(&next->process, descriptor, DSM_OS_SIGNAL_KILL);
+    dsm_os_process_unwatch(descriptor);
+  }
+  if (now_ns - next->started_ns > SETTLED_NS && joined(call->space, node, next)) next->tries = 0;
+  if (!dsm_os_process_reap(&next->process, &status)) return;
+  if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
+  next->process.pid = 0;
+  uint32_t vain = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
+  if (vain > BACK_OFF_DOUBLINGS) vain = BACK_OFF_DOUBLINGS;
+  next->start_at_ns = now_ns + (next->tries < PROMPT_TRIES ? 0 : BACK_OFF_NS << vain);
+}
+
+/* `texts` must live as long as the command is used. */
+static void complete(struct dsm_spawner *self, char texts[2][16], uint32_t node, int descriptor) {
+  snprintf(texts[0], sizeof texts[0], "%u", node);
+  snprintf(texts[1], sizeof texts[1], "%d", descriptor);
+  self->command[self->words] = texts[0];
+  self->command[self->words + 1] = texts[1];
+}
+
+static void start(struct dsm_spawner *self, uint32_t node, uint64_t now_ns) {
+  successor *next = &self->nodes[node];
+  char texts[2][16];
+  complete(self, texts, node, -1);
+  DSM_CRASH_POINT("spawner.starting");
+  dsm_status status = dsm_os_process_start(self->command, self->environment, &next->process);
+  DSM_CRASH_POINT("spawner.started");
+  self->command[self->words] = NULL; /* what is on this stack frame is not kept */
+  if (status != DSM_OK) next->process.pid = 0;
+  next->tries++;
+  next->started_ns = now_ns;
+  next->start_at_ns = now_ns + BACK_OFF_NS;
+}
+
+/* A node that drains or leaves needs no process any more. Where deaths are only reported, one that
+ * was added gets its first process, and no other. */
+static bool wanted(dsm_call *call, uint32_t node) {
+  const dsm_space *space = call->space;
+  dsm_node_entry entry;
+  if (dsm_nodes_read(call, node, &entry) != DSM_OK || entry.state != DSM_NODE_UP) return false;
+  return space->config.detection.recovery != DSM_ON_DEATH_NOTHING ||
+         dsm_load_relaxed_u64(&dsm_space_participant(space, 1 + node)->died_ns) == 0;
+}
+
+void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns) {
+  dsm_spawner_take(cluster);
+  struct dsm_spawner *self = cluster->spawner;
+  if (!self) return;
+  for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
+    successor *next = &self->nodes[node];
+    if (next->process.pid) tend(call, node, next, now_ns);
+    if (!next->process.pid && now_ns >= next->start_at_ns && wanted(call, node) &&
+        dsm_node_coordinator_absent(call->space, node) &&
+        dsm_registry_ended(call->space, 1 + node) && dsm_lifetime_kept(cluster))
+      start(self, node, now_ns);
+  }
+}
+
+static bool lives(const dsm_space *space, uint32_t participant) {
+  uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
+  return (kind == DSM_PARTICIPANT_OWNER || kind == DSM_PARTICIPANT_NODE) &&
+         !dsm_registry_ended(space, participant);
+}
+
+bool dsm_spawner_due(const dsm_space *space) {
+  for (uint32_t i = 0; i <= DSM_NODES_MAX; i++)
+    if (lives(space, i)) return false;
+  return true;
+}
+
+dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) {
+  dsm_spawner_take(cluster);
+  struct dsm_spawner *self = cluster->spawner;
+  const dsm_space *space = call->space;
+  char texts[2][16];
+  uint32_t node = 0;
+  while (node < DSM_NODES_MAX && !wanted(call, node)) node++;
+  if (!self || node == DSM_NODES_MAX) return DSM_NOT_FOUND;
+  /* Whoever joins as this node after our look has taken the slot once more. */
+  const dsm_atomic_u32 *incarnation = &dsm_space_participant(space, 1 + node)->incarnation;
+  uint32_t former = dsm_load_acquire_u32(incarnation);
+  if (!dsm_spawner_due(space)) return DSM_EXISTS;
+  complete(self, texts, node, DSM_OS_CLAIM_DESCRIPTOR);
+  dsm_status status = dsm_os_process_release(&space->control, 1 + node, incarnation, former,
+                                             self->command, self->environment);
+  self->command[self->words] = NULL;
+  return status;
+}

@@ -1,0 +1,162 @@
+/* The walk over stripes and arenas. */
+#include "check.h"
+
+#include <stdlib.h>
+
+#include "../mem/nodes.h"
+#include "../mem/region_record.h"
+#include "../repair/verify.h"
+#include "../repair/repair.h"
+#include "../stripe/stripe.h"
+#include "stripe_lock.h"
+#include "../stripe/losses.h"
+
+static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
+  verify->stripe = stripe;
+  dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
+  if (status == DSM_CORRUPT) {
+    dsm_verify_fault(verify);
+    return DSM_OK;
+  }
+  DSM_TRY(status);
+  uint32_t unsound;
+  verify->report->stripes++;
+  uint64_t objects = verify->report->objects, value_bytes = verify->report->value_bytes;
+  if (!dsm_verify_stripe(verify, &unsound) && verify->repair && !verify->starved) {
+    /* Once more: what the repairing moved must be claimed, and the counts must be the new ones. */
+    verify->report->objects = objects;
+    verify->report->value_bytes = value_bytes;
+    dsm_verify_repaired(verify, unsound);
+  }
+  dsm_stripe_drop(verify->call, stripe, &verify->route);
+  return verify->starved ? DSM_OS : DSM_OK;
+}
+
+/* Runs in use that no copy claimed. They may have changed hands since, so each is looked at again.
+ */
+typedef struct suspects {
+  dsm_verify *verify;
+  unsigned node;
+  uint64_t *pages;
+  uint32_t *stripes;
+  uint64_t count, room;
+  bool out_of_memory;
+} suspects;
+
+static void suspect(void *context, uint64_t page, const dsm_run *run) {
+  suspects *self = context;
+  if (run->kind < DSM_RUN_SLAB || run->kind > DSM_RUN_COLD ||
+      dsm_verify_claimed(self->verify, self->node, page))
+    return;
+  if (self->count == self->room) {
+    uint64_t room = self->room ? self->room * 2 : 64;
+    uint64_t *pages = realloc(self->pages, room * sizeof *pages);
+    if (pages) self->pages = pages;
+    uint32_t *stripes = realloc(self->stripes, room * sizeof *stripes);
+    if (stripes) self->stripes = stripes;
+    self->out_of_memory |= !pages || !stripes;
+    if (!pages || !stripes) return;
+    self->room = room;
+  }
+  self->pages[self->count] = page;
+  self->stripes[self->count++] = run->stripe;
+}
+
+static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page, uint32_t stripe) {
+  verify->stripe = stripe;
+  if (stripe >= verify->call->space->stripe_count) {
+    dsm_verify_problem(verify, "run belongs to no stripe", node, page, stripe);
+    return DSM_OK;
+  }
+  dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
+  if (status == DSM_CORRUPT) return DSM_OK; /* reported by the walk over the stripes */
+  DSM_TRY(status);
+  dsm_check_tell *tell = verify->tell;
+  dsm_check_report before = *verify->report;
+  uint32_t unsound;
+  verify->tell = NULL;
+  dsm_verify_stripe(verify, &unsound);
+  verify->tell = tell;
+  *verify->report = before;
+  dsm_run run;
+  if (!verify->starved && !dsm_verify_claimed(verify, node, page) &&
+      dsm_arena_look(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
+      run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
+    dsm_verify_problem(verify, "run is in use but nothing refers to it", node, page, run.pages);
+    if (verify->repair && dsm_repair_leak(verify, node, page))
+      dsm_verify_tell_repair(verify, "unclaimed memory was given back", (int)node, stripe);
+  }
+  dsm_stripe_drop(verify->call, stripe, &verify->route);
+  return DSM_OK;
+}
+
+static dsm_status check_node(dsm_verify *verify, unsigned node) {
+  suspects found = {.verify = verify, .node = node};
+  verify->stripe = 0;
+  dsm_status status = DSM_OK;
+  bool broken = false;
+  if (dsm_os_segment_truncated(&verify->call->space->nodes[node])) {
+    dsm_verify_problem(verify, "segment was truncated", node, 0, 0);
+    broken = true;
+  } else {
+    status = dsm_arena_valid(verify->call, node, suspect, &found);
+    if (status == DSM_CORRUPT) {
+      dsm_verify_fault(verify);
+      status = DSM_OK;
+      broken = true;
+      if (verify->repair && dsm_arena_rebuild(verify->call, node) == DSM_OK) {
+        dsm_verify_tell_repair(verify, "lists and counters of the arena were made anew", (int)node,
+                               -1);
+        found.count = 0;
+        status = dsm_arena_valid(verify->call, node, suspect, &found);
+        broken = status == DSM_CORRUPT;
+        if (broken) status = DSM_OK;
+      }
+    }
+  }
+  if (broken) {
+    verify->report->broken++;
+    dsm_repair_request_arenas(verify->call->space);
+  }
+  for (uint64_t i = 0; i < found.count && status == DSM_OK; i++)
+    status = check_suspect(verify, node, found.pages[i], found.stripes[i]);
+  if (found.out_of_memory && status == DSM_OK) status = DSM_OS;
+  free(found.pages);
+  free(found.stripes);
+  return status;
+}
+
+static dsm_status check_regions(dsm_verify *verify) {
+  uint64_t count;
+  if (dsm_region_count(verify->call, &count) != DSM_OK) dsm_verify_fault(verify);
+  return DSM_OK;
+}
+
+dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *context,
+                     dsm_check_report *report) {
+  dsm_space *space = call->space;
+  dsm_verify *verify = calloc(1, sizeof *verify);
+  *report = (dsm_check_report){0};
+  if (!verify) return DSM_OS;
+  dsm_nodes_catch_up(call);
+  verify->call = call;
+  verify->tell = tell;
+  verify->context = context;
+  verify->report = report;
+  verify->repair = repair;
+  dsm_status status = dsm_nodes_whole(call);
+  if (status == DSM_OK) status = check_regions(verify);
+  for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++) {
+    if (!dsm_space_present(space, node)) continue;
+    verify->claimed[node] = calloc(space->layout.page_count / 64 + 1, 8);
+    if (!verify->claimed[node]) status = DSM_OS;
+  }
+  for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++)
+    status = check_stripe(verify, stripe);
+  for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++)
+    if (verify->claimed[node] && dsm_space_present(space, node)) status = check_node(verify, node);
+  for (uint32_t node = 0; node < space->node_count; node++) free(verify->claimed[node]);
+  free(verify->extents);
+  free(verify);
+  return status;
+}

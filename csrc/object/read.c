@@ -1,0 +1,138 @@
+/* The read path. */
+#include "read.h"
+
+#include "../base/crash.h"
+#include "../mem/nodes.h"
+#include "../mem/pin.h"
+#include "../stripe/route_restore.h"
+
+#define RETRIES_BEFORE_YIELD 256
+
+dsm_status dsm_read_begin(dsm_call *call, const dsm_key *key, dsm_read *out) {
+  const dsm_space *space = call->space;
+  out->stripe = dsm_key_stripe(space, key->hash);
+  out->key_hash = key->hash;
+  out->pin = DSM_PIN_NONE;
+  out->tried = 0;
+  for (unsigned retries = 1;; retries++) {
+    out->epoch = dsm_space_epoch(space);
+    out->route_word = dsm_load_acquire_u64(dsm_space_route(space, out->stripe));
+    int primary = dsm_route_primary(space, out->route_word, out->stripe);
+    if (DSM_UNLIKELY(primary < 0)) {
+      dsm_route route;
+      DSM_TRY(dsm_route_read(call, out->stripe, &route));
+      continue;
+    }
+    out->node = (unsigned)primary;
+    dsm_status status = dsm_read_look_here(call, key, space->replicas == 1, out);
+    if (DSM_LIKELY(status == DSM_OK && out->header.codec < DSM_CODEC_ABSENT)) return DSM_OK;
+    if (status != DSM_RETRY) {
+      status = dsm_read_doubted(call, key, status, out);
+      if (status != DSM_RETRY) return status;
+    }
+    dsm_nodes_catch_up(call);
+    if (retries % RETRIES_BEFORE_YIELD == 0) dsm_os_yield();
+  }
+}
+
+dsm_status dsm_read_again(dsm_call *call, const dsm_key *key, dsm_read *read) {
+  dsm_status status = dsm_read_elsewhere(call, key, read);
+  if (status != DSM_RETRY) return status;
+  status = dsm_read_begin(call, key, read);
+  read->tried |= DSM_READ_REPAIRED;
+  return status;
+}
+
+static dsm_status damaged(dsm_call *call, const dsm_read *read, const char *what) {
+  return dsm_fail(call, DSM_CORRUPT, what, (int)read->node, read->stripe, read->offset,
+                  read->header.version);
+}
+
+static uint64_t settled_of(const dsm_space *space, const dsm_read *read) {
+  const uint8_t *object = dsm_read_object(space, read);
+  return dsm_load_relaxed_u64((const dsm_atomic_u64 *)(const void *)object + 3);
+}
+
+/* A value whose checksum is not filled in, in memory that was zeroed while it was copied: then the
+ * words before it, which do not change while the object is pinned or its generation stands, have
+ * gone too. */
+static bool still_there(const dsm_space *space, const dsm_read *read) {
+  const dsm_object_shm *object = (const dsm_object_shm *)(const void *)dsm_read_object(space, read);
+  dsm_fence_acquire();
+  return dsm_load_relaxed_u64(&object->shape) == read->header.shape &&
+         dsm_load_relaxed_u64(&object->binding) == read->header.binding;
+}
+
+dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
+  const dsm_space *space = call->space;
+  const dsm_header *header = &read->header;
+  dsm_copy_out(target, dsm_read_value(space, read), header->value_bytes);
+  uint64_t settled = 0;
+  if (header->flags & DSM_OBJECT_LAZY) settled = settled_of(space, read);
+  if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read))) return DSM_RETRY;
+  if (header->flags & DSM_OBJECT_LAZY) {
+    if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
+      return damaged(call, read, "header's checksum differs");
+    if (settled ? DSM_UNLIKELY(settled != dsm_value_hash(target, header->value_bytes))
+                : DSM_UNLIKELY(!still_there(space, read)))
+      return damaged(call, read, "value's checksum differs");
+    return DSM_OK;
+  }
+  if (DSM_UNLIKELY(!dsm_read_header_valid(read, dsm_value_hash(target, header->value_bytes))))
+    return damaged(call, read, "object's checksum differs");
+  return DSM_OK;
+}
+
+dsm_status dsm_read_pin(dsm_call *call, dsm_read *read) {
+  dsm_space *space = call->space;
+  if (!(read->header.flags & DSM_OBJECT_ALIGNED)) return DSM_USAGE;
+  uint32_t pin = dsm_pin_claim(space, read->node, read->offset / DSM_ARENA_PAGE_BYTES);
+  if (pin == DSM_PIN_NONE)
+    return dsm_fail(call, DSM_TOO_MANY, "pins of this process", -1, read->stripe, DSM_PINS_MAX, 0);
+  if (!dsm_read_valid(space, read)) {
+    dsm_pin_release(space, pin);
+    return DSM_RETRY;
+  }
+  if (read->header.flags & DSM_OBJECT_LAZY && !dsm_read_header_valid(read, 0)) {
+    dsm_pin_release(space, pin);
+    return damaged(call, read, "header's checksum differs");
+  }
+  read->pin = pin;
+  return DSM_OK;
+}
+
+void dsm_read_unpin(dsm_space *space, dsm_read *read) {
+  if (read->pin == DSM_PIN_NONE) return;
+  dsm_pin_release(space, read->pin);
+  read->pin = DSM_PIN_NONE;
+}
+
+dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) {
+  const dsm_space *space = call->space;
+  uint64_t expected = 0,
+           hash = dsm_value_hash(dsm_read_value(space, read), read->header.value_bytes);
+  if (!(read->header.flags & DSM_OBJECT_LAZY))
+    return dsm_read_header_valid(read, hash) ? DSM_OK
+                                             : damaged(call, read, "object's checksum differs");
+  expected = settled_of(space, read);
+  bool good = expected ? expected == hash : still_there(space, read);
+  return good ? DSM_OK : damaged(call, read, "value's checksum differs");
+}
+
+dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *version) {
+  dsm_read read;
+  dsm_status status = dsm_read_begin(call, key, &read);
+  while (status == DSM_OK) {
+    bool lazy = read.header.flags & DSM_OBJECT_LAZY; /* then the header was verified */
+    if (lazy || dsm_read_header_valid(&read, dsm_value_hash(dsm_read_value(call->space, &read),
+                                                            read.header.value_bytes))) {
+      *version = read.header.version;
+      if (lazy || dsm_read_valid(call->space, &read)) return DSM_OK;
+      status = dsm_read_begin(call, key, &read);
+    } else {
+      status = dsm_read_valid(call->space, &read) ? dsm_read_again(call, key, &read)
+                                                  : dsm_read_begin(call, key, &read);
+    }
+  }
+  return status;
+}

@@ -1,0 +1,107 @@
+/* Looking for a key at one replica. */
+#include "read_look.h"
+
+#include "../base/crash.h"
+#include "../stripe/route_restore.h"
+
+typedef enum probe {
+  PROBE_HIT,
+  PROBE_MISS,
+  PROBE_CHANGED, /* what was read does not hang together: validate, then repeat or report */
+} probe;
+
+/* Looks at one candidate slot: is it our key? Nothing read here is trusted before validation. */
+static probe candidate(const dsm_space *space, const dsm_key *key, uint64_t slot, dsm_read *out) {
+  uint64_t offset = dsm_slot_offset(slot);
+  if (DSM_UNLIKELY(!dsm_offset_fits(space, offset))) return PROBE_CHANGED;
+  const dsm_object_shm *object = dsm_object_at(space, out->node, offset);
+  __builtin_prefetch((const uint8_t *)object + DSM_LINE_BYTES); /* the value's line, beside this */
+  dsm_header_read(object, &out->header);
+  if (DSM_UNLIKELY(out->header.version == 0 || !dsm_object_fits(space, offset, &out->header)))
+    return PROBE_CHANGED;
+  out->offset = offset;
+  bool same =
+      out->header.key_bytes == key->length && dsm_key_same_kind(out->header.key_kind, key->kind) &&
+      out->header.region == key->region &&
+      dsm_copy_compare((const uint8_t *)object + out->header.key_offset, key->bytes, key->length) ==
+          0;
+  if (DSM_LIKELY(same)) return PROBE_HIT;
+  /* Two keys may share a tag, but a key that does not have the slot's tag is damage. */
+  uint64_t hash = dsm_key_hash(space, (const uint8_t *)object + out->header.key_offset,
+                               out->header.key_bytes, out->header.key_kind, out->header.region);
+  return dsm_slot_tagged(slot, hash) ? PROBE_MISS : PROBE_CHANGED;
+}
+
+/* True if the slot names what cannot be an object: it is damaged. */
+static bool leftover(const dsm_space *space, uint64_t slot) {
+  return slot != DSM_SLOT_TOMBSTONE && !dsm_offset_fits(space, dsm_slot_offset(slot));
+}
+
+/* Another key's slot on the way: does it name that key's object? */
+static bool others_slot_holds(const dsm_space *space, unsigned node, uint64_t slot) {
+  dsm_header header;
+  uint64_t offset = dsm_slot_offset(slot);
+  if (slot == DSM_SLOT_TOMBSTONE) return true;
+  const dsm_object_shm *object = dsm_object_at(space, node, offset);
+  dsm_header_read(object, &header);
+  return header.version != 0 && dsm_object_fits(space, offset, &header) &&
+         dsm_slot_tagged(slot, dsm_key_hash(space, (const uint8_t *)object + header.key_offset,
+                                            header.key_bytes, header.key_kind, header.region));
+}
+
+/* `alone`: no backup bears out a miss, so the slots on the way must. */
+static probe probe_table(const dsm_space *space, const dsm_key *key, const dsm_table *table,
+                         bool alone, dsm_read *out) {
+  uint32_t at = dsm_slot_home(key->hash, table->capacity);
+  bool odd = false;
+  for (uint32_t step = 0; step < table->capacity; step++) {
+    uint64_t slot = dsm_load_acquire_u64(&table->slots[at]);
+    if (slot == DSM_SLOT_EMPTY) break;
+    if (dsm_slot_tagged(slot, key->hash)) {
+      probe result = candidate(space, key, slot, out);
+      if (result != PROBE_MISS) return result;
+    } else {
+      odd |= leftover(space, slot) || (alone && !others_slot_holds(space, out->node, slot));
+    }
+    if (++at == table->capacity) at = 0;
+  }
+  return odd ? PROBE_CHANGED : PROBE_MISS;
+}
+
+/* The caller makes room for as many bytes as the header says, so a long value's header is verified
+ * before it is believed; a short one's is with its value. */
+static bool length_holds(const dsm_read *read) {
+  if (DSM_LIKELY(read->header.value_bytes < DSM_LAZY_BYTES_MIN)) return true;
+  return read->header.flags & DSM_OBJECT_LAZY && dsm_read_header_valid(read, 0);
+}
+
+dsm_status dsm_read_look_here(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out) {
+  const dsm_space *space = call->space;
+  DSM_CRASH_POINT("read.routed"); /* where tests let others change what is looked at */
+  out->copy = dsm_space_stripe_copy(space, out->node, out->stripe);
+  out->gen_word = dsm_load_acquire_u64(&out->copy->gen);
+  out->offset = 0;
+  dsm_table table;
+  probe result = PROBE_CHANGED;
+  if (DSM_LIKELY(dsm_table_decode(space, out->node, out->stripe,
+                                  dsm_load_acquire_u64(&out->copy->table), &table)))
+    result = table.slots ? probe_table(space, key, &table, alone, out) : PROBE_MISS;
+  if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;
+  if (DSM_LIKELY(result == PROBE_HIT && length_holds(out))) return DSM_OK;
+  if (result == PROBE_MISS) return DSM_NOT_FOUND;
+  return dsm_fail(call, DSM_CORRUPT, "slot or table of the stripe is damaged", (int)out->node,
+                  out->stripe, out->gen_word, out->offset);
+}
+
+dsm_status dsm_read_look(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out) {
+  dsm_route route;
+  out->epoch = dsm_space_epoch(call->space);
+  out->route_word = dsm_load_acquire_u64(dsm_space_route(call->space, out->stripe));
+  if (!dsm_route_unseal(call->space, out->route_word, out->stripe, &route)) {
+    DSM_TRY(dsm_route_read(call, out->stripe, &route));
+    return DSM_RETRY;
+  }
+  if (replica >= route.count) return DSM_RETRY;
+  out->node = route.nodes[replica];
+  return dsm_read_look_here(call, key, false, out);
+}

@@ -1,0 +1,26 @@
+/* Taking and dropping a stripe's lock: every change of a stripe runs in between.
+ *
+ * Kill points: anywhere. The next taker finishes the arena's intents of the stripe's nodes, then
+ * the stripe's own, then releases what was reserved. A repair that meets damage quarantines the
+ * stripe.
+ */
+#ifndef DSM_OBJECT_STRIPE_LOCK_H
+#define DSM_OBJECT_STRIPE_LOCK_H
+
+#include "../stripe/stripe.h"
+
+/* Takes the stripe's lock and reads its route. Blocks as dsm_lock_take. */
+dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route);
+/* The same where some nodes of the route are lost: a bit per node that is not to be touched. Only
+ * for who will publish another route: the nodes given may be absent. */
+dsm_status dsm_stripe_take_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
+                                   dsm_route *route);
+/* The same for a mover: who holds the lock again and again lets it in. */
+dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost,
+                                    dsm_route *route);
+void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
+                             const dsm_route *route);
+/* Settles if need be, then drops the lock. */
+void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route);
+
+#endif

@@ -1,0 +1,61 @@
+/* The contract with the kernel, on Linux: claims, which are open file description locks.
+ *
+ * They are on bytes that no segment has, belong to the descriptor with which a segment is mapped,
+ * and end with the last copy of that, whatever ends the process.
+ */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <stdio.h>
+#include <sys/file.h>
+#include <unistd.h>
+
+#include "os.h"
+#include "os_linux_file.h"
+
+#define CLAIMS (1ll << 48)
+
+/* Only a mapping knows its file. */
+static bool may_lock(const dsm_os_segment *segment) {
+  struct stat info;
+  return !segment->base || ours(segment, &info);
+}
+
+bool dsm_os_segment_claim(const dsm_os_segment *segment, uint32_t number, dsm_os_claim claim) {
+  static const short kinds[] = {
+      [DSM_OS_FREE] = F_UNLCK, [DSM_OS_SHARED] = F_RDLCK, [DSM_OS_SOLE] = F_WRLCK};
+  struct flock lock = {
+      .l_type = kinds[claim], .l_whence = SEEK_SET, .l_start = CLAIMS + number, .l_len = 1};
+  return may_lock(segment) && fcntl(segment->handle, F_OFD_SETLK, &lock) == 0;
+}
+
+bool dsm_os_segment_claimed(const dsm_os_segment *segment, uint32_t number) {
+  struct flock lock = {
+      .l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = CLAIMS + number, .l_len = 1};
+  return !may_lock(segment) || fcntl(segment->handle, F_OFD_GETLK, &lock) < 0 ||
+         lock.l_type != F_UNLCK;
+}
+
+static int reopen(int descriptor) {
+  char path[32];
+  snprintf(path, sizeof path, "/proc/self/fd/%d", descriptor);
+  return open(path, O_RDWR | O_CLOEXEC);
+}
+
+int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
+  dsm_os_segment heir = {.handle = reopen(segment->handle)};
+  if (heir.handle < 0) return -1;
+  if (flock(heir.handle, LOCK_SH) == 0 && dsm_os_segment_claim(&heir, number, DSM_OS_SHARED))
+    return heir.handle;
+  close(heir.handle);
+  return -1;
+}
+
+void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir) {
+  if (heir < 0) return;
+  dup3(heir, segment->handle, O_CLOEXEC);
+  close(heir);
+}
+
+void dsm_os_heir_close(int heir) {
+  if (heir >= 0) close(heir);
+}

@@ -1,0 +1,22 @@
+/* Which file a segment's descriptor should mean; for csrc/os/os_linux*.c alone. */
+#ifndef DSM_OS_OS_LINUX_FILE_H
+#define DSM_OS_OS_LINUX_FILE_H
+
+#include <errno.h>
+#include <sys/stat.h>
+
+#include "os.h"
+
+static inline uint64_t identity(const struct stat *info) {
+  return (uint64_t)info->st_ino ^ (uint64_t)info->st_dev << 40;
+}
+
+/* Whether the handle is still what we opened. Programs that become daemons close all descriptors,
+ * and the next file that they open gets the number. */
+static inline bool ours(const dsm_os_segment *segment, struct stat *info) {
+  if (fstat(segment->handle, info) == 0 && identity(info) == segment->file) return true;
+  errno = EBADF;
+  return false;
+}
+
+#endif

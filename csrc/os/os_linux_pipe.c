@@ -1,0 +1,49 @@
+/* The contract with the kernel, on Linux: pipes of messages.
+ *
+ * A write of at most PIPE_BUF bytes is never torn nor mixed with another's. The ends have no name;
+ * others reach them through /proc, so nothing is left behind when the process ends.
+ */
+#define _GNU_SOURCE
+#include "os.h"
+
+#include <fcntl.h>
+#include <limits.h>
+#include <stdio.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+_Static_assert(DSM_OS_MESSAGE_BYTES <= PIPE_BUF, "messages are written whole");
+
+bool dsm_os_pipe_open(int *reader, int *writer) {
+  int ends[2];
+  if (pipe2(ends, O_CLOEXEC | O_NONBLOCK) != 0) return false;
+  *reader = ends[0];
+  *writer = ends[1];
+  return true;
+}
+
+int dsm_os_pipe_reach(const dsm_os_process *process, int writer) {
+  char path[64];
+  snprintf(path, sizeof path, "/proc/%u/fd/%d", process->pid, writer);
+  int end = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
+  struct stat found;
+  /* Its number may have gone to another process before we opened it, or the pipe's to a file. */
+  if (end < 0 ||
+      (fstat(end, &found) == 0 && S_ISFIFO(found.st_mode) && dsm_os_process_alive(process)))
+    return end;
+  close(end);
+  return -1;
+}
+
+bool dsm_os_pipe_write(int writer, const void *message, size_t bytes) {
+  return write(writer, message, bytes) == (ssize_t)bytes;
+}
+
+size_t dsm_os_pipe_read(int reader, void *bytes, size_t room) {
+  ssize_t length = read(reader, bytes, room);
+  return length > 0 ? (size_t)length : 0;
+}
+
+void dsm_os_pipe_close(int end) {
+  if (end >= 0) close(end);
+}

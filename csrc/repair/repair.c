@@ -1,0 +1,68 @@
+/* Examining and repairing one stripe, by whoever holds its lock. */
+#include "repair.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "../base/crash.h"
+#include "../mem/region_record.h"
+#include "../stripe/stripe.h"
+#include "verify.h"
+
+static void read_regions(dsm_verify *verify) {
+  const dsm_space *space = verify->call->space;
+  uint64_t count;
+  verify->region_count = dsm_region_count(verify->call, &count) == DSM_OK ? (uint32_t)count : 0;
+  for (uint32_t i = 0; i < verify->region_count; i++) {
+    const dsm_region_shm *record = dsm_region_record(space, i);
+    verify->region_replicas[i] = record ? record->replicas : DSM_REPLICAS_MAX;
+  }
+}
+
+bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound) {
+  *unsound = 0;
+  read_regions(verify);
+  memset(verify->region_objects, 0, verify->region_count * sizeof *verify->region_objects);
+  for (uint32_t replica = 0; replica < verify->route.count; replica++) {
+    if (!dsm_verify_copy(verify, verify->route.nodes[replica])) *unsound |= 1u << replica;
+  }
+  bool leftovers = dsm_verify_leftovers(verify);
+  return dsm_verify_replicas(verify) && leftovers && *unsound == 0;
+}
+
+bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
+  dsm_check_tell *tell = verify->tell;
+  dsm_repair_stripe(verify, unsound);
+  uint64_t problems = verify->report->problems;
+  verify->tell = NULL;
+  bool sound = dsm_verify_stripe(verify, &unsound);
+  verify->tell = tell;
+  verify->report->problems = problems;
+  sound &= !verify->starved;
+  if (sound)
+    dsm_fetch_and_acq_rel_u32(&dsm_space_lock(verify->call->space, verify->stripe)->pending,
+                              ~DSM_PENDING_DAMAGE);
+  return sound;
+}
+
+dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *route) {
+  dsm_check_report report = {0};
+  dsm_call own = *call;
+  dsm_verify verify = {
+      .call = &own, .report = &report, .repair = true, .stripe = stripe, .route = *route};
+  uint32_t unsound;
+  bool sound = dsm_verify_stripe(&verify, &unsound);
+  if (verify.starved)
+    sound = false;
+  else if (sound)
+    dsm_fetch_and_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, ~DSM_PENDING_DAMAGE);
+  else
+    sound = dsm_verify_repaired(&verify, unsound);
+  free(verify.extents);
+  if (sound) return DSM_OK;
+  if (verify.starved)
+    return dsm_fail(call, DSM_OS, "no memory to examine a stripe", -1, stripe, 0, 0);
+  call->fault = own.fault;
+  call->fault.stripe = stripe;
+  return DSM_CORRUPT;
+}

@@ -1,0 +1,361 @@
+/* Making one copy whole: its words, its slots, its slabs. See repair_stripe.c for the order of
+ * things. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "../base/crash.h"
+#include "../stripe/pending_extent.h"
+#include "../stripe/route.h"
+#include "../stripe/stripe.h"
+#include "repair_stripe.h"
+
+#define GEN_LEAP (1ull << 32) /* above any generation that a damaged word can have had */
+#define LEAPS_MAX 1000u       /* of them, and half of what a generation can be is left */
+
+static dsm_log mend_log(dsm_verify *verify) {
+  return dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
+                      verify->stripe);
+}
+
+static uint64_t unsealed(const dsm_verify *verify, unsigned node, const dsm_atomic_u64 *word,
+                         bool *ok) {
+  return dsm_unseal(dsm_load_relaxed_u64(word),
+                    dsm_space_locator(verify->call->space, node + 1, word), ok);
+}
+
+static void store_sealed(const dsm_verify *verify, unsigned node, dsm_atomic_u64 *word,
+                         uint64_t value) {
+  dsm_store_release_u64(word,
+                        dsm_seal(value, dsm_space_locator(verify->call->space, node + 1, word)));
+}
+
+/* The version of the newest valid object at a node. */
+static uint64_t newest_at(dsm_verify *verify, unsigned node) {
+  dsm_table table;
+  uint64_t newest = 0;
+  if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK) return 0;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    dsm_header header;
+    dsm_key key;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
+    if (slot > DSM_SLOT_TOMBSTONE && dsm_verify_object(verify, node, slot, &header, &key) &&
+        header.version > newest)
+      newest = header.version;
+  }
+  return newest;
+}
+
+/* A generation that no version of the stripe has reached: from the other replicas, or by a leap. */
+static uint64_t next_gen(dsm_verify *verify) {
+  uint64_t highest = 0, newest = 0;
+  bool any = false;
+  for (uint32_t i = 0; i < verify->route.count; i++) {
+    bool ok;
+    unsigned node = verify->route.nodes[i];
+    uint64_t gen = unsealed(
+        verify, node, &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->gen, &ok);
+    uint64_t version = newest_at(verify, node);
+    any |= ok;
+    if (ok && gen > highest) highest = gen;
+    if (version > newest) newest = version;
+  }
+  /* Who has leapt before must leap further: the stripe may be lost with all its replicas again. */
+  uint64_t leaps =
+      1 + dsm_load_relaxed_u32(&dsm_space_lock(verify->call->space, verify->stripe)->repairs);
+  if (!any) highest = (leaps < LEAPS_MAX ? leaps : LEAPS_MAX) * GEN_LEAP;
+  return (newest > highest || !any ? newest + highest : highest) + 1;
+}
+
+/* Words that do not verify become empty ones; *dead: the table's place was among them. */
+static bool reset_words(dsm_verify *verify, unsigned node, bool *dead) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)copy;
+  bool repaired = false, ok;
+  dsm_table table;
+  *dead = !dsm_table_decode(verify->call->space, node, verify->stripe,
+                            dsm_load_relaxed_u64(&copy->table), &table);
+  if (*dead) {
+    store_sealed(verify, node, &copy->used, 0);
+    for (size_t i = 0; i < DSM_INLINE_SLOTS; i++) dsm_store_release_u64(&copy->inline_slots[i], 0);
+    store_sealed(verify, node, &copy->table, 0);
+  } else if (table.slots && dsm_load_relaxed_u64(table.slots - 1) == 0) {
+    dsm_store_release_u64(table.slots - 1, dsm_seal((uint64_t)verify->stripe << 8 | table.size,
+                                                    dsm_space_locator(verify->call->space, node + 1,
+                                                                      table.slots - 1)));
+    repaired = true;
+  }
+  unsealed(verify, node, &copy->gen, &ok);
+  if (!ok) store_sealed(verify, node, &copy->gen, next_gen(verify));
+  repaired |= !ok;
+  for (size_t i = 0; i < sizeof *copy / sizeof *words; i++) {
+    if (&words[i] >= copy->inline_slots && &words[i] <= &copy->gen) continue;
+    unsealed(verify, node, &words[i], &ok);
+    if (!ok) store_sealed(verify, node, &words[i], 0);
+    repaired |= !ok;
+    DSM_CRASH_POINT("repair.word");
+  }
+  return repaired || *dead;
+}
+
+/* The run of pages that goes with a slot: a value's run of this stripe that holds no valid object
+ * and that no other slot names; 0 for none. */
+static uint64_t run_of(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
+  uint64_t slot = dsm_load_relaxed_u64(&table->slots[index]), hash;
+  uint64_t offset = dsm_slot_offset(slot), page = offset / DSM_ARENA_PAGE_BYTES;
+  dsm_header header;
+  dsm_run run;
+  if (slot <= DSM_SLOT_TOMBSTONE || offset % DSM_ARENA_PAGE_BYTES != 0 ||
+      !dsm_offset_fits(verify->call->space, offset) ||
+      dsm_run_read(verify->call, node, page, &run) != DSM_OK || run.kind != DSM_RUN_VALUE ||
+      run.stripe != verify->stripe || dsm_repair_object(verify, node, offset, &header, &hash))
+    return 0;
+  for (uint32_t i = 0; i < table->capacity; i++)
+    if (i != index && dsm_slot_offset(dsm_load_relaxed_u64(&table->slots[i])) == offset) return 0;
+  return page;
+}
+
+/* Empties a slot that names no valid object. */
+static bool drop_slot(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_log log = mend_log(verify);
+  uint64_t page = run_of(verify, node, table, index);
+  dsm_log_set(&log, node + 1, &table->slots[index], DSM_SLOT_TOMBSTONE);
+  dsm_log_set_sealed(&log, node + 1, &copy->gen,
+                     dsm_log_get_sealed(&log, node + 1, &copy->gen) + 1);
+  if (page) dsm_slab_retire(&log, node, verify->stripe, page);
+  if (dsm_log_commit(&log) != DSM_OK) return false;
+  if (page) dsm_stripe_release_reserved(verify->call, verify->stripe, node);
+  return true;
+}
+
+/* False without memory: then the slot stays for who has some. */
+static bool remember_key(dsm_repair *repair, unsigned node, uint64_t slot) {
+  dsm_header header;
+  uint64_t hash;
+  if (slot <= DSM_SLOT_TOMBSTONE ||
+      dsm_slot_object(repair->verify->call, node, repair->verify->stripe, slot, &header, &hash) !=
+          DSM_OK) {
+    repair->unknown++;
+    return true;
+  }
+  if (repair->key_count == repair->key_room) {
+    uint32_t room = repair->key_room ? repair->key_room * 2 : 16;
+    dsm_repair_key *larger = realloc(repair->keys, room * sizeof *larger);
+    if (!larger) return false;
+    repair->keys = larger;
+    repair->key_room = room;
+  }
+  uint8_t *bytes = malloc(header.key_bytes + 1u);
+  if (!bytes) return false;
+  const dsm_object_shm *object =
+      dsm_object_at(repair->verify->call->space, node, dsm_slot_offset(slot));
+  memcpy(bytes, (const uint8_t *)object + header.key_offset, header.key_bytes);
+  repair->keys[repair->key_count++] =
+      (dsm_repair_key){bytes, header.key_bytes, header.region, header.key_kind};
+  return true;
+}
+
+/* True if the memory of the object is known to be the stripe's. */
+static bool placed(dsm_verify *verify, unsigned node, uint64_t slot, const dsm_header *header) {
+  uint64_t offset = dsm_slot_offset(slot), page = offset / DSM_ARENA_PAGE_BYTES;
+  uint64_t bytes = header->value_offset + header->value_bytes;
+  bool aligned = header->flags & DSM_OBJECT_ALIGNED;
+  dsm_run run;
+  return dsm_run_read(verify->call, node, page, &run) == DSM_OK && run.stripe == verify->stripe &&
+         (aligned ? run.kind == DSM_RUN_VALUE && offset % DSM_ARENA_PAGE_BYTES == 0
+                  : run.kind == DSM_RUN_SLAB && dsm_slab_mask(offset, bytes) != 0);
+}
+
+/* True if another replica has the object of that key, valid and not older. */
+static bool elsewhere(dsm_verify *verify, unsigned node, const dsm_key *key, uint64_t version) {
+  for (uint32_t i = 0; i < verify->route.count; i++) {
+    dsm_found found;
+    dsm_header header;
+    dsm_key name;
+    unsigned other = verify->route.nodes[i];
+    if (other != node &&
+        dsm_table_find(verify->call, other, verify->stripe, key, &found) == DSM_OK &&
+        found.offset && found.header.version >= version &&
+        dsm_verify_object(verify, other, found.slot_word, &header, &name))
+      return true;
+  }
+  return false;
+}
+
+static bool slot_holds(dsm_verify *verify, unsigned node, const dsm_atomic_u64 *slot_word) {
+  dsm_header header;
+  dsm_key key;
+  dsm_found found;
+  uint64_t slot = dsm_load_relaxed_u64(slot_word);
+  if (slot == DSM_SLOT_EMPTY || slot == DSM_SLOT_TOMBSTONE) return true;
+  if (slot <= DSM_SLOT_TOMBSTONE || !dsm_verify_object(verify, node, slot, &header, &key) ||
+      dsm_table_find(verify->call, node, verify->stripe, &key, &found) != DSM_OK ||
+      found.slot != slot_word)
+    return false;
+  /* What lies where the page map knows of nothing is readable; it stays if it is the only one. */
+  return placed(verify, node, slot, &header) || !elsewhere(verify, node, &key, header.version);
+}
+
+static void remember_slab(dsm_repair *repair, unsigned node, uint64_t slot) {
+  uint64_t page = dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES;
+  dsm_run run;
+  for (uint32_t i = 0; i < repair->page_count; i++)
+    if (repair->pages[i] == page) return;
+  if (slot > DSM_SLOT_TOMBSTONE && repair->page_count < DSM_REPAIR_PAGES &&
+      dsm_run_read(repair->verify->call, node, page, &run) == DSM_OK && run.kind == DSM_RUN_SLAB &&
+      run.stripe == repair->verify->stripe)
+    repair->pages[repair->page_count++] = page;
+}
+
+/* Slabs in which nothing is left go back: the rebuilt lists do not have them. */
+static void give_empty_slabs(dsm_repair *repair, unsigned node) {
+  dsm_verify *verify = repair->verify;
+  bool ok;
+  uint64_t spare = unsealed(
+      verify, node, &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->spare, &ok);
+  for (uint32_t i = 0; i < repair->page_count; i++) {
+    bool used = repair->pages[i] == spare;
+    for (uint64_t at = 0; at < verify->extent_count; at++)
+      used |= verify->extents[at].offset / DSM_ARENA_PAGE_BYTES == repair->pages[i];
+    if (!used) dsm_repair_leak(verify, node, repair->pages[i]);
+  }
+}
+
+static bool drop_bad_slots(dsm_repair *repair, unsigned node) {
+  dsm_verify *verify = repair->verify;
+  dsm_table table;
+  bool repaired = false;
+  if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    if (slot_holds(verify, node, &table.slots[i])) continue;
+    verify->starved |= !remember_key(repair, node, dsm_load_relaxed_u64(&table.slots[i]));
+    if (verify->starved) return repaired;
+    remember_slab(repair, node, dsm_load_relaxed_u64(&table.slots[i]));
+    repaired |= drop_slot(verify, node, &table, i);
+    DSM_CRASH_POINT("repair.dropped");
+  }
+  return repaired;
+}
+
+/* Recounts the slots, and raises the generation above every version. */
+static bool recount(dsm_verify *verify, unsigned node) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_table table;
+  uint64_t live = 0, filled = 0;
+  bool repaired = false, ok;
+  if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
+    filled += slot != DSM_SLOT_EMPTY;
+    live += slot > DSM_SLOT_TOMBSTONE;
+  }
+  uint64_t used = unsealed(verify, node, &copy->used, &ok);
+  if (!ok || used != (live << 22 | filled)) {
+    store_sealed(verify, node, &copy->used, live << 22 | filled);
+    repaired = true;
+  }
+  uint64_t newest = newest_at(verify, node), gen = unsealed(verify, node, &copy->gen, &ok);
+  if (!ok || newest > gen) {
+    store_sealed(verify, node, &copy->gen, next_gen(verify));
+    repaired = true;
+  }
+  return repaired;
+}
+
+static void remember_orphan(dsm_verify *verify, const dsm_repair_orphan *orphan) {
+  if (orphan->bytes <= DSM_SMALL_BYTES_MAX)
+    dsm_verify_remember(verify, orphan->offset, orphan->bytes);
+}
+
+/* Rebuilds bits and lists of the copy's slabs from the extents that are referred to, or will be.
+ * Slabs without any become unclaimed runs, which the walk over the arena gives back. */
+static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_orphan *orphans,
+                          uint64_t orphan_count) {
+  dsm_space *space = verify->call->space;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
+  dsm_check_tell *tell = verify->tell;
+  dsm_check_report report = *verify->report;
+  verify->tell = NULL;
+  bool sound = dsm_verify_copy(verify, node);
+  verify->tell = tell;
+  *verify->report = report;
+  if (sound && orphan_count == 0) return false;
+  for (uint64_t i = 0; i < orphan_count; i++) remember_orphan(verify, &orphans[i]);
+  if (verify->starved) return false; /* what is not remembered would be given away */
+  dsm_verify_sort(verify);
+  uint64_t heads[DSM_FIT_COUNT] = {0};
+  dsm_log log = mend_log(verify);
+  for (uint64_t first = 0; first < verify->extent_count;) {
+    uint64_t page = verify->extents[first].offset / DSM_ARENA_PAGE_BYTES;
+    bool apart;
+    uint64_t bits = dsm_verify_slab_bits(verify, &first, &apart);
+    dsm_run run;
+    if (!apart || dsm_run_read(verify->call, node, page, &run) != DSM_OK ||
+        run.kind != DSM_RUN_SLAB || run.stripe != verify->stripe)
+      continue;
+    dsm_slab_rebuild(&log, node, verify->stripe, page, bits, heads);
+    DSM_CRASH_POINT("repair.slab");
+  }
+  for (unsigned list = 0; list < DSM_FIT_COUNT; list++)
+    store_sealed(verify, node, &copy->partial[list], heads[list]);
+  return true;
+}
+
+bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
+  dsm_verify *verify = repair->verify;
+  unsigned node = verify->route.nodes[replica];
+  bool dead;
+  uint64_t unknown = repair->unknown, count = 0;
+  dsm_repair_orphan *orphans = NULL;
+  repair->page_count = 0;
+  dsm_pending_extents_forget(verify->call, verify->stripe, node);
+  bool repaired = reset_words(verify, node, &dead);
+  repaired |= drop_bad_slots(repair, node);
+  repaired |= recount(verify, node);
+  /* The one who repaired before may have been killed between dropping a slot and this. */
+  if (dead || repair->resumed || repair->unknown > unknown)
+    count = dsm_repair_orphans(verify, node, &orphans);
+  if (rebuild_slabs(verify, node, orphans, count)) {
+    repaired = true;
+    give_empty_slabs(repair, node);
+  }
+  for (uint64_t i = 0; i < count; i++) {
+    if (verify->starved || !dsm_repair_attach(verify, node, &orphans[i])) continue;
+    repaired = true;
+    if (repair->unknown > unknown) repair->unknown--;
+  }
+  free(orphans);
+  repaired |= recount(verify, node);
+  /* Who has looked at the copy while it was repaired must look again. */
+  dsm_atomic_u64 *gen = &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->gen;
+  store_sealed(verify, node, gen, unsealed(verify, node, gen, &dead) + 1);
+  return repaired;
+}
+
+/* A copy that the route does not name: it becomes empty, and its runs are found unclaimed by the
+ * walk over the arena. */
+static void give_up(dsm_verify *verify, unsigned node) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  uint64_t gen = next_gen(verify);
+  dsm_pending_extents_forget(verify->call, verify->stripe, node);
+  dsm_stripe_init(verify->call->space, node, verify->stripe);
+  store_sealed(verify, node, &copy->gen, gen);
+}
+
+void dsm_repair_leftover(dsm_verify *verify, unsigned node) {
+  if (dsm_leftovers_read(verify->call->space, verify->stripe) >> node & 1)
+    give_up(verify, node);
+  else
+    dsm_leftovers_add(verify->call->space, verify->stripe,
+                      1ull << node); /* the next move tidies it */
+  dsm_verify_tell_repair(verify, "part that no route names was set apart", (int)node,
+                         verify->stripe);
+}
+
+bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page) {
+  dsm_log log = dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
+                             verify->stripe);
+  dsm_slab_retire(&log, node, verify->stripe, page);
+  return dsm_log_commit(&log) == DSM_OK &&
+         dsm_stripe_release_reserved(verify->call, verify->stripe, node) == DSM_OK;
+}

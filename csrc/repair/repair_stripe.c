@@ -1,0 +1,138 @@
+/* Repairs of what an verification found, under the stripe's lock: the order of the steps.
+ *
+ * What is trusted: an object whose checksum holds, at whichever replica. Each copy is first made
+ * whole around the objects that it still has (repair_copy.c); then every replica takes from the
+ * others what it lacks; then those keys of which nobody has a value are marked as lost. A kill
+ * leaves PENDING_DAMAGE set, and the next who takes the stripe begins anew.
+ */
+#include "repair_stripe.h"
+
+#include <stdlib.h>
+
+#include "../base/crash.h"
+#include "../stripe/stripe.h"
+#include "repair.h"
+#include "../stripe/losses.h"
+#include "../stripe/put.h"
+
+/* Copies to replica `to` every valid object that replica `from` has and `to` lacks or has older. */
+static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *whole) {
+  unsigned source = verify->route.nodes[from], target = verify->route.nodes[to];
+  dsm_table table;
+  bool repaired = false;
+  if (dsm_table_read(verify->call, source, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    dsm_header header;
+    dsm_key key;
+    dsm_found found;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
+    if (slot <= DSM_SLOT_TOMBSTONE || !dsm_verify_object(verify, source, slot, &header, &key))
+      continue;
+    if (header.region < verify->region_count && to >= verify->region_replicas[header.region])
+      continue;
+    dsm_status status = dsm_table_find(verify->call, target, verify->stripe, &key, &found);
+    if (status == DSM_OK && found.offset && found.header.version >= header.version) continue;
+    if (status == DSM_OK)
+      status = dsm_transfer(verify->call, verify->stripe, source, target, &key, slot, &header);
+    if (status != DSM_OK) {
+      *whole = false;
+      continue;
+    }
+    dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(verify->call->space)->objects_copied, 1);
+    DSM_CRASH_POINT("repair.copied");
+    repaired = true;
+  }
+  return repaired;
+}
+
+static dsm_key key_of(const dsm_verify *verify, const dsm_repair_key *gone) {
+  dsm_key key = {gone->bytes, gone->length, gone->kind, gone->region, 0};
+  key.hash = dsm_key_hash(verify->call->space, key.bytes, key.length, key.kind, key.region);
+  return key;
+}
+
+/* Keys that were dropped with their damaged objects, and that no replica has brought back. */
+static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
+  static const dsm_value nothing = {.codec = DSM_CODEC_LOST};
+  for (uint32_t i = 0; i < repair->key_count; i++) {
+    dsm_key key = key_of(verify, &repair->keys[i]);
+    dsm_found found;
+    if (dsm_table_find(verify->call, verify->route.nodes[0], verify->stripe, &key, &found) !=
+            DSM_OK ||
+        found.offset)
+      continue;
+    uint32_t copies = key.region < verify->region_count ? verify->region_replicas[key.region]
+                                                        : verify->route.count;
+    if (dsm_put_counted(verify->call, &key, &nothing, &verify->route, copies) != DSM_OK) continue;
+    dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(verify->call->space)->objects_lost, 1);
+    DSM_CRASH_POINT("repair.marked");
+  }
+}
+
+/* Corrects the counters from what the primary holds; more counted than held means lost keys. */
+static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
+  dsm_space *space = verify->call->space;
+  uint32_t objects[DSM_REGIONS_MAX] = {0};
+  unsigned primary = verify->route.nodes[0];
+  dsm_table table;
+  bool repaired = false;
+  uint64_t missing = 0, before = dsm_losses_count(space, verify->stripe);
+  if (dsm_table_read(verify->call, primary, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    dsm_header header;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    if (slot > DSM_SLOT_TOMBSTONE &&
+        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &hash) == DSM_OK &&
+        header.region < DSM_REGIONS_MAX && header.codec != DSM_CODEC_ABSENT)
+      objects[header.region]++;
+  }
+  for (uint32_t region = 0; region < verify->region_count; region++) {
+    bool ok;
+    dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
+    dsm_locator locator = dsm_space_locator(space, DSM_CONTROL_SEGMENT, count);
+    uint64_t counted = dsm_unseal(dsm_load_relaxed_u64(count), locator, &ok);
+    if (ok && counted == objects[region]) continue;
+    if (ok && counted > objects[region]) missing += counted - objects[region];
+    if (!ok && repair->unknown) missing++;
+    if (missing) dsm_losses_set(space, verify->stripe, before + missing);
+    dsm_store_release_u64(count, dsm_seal(objects[region], locator));
+    DSM_CRASH_POINT("repair.recounted");
+    repaired = true;
+  }
+  if (missing) dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->objects_lost, missing);
+  return repaired;
+}
+
+static void forget_keys(dsm_repair *repair) {
+  for (uint32_t i = 0; i < repair->key_count; i++) free(repair->keys[i].bytes);
+  free(repair->keys);
+}
+
+bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
+  dsm_space *space = verify->call->space;
+  dsm_atomic_u32 *pending = &dsm_space_lock(space, verify->stripe)->pending;
+  dsm_repair repair = {.verify = verify};
+  bool repaired = false;
+  repair.resumed = dsm_load_relaxed_u32(pending) & DSM_PENDING_DAMAGE;
+  dsm_fetch_or_acq_rel_u32(pending, DSM_PENDING_DAMAGE);
+  DSM_CRASH_POINT("repair.begun");
+  for (uint32_t i = verify->route.count; i-- > 0;)
+    /* A copy that a dead repairer left may look sound, and lack what it had not yet put back. */
+    if (unsound >> i & 1 || repair.resumed) repaired |= dsm_repair_copy(&repair, i);
+  DSM_CRASH_POINT("repair.subs");
+  bool whole = !verify->starved;
+  for (uint32_t from = 0; from < verify->route.count; from++)
+    for (uint32_t to = 0; to < verify->route.count; to++)
+      if (from != to) repaired |= refill(verify, from, to, &whole);
+  /* What a replica lacks because it cannot take it is not lost. */
+  if (whole) mark_lost(verify, &repair);
+  if (whole) repaired |= recount_regions(verify, &repair);
+  forget_keys(&repair);
+  if (repaired) {
+    dsm_verify_tell_repair(verify, "repaired from what its replicas tell", -1, verify->stripe);
+    /* What was put back may have an old version: a move that compares by version begins again. */
+    dsm_fetch_add_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs, 1);
+    dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->stripes_repaired, 1);
+  }
+  return repaired;
+}

@@ -1,0 +1,88 @@
+/* The state of one check, shared by its parts: check.c (the walk), verify_copy.c (one stripe at one
+ * node), verify_replicas.c (replicas against each other), repair_stripe.c (repairs). Not for other
+ * callers.
+ */
+#ifndef DSM_REPAIR_VERIFY_H
+#define DSM_REPAIR_VERIFY_H
+
+#include "../mem/check_report.h"
+#include "../stripe/table.h"
+
+typedef struct dsm_verify_extent {
+  uint64_t offset, bytes;
+} dsm_verify_extent;
+
+typedef struct dsm_verify {
+  dsm_call *call;
+  dsm_check_tell *tell;
+  void *context;
+  dsm_check_report *report;
+  bool repair;
+  bool shallow;                     /* objects were verified: headers and keys are enough */
+  uint64_t *claimed[DSM_NODES_MAX]; /* bit per page: some copy refers to its run; NULL: not asked */
+  dsm_verify_extent *extents;       /* small extents that the copy refers to, sorted */
+  uint64_t extent_count, extent_room;
+  bool starved; /* we have no memory to go on: nothing is wrong by that, and nothing is repaired */
+  uint32_t region_replicas[DSM_REGIONS_MAX];
+  uint32_t region_count;
+  /* of the stripe under examination */
+  uint32_t stripe;
+  dsm_route route;
+  uint32_t region_objects[DSM_REGIONS_MAX];
+} dsm_verify;
+
+/* Reports a problem; the fault is made from the arguments. Returns false for `return dsm_verify_…`.
+ */
+bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uint64_t left,
+                        uint64_t right);
+/* Counts and tells what was put right. */
+void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int64_t stripe);
+/* Reports the fault that the check's call carries. */
+bool dsm_verify_fault(dsm_verify *verify);
+
+/* Verifies header, key and value of the object in a slot. */
+bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_header *header,
+                       dsm_key *key);
+
+/* Examines one copy; the stripe's lock is held. Returns whether everything holds. Claims the pages
+ * that the copy refers to. */
+bool dsm_verify_copy(dsm_verify *verify, unsigned node);
+/* Examines what nodes hold of the stripe that its route does not name: parts of moves, whole in
+ * themselves, where the leftovers say so, and nothing anywhere else. */
+bool dsm_verify_leftovers(dsm_verify *verify);
+
+/* Bits of the extents in the slab of extents[*first]; *first moves past them. *apart: no overlap.
+ */
+uint64_t dsm_verify_slab_bits(const dsm_verify *verify, uint64_t *first, bool *apart);
+
+/* Compares the backups with the primary, and the region counters with the primary. */
+bool dsm_verify_replicas(dsm_verify *verify);
+
+/* Both for the whole stripe, with the settings of regions read anew; *unsound has a bit per replica
+ * whose copy does not hold. */
+bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound);
+/* Repairs and examines again: true if everything holds afterwards. PENDING_DAMAGE is set meanwhile,
+ * and stays if not. */
+bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound);
+
+/* Small extents that the copy refers to, as they are met; then in the order of their offsets. */
+void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes);
+void dsm_verify_sort(dsm_verify *verify);
+
+/* Repairs, all under the stripe's lock; each returns whether it repaired something. `unsound` has a
+ * bit per replica whose copy did not hold. */
+bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound);
+/* A copy that the route does not name and that does not hold: it is given up, or left to a move. */
+void dsm_repair_leftover(dsm_verify *verify, unsigned node);
+bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page);
+
+static inline bool dsm_verify_claimed(const dsm_verify *verify, unsigned node, uint64_t page) {
+  /* A node that came while the check runs has no map, and is left to the next one. */
+  return !verify->claimed[node] || (verify->claimed[node][page / 64] >> (page % 64) & 1);
+}
+
+static inline void dsm_verify_claim(dsm_verify *verify, unsigned node, uint64_t page) {
+  if (verify->claimed[node]) verify->claimed[node][page / 64] |= 1ull << (page % 64);
+}
+
+#endif

@@ -1,0 +1,243 @@
+/* Examining one stripe at one node. */
+#include <stdlib.h>
+
+#include "../stripe/fill_checksum.h"
+#include "verify.h"
+
+static dsm_log quiet_log(dsm_verify *verify) {
+  return dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
+                      verify->stripe);
+}
+
+bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uint64_t left,
+                        uint64_t right) {
+  dsm_fail(verify->call, DSM_CORRUPT, what, (int)node, verify->stripe, left, right);
+  return dsm_verify_fault(verify);
+}
+
+void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int64_t stripe) {
+  dsm_fault told = {.what = what, .node = node, .stripe = stripe, .repaired = true};
+  verify->report->repaired++;
+  if (verify->tell) verify->tell(verify->context, &told);
+}
+
+bool dsm_verify_fault(dsm_verify *verify) {
+  verify->report->problems++;
+  if (verify->tell) verify->tell(verify->context, &verify->call->fault);
+  return false;
+}
+
+bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_header *header,
+                       dsm_key *key) {
+  if (!verify->shallow)
+    return dsm_slot_verify(verify->call, node, verify->stripe, slot, header, key) == DSM_OK;
+  uint64_t hash;
+  if (dsm_slot_object(verify->call, node, verify->stripe, slot, header, &hash) != DSM_OK)
+    return false;
+  const uint8_t *object =
+      (const uint8_t *)dsm_object_at(verify->call->space, node, dsm_slot_offset(slot));
+  *key = (dsm_key){object + header->key_offset, header->key_bytes, header->key_kind, header->region,
+                   hash};
+  return true;
+}
+
+void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes) {
+  if (verify->extent_count == verify->extent_room) {
+    uint64_t room = verify->extent_room ? verify->extent_room * 2 : 256;
+    dsm_verify_extent *larger = realloc(verify->extents, room * sizeof *larger);
+    if (!larger) verify->starved = true;
+    if (!larger) return;
+    verify->extents = larger;
+    verify->extent_room = room;
+  }
+  verify->extents[verify->extent_count++] = (dsm_verify_extent){offset, bytes};
+}
+
+/* A run that the copy refers to: its page map entry must say the same. */
+static bool claim_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_kind kind,
+                      uint64_t pages) {
+  dsm_run run;
+  if (dsm_run_read(verify->call, node, page, &run) != DSM_OK) return dsm_verify_fault(verify);
+  if (run.kind != kind || run.stripe != verify->stripe)
+    return dsm_verify_problem(verify, "page map knows the run differently", node, run.kind,
+                              run.stripe);
+  dsm_verify_claim(verify, node, page);
+  return pages == run.pages ||
+         dsm_verify_problem(verify, "run has another length", node, run.pages, pages);
+}
+
+static bool audit_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_word) {
+  uint64_t slot = dsm_load_relaxed_u64(slot_word);
+  dsm_header header;
+  dsm_key key;
+  if (!dsm_verify_object(verify, node, slot, &header, &key)) return dsm_verify_fault(verify);
+  dsm_found found;
+  if (dsm_table_find(verify->call, node, verify->stripe, &key, &found) != DSM_OK)
+    return dsm_verify_fault(verify);
+  if (found.slot != slot_word)
+    return dsm_verify_problem(verify, "key is not found from its home", node, slot,
+                              found.slot_word);
+  const dsm_stripe_copy_shm *copy =
+      dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_log log = quiet_log(verify);
+  uint64_t gen = dsm_log_get_sealed(&log, node + 1, &copy->gen);
+  if (header.version > gen)
+    return dsm_verify_problem(verify, "object is newer than its stripe", node, header.version, gen);
+  if (node == verify->route.nodes[0]) {
+    verify->report->objects++;
+    verify->report->value_bytes += header.value_bytes;
+    if (header.region < DSM_REGIONS_MAX && header.codec != DSM_CODEC_ABSENT)
+      verify->region_objects[header.region]++;
+  }
+  uint64_t offset = dsm_slot_offset(slot);
+  if (header.flags & DSM_OBJECT_ALIGNED)
+    return claim_run(verify, node, offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_VALUE,
+                     (header.value_offset + header.value_bytes + DSM_ARENA_PAGE_BYTES - 1) /
+                         DSM_ARENA_PAGE_BYTES);
+  dsm_verify_remember(verify, offset, header.value_offset + header.value_bytes);
+  return true;
+}
+
+static bool audit_table(dsm_verify *verify, unsigned node) {
+  const dsm_stripe_copy_shm *copy =
+      dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_table table;
+  bool sound = true;
+  uint64_t live = 0, filled = 0;
+  if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK)
+    return dsm_verify_fault(verify);
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
+    filled += slot != DSM_SLOT_EMPTY;
+    live += slot > DSM_SLOT_TOMBSTONE;
+    if (slot > DSM_SLOT_TOMBSTONE)
+      sound &= audit_slot(verify, node, &table.slots[i]);
+    else if (slot != DSM_SLOT_EMPTY && slot != DSM_SLOT_TOMBSTONE)
+      sound = dsm_verify_problem(verify, "slot names nothing", node, slot, i);
+  }
+  dsm_log log = quiet_log(verify);
+  uint64_t used = dsm_log_get_sealed(&log, node + 1, &copy->used);
+  if (log.status != DSM_OK)
+    sound = dsm_verify_fault(verify);
+  else if (used != (live << 22 | filled))
+    sound = dsm_verify_problem(verify, "counts of slots differ", node, used, live << 22 | filled);
+  if (!table.slots) return sound;
+  if (dsm_load_relaxed_u64(table.slots - 1) == 0)
+    sound = dsm_verify_problem(verify, "table is not marked live", node, table.offset, 0);
+  if (table.size == DSM_TABLE_INLINE) return sound;
+  if (dsm_table_bytes(table.size) <= DSM_SMALL_BYTES_MAX) {
+    dsm_verify_remember(verify, table.offset, dsm_table_bytes(table.size));
+    return sound;
+  }
+  return claim_run(verify, node, table.offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_TABLE,
+                   dsm_table_bytes(table.size) / DSM_ARENA_PAGE_BYTES) &&
+         sound;
+}
+
+static int by_offset(const void *left, const void *right) {
+  uint64_t a = ((const dsm_verify_extent *)left)->offset;
+  uint64_t b = ((const dsm_verify_extent *)right)->offset;
+  return (a > b) - (a < b);
+}
+
+void dsm_verify_sort(dsm_verify *verify) {
+  if (verify->extent_count)
+    qsort(verify->extents, verify->extent_count, sizeof *verify->extents, by_offset);
+}
+
+uint64_t dsm_verify_slab_bits(const dsm_verify *verify, uint64_t *first, bool *apart) {
+  uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES, bits = 0;
+  *apart = true;
+  for (; *first < verify->extent_count; ++*first) {
+    const dsm_verify_extent *extent = &verify->extents[*first];
+    if (extent->offset / DSM_ARENA_PAGE_BYTES != page) break;
+    uint64_t mask = dsm_slab_mask(extent->offset, extent->bytes);
+    *apart &= mask != 0 && (bits & mask) == 0;
+    bits |= mask;
+  }
+  return bits;
+}
+
+/* One slab: its bits are those of the extents referred to, and it hangs where it belongs. */
+static bool audit_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool *hangs) {
+  uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES;
+  bool apart;
+  uint64_t wanted = dsm_verify_slab_bits(verify, first, &apart);
+  if (!claim_run(verify, node, page, DSM_RUN_SLAB, 1)) return false;
+  if (!apart) return dsm_verify_problem(verify, "extents overlap", node, page, wanted);
+  dsm_log log = quiet_log(verify);
+  unsigned fit;
+  const dsm_slab_shm *slab = dsm_slab_at(&log, node, verify->stripe, page, &fit);
+  uint64_t bits = slab ? dsm_slab_bits(&log, node, slab) : 0;
+  if (log.status != DSM_OK) return dsm_verify_fault(verify);
+  if (bits != wanted)
+    return dsm_verify_problem(verify, "bits of the slab differ from its extents", node, bits,
+                              wanted);
+  *hangs = fit < DSM_FIT_COUNT;
+  unsigned best = dsm_slab_fit(bits);
+  return fit == best || (fit < best && best < DSM_FIT_COUNT) ||
+         dsm_verify_problem(verify, "slab hangs in the wrong list", node, fit, best);
+}
+
+/* The lists of slabs with room: as many entries as slabs that say they hang in one. */
+static bool audit_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
+  const dsm_stripe_copy_shm *copy =
+      dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_log log = quiet_log(verify);
+  uint64_t listed = 0;
+  for (unsigned list = 0; list < DSM_FIT_COUNT; list++) {
+    uint64_t page = dsm_log_get_sealed(&log, node + 1, &copy->partial[list]);
+    for (; page && log.status == DSM_OK; listed++) {
+      if (listed > hanging)
+        return dsm_verify_problem(verify, "lists of slabs are too long", node, listed, hanging);
+      unsigned fit;
+      const dsm_slab_shm *slab = dsm_slab_at(&log, node, verify->stripe, page, &fit);
+      if (!slab) break;
+      if (fit != list)
+        return dsm_verify_problem(verify, "slab hangs in another list", node, fit, list);
+      bool ok;
+      page = dsm_link_unseal(dsm_load_relaxed_u64(&slab->link),
+                             dsm_space_locator(verify->call->space, node + 1, &slab->link), &ok) >>
+             28;
+      if (!ok) return dsm_verify_problem(verify, "slab link does not verify", node, page, 0);
+    }
+  }
+  if (log.status != DSM_OK) return dsm_verify_fault(verify);
+  return listed == hanging ||
+         dsm_verify_problem(verify, "slabs are missing in the lists", node, listed, hanging);
+}
+
+static bool audit_slabs(dsm_verify *verify, unsigned node) {
+  bool sound = true;
+  uint64_t hanging = 0;
+  dsm_verify_sort(verify);
+  for (uint64_t first = 0; first < verify->extent_count;) {
+    bool hangs = false;
+    sound &= audit_slab(verify, node, &first, &hangs);
+    hanging += hangs;
+  }
+  return sound && audit_lists(verify, node, hanging);
+}
+
+/* The words that steer the copy: sealed, and nothing reserved or retired between operations. */
+static bool audit_words(dsm_verify *verify, unsigned node) {
+  const dsm_stripe_copy_shm *copy =
+      dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_log log = quiet_log(verify);
+  const dsm_atomic_u64 *words = (const dsm_atomic_u64 *)(const void *)copy;
+  for (size_t i = 0; i < sizeof *copy / sizeof *words; i++)
+    if (&words[i] < copy->inline_slots || &words[i] >= &copy->gen)
+      dsm_log_get_sealed(&log, node + 1, &words[i]);
+  if (log.status != DSM_OK) return dsm_verify_fault(verify);
+  uint64_t spare = dsm_log_get_sealed(&log, node + 1, &copy->spare);
+  return spare == 0 || claim_run(verify, node, spare, DSM_RUN_SLAB, 1);
+}
+
+bool dsm_verify_copy(dsm_verify *verify, unsigned node) {
+  verify->extent_count = 0;
+  bool words = audit_words(verify, node);
+  if (!verify->shallow && dsm_fill_checksum_locked(verify->call, node, verify->stripe) != DSM_OK)
+    return dsm_verify_fault(verify);
+  bool sound = audit_table(verify, node);
+  return words && sound && audit_slabs(verify, node);
+}

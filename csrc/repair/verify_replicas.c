@@ -1,0 +1,114 @@
+/* Comparing replicas with the primary, and region counters with what the primary holds. */
+#include "../stripe/route.h"
+#include "verify.h"
+
+static uint32_t replicas_of(const dsm_verify *verify, uint16_t region) {
+  uint32_t wanted =
+      region < verify->region_count ? verify->region_replicas[region] : verify->route.count;
+  return wanted < verify->route.count ? wanted : verify->route.count;
+}
+
+static bool compare_object(dsm_verify *verify, uint32_t replica, const dsm_key *key,
+                           const dsm_header *header) {
+  unsigned node = verify->route.nodes[replica];
+  dsm_found found;
+  if (dsm_table_find(verify->call, node, verify->stripe, key, &found) != DSM_OK)
+    return dsm_verify_fault(verify);
+  if (!found.offset)
+    return dsm_verify_problem(verify, "replica lacks a key", node, header->version, 0);
+  /* The checksum covers version, shape, key and, but for lazy values, the value. */
+  if (found.header.version != header->version || found.header.binding != header->binding ||
+      found.header.shape != header->shape)
+    return dsm_verify_problem(verify, "replica holds another version", node, header->version,
+                              found.header.version);
+  if (!(header->flags & DSM_OBJECT_LAZY)) return true;
+  uint64_t mine = dsm_load_relaxed_u64(dsm_object_value_hash(
+      (dsm_object_shm *)(void *)((uintptr_t)key->bytes - header->key_offset)));
+  uint64_t theirs = dsm_load_relaxed_u64(
+      dsm_object_value_hash(dsm_object_at(verify->call->space, node, found.offset)));
+  return mine == theirs ||
+         dsm_verify_problem(verify, "replica holds another value", node, mine, theirs);
+}
+
+static uint64_t live_at(dsm_verify *verify, uint32_t replica) {
+  unsigned node = verify->route.nodes[replica];
+  dsm_table table;
+  uint64_t live = 0;
+  if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK) return 0;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++)
+    live += dsm_load_relaxed_u64(&table.slots[i]) > DSM_SLOT_TOMBSTONE;
+  return live;
+}
+
+static bool audit_counters(dsm_verify *verify) {
+  const dsm_space *space = verify->call->space;
+  bool sound = true;
+  for (uint32_t region = 0; region < verify->region_count; region++) {
+    bool ok;
+    const dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
+    uint64_t value = dsm_unseal(dsm_load_relaxed_u64(count),
+                                dsm_space_locator(space, DSM_CONTROL_SEGMENT, count), &ok);
+    if (!ok || value != verify->region_objects[region])
+      sound = dsm_verify_problem(verify, "count of the region differs", verify->route.nodes[0],
+                                 value, verify->region_objects[region]);
+  }
+  return sound;
+}
+
+bool dsm_verify_replicas(dsm_verify *verify) {
+  unsigned primary = verify->route.nodes[0];
+  uint64_t expected[DSM_REPLICAS_MAX] = {0};
+  dsm_table table;
+  bool sound = true;
+  if (dsm_table_read(verify->call, primary, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    dsm_header header;
+    if (slot <= DSM_SLOT_TOMBSTONE ||
+        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &hash) != DSM_OK)
+      continue; /* reported with the primary's copy */
+    const uint8_t *object =
+        (const uint8_t *)dsm_object_at(verify->call->space, primary, dsm_slot_offset(slot));
+    dsm_key key = {object + header.key_offset, header.key_bytes, header.key_kind, header.region,
+                   hash};
+    uint32_t wanted = replicas_of(verify, header.region);
+    for (uint32_t replica = 0; replica < wanted; replica++) expected[replica]++;
+    for (uint32_t replica = 1; replica < wanted; replica++)
+      sound &= compare_object(verify, replica, &key, &header);
+  }
+  for (uint32_t replica = 1; replica < verify->route.count; replica++) {
+    uint64_t live = live_at(verify, replica);
+    unsigned node = verify->route.nodes[replica];
+    bool moving = dsm_leftovers_read(verify->call->space, verify->stripe) >> node & 1;
+    if (moving ? live < expected[replica] : live != expected[replica])
+      sound = dsm_verify_problem(verify, "replica holds another number of keys", node, live,
+                                 expected[replica]);
+  }
+  return audit_counters(verify) && sound;
+}
+
+static bool empty(const dsm_verify *verify, unsigned node) {
+  const dsm_space *space = verify->call->space;
+  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
+  const dsm_atomic_u64 *words[] = {&copy->table, &copy->used, &copy->reserved};
+  for (unsigned i = 0; i < sizeof words / sizeof *words; i++)
+    if (dsm_load_relaxed_u64(words[i]) != dsm_seal(0, dsm_space_locator(space, node + 1, words[i])))
+      return false;
+  return true;
+}
+
+bool dsm_verify_leftovers(dsm_verify *verify) {
+  const dsm_space *space = verify->call->space;
+  uint64_t moving = dsm_leftovers_read(space, verify->stripe);
+  bool sound = true;
+  for (unsigned node = 0; node < space->node_count; node++) {
+    if (!dsm_space_present(space, node) || dsm_route_names(&verify->route, node)) continue;
+    bool good = dsm_verify_copy(verify, node);
+    if (!(moving >> node & 1) && !empty(verify, node))
+      good = dsm_verify_problem(verify, "node holds a stripe whose route does not name it", node,
+                                verify->route.word, moving);
+    if (!good && verify->repair) dsm_repair_leftover(verify, node);
+    sound &= good;
+  }
+  return sound;
+}

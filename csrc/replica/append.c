@@ -1,0 +1,99 @@
+/* Room, and the checks before a record is written. */
+#include "append.h"
+
+#include "../base/crash.h"
+#include "../mem/arena.h"
+#include "../stripe/new_object.h"
+#include "clock.h"
+#include "merge.h"
+#include "payload.h"
+#include "prepared.h"
+#include "seat.h"
+
+#define LOOK_EVERY 64u
+#define SPARE_BYTES (4u << 20)
+#define MERGED_BYTES 256u /* at most, of what a copy keeps beside a value */
+
+/* The position up to which everybody who still follows the log has applied it. */
+dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
+                             uint64_t *position, unsigned *who) {
+  *position = tail;
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t at;
+    DSM_TRY(dsm_seat_position(call, group, seat, log, &at));
+    if (at == DSM_PLACE_LOST || at >= *position) continue;
+    *position = at;
+    *who = seat;
+  }
+  return DSM_OK;
+}
+
+/* DSM_RETRY if the log is full. What everybody had applied when we looked last is kept beside the
+ * tail, so that most changes look at one word. */
+dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
+  dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_SEAT_APPLIED];
+  uint64_t position;
+  unsigned who;
+  if (DSM_LIKELY(tail - dsm_load_relaxed_u64(known) < DSM_OPLOG_SLOTS)) return DSM_OK;
+  DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &who));
+  dsm_store_relaxed_u64(known, position);
+  return tail - position < DSM_OPLOG_SLOTS ? DSM_OK : DSM_RETRY;
+}
+
+/* Whether every node has room for the value in all copies, and to spare: what is in the log must
+ * find room when it is applied, and so must the deletions that make some. Looked at for each large
+ * value, and now and then for small ones. */
+static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
+                             const dsm_op *record) {
+  const dsm_space *space = call->space;
+  uint64_t bytes_more = 0, at = 0;
+  dsm_op write;
+  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write))
+    bytes_more += MERGED_BYTES; /* each becomes an object */
+  if (record->operation == DSM_OP_DELETE || (dsm_op_fits(record) && tail % LOOK_EVERY != 0))
+    return DSM_OK;
+  uint64_t spare = space->layout.node_bytes / 16, copies = group->seat_count + 1u;
+  if (spare > SPARE_BYTES) spare = SPARE_BYTES;
+  uint64_t wanted = spare + copies * (record->value.length + bytes_more + DSM_ARENA_PAGE_BYTES);
+  for (unsigned node = 0; node < space->node_count; node++) {
+    dsm_arena_usage usage;
+    if (!dsm_space_present(space, node) || dsm_arena_usage_read(call, node, &usage) != DSM_OK)
+      continue;
+    uint64_t bytes = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
+    if (DSM_UNLIKELY(bytes < wanted))
+      return dsm_fail(call, DSM_STORE_FULL, "no room for all copies", (int)node, -1, wanted, bytes);
+  }
+  return DSM_OK;
+}
+
+/* Whether the record can become an object of every copy. What is in the log has to be applied, so
+ * what a copy would refuse is refused before. */
+static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const dsm_op *record) {
+  uint64_t writes = group->conflict == DSM_CONFLICT_SIBLINGS ? group->seat_count : 1;
+  dsm_value largest = {.length = writes * (record->value.length + MERGED_BYTES)};
+  dsm_new_object object;
+  if (record->operation == DSM_OP_DELETE) return DSM_OK;
+  return dsm_new_object_make(call, &record->key, &largest, &object);
+}
+
+dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
+                            dsm_op *record) {
+  uint64_t left = dsm_oplog_payload(group, log, tail);
+  if (DSM_UNLIKELY(left != 0)) DSM_TRY(dsm_payload_drop(call, group, left));
+  if (DSM_LIKELY(dsm_op_fits(record))) {
+    if (left) dsm_oplog_announce(group, log, tail, 0);
+    return dsm_oplog_write(call, group, log, record);
+  }
+  record->flags |= DSM_OP_ELSEWHERE;
+  record->payload = dsm_clock_draw(call->space);
+  dsm_oplog_announce(group, log, tail, record->payload);
+  DSM_CRASH_POINT("submit.announced");
+  DSM_TRY(dsm_payload_put(call, group, record));
+  return dsm_oplog_write(call, group, log, record);
+}
+
+dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
+                             const dsm_op *record) {
+  DSM_TRY(can_be_applied(call, group, record));
+  return has_memory(call, group, tail, record);
+}

@@ -1,0 +1,24 @@
+/* Taking a seat, and having its copy follow the logs.
+ *
+ *   I  a seat that a log has gone on without has lost its place there; its copy is made up from
+ *      another (join.h) before anything else is applied to it or read from it
+ *
+ * Blocks for the seat's lock, at most call->wait_ms, and for stripes. Killed anywhere: whoever
+ * takes the seat next goes on.
+ */
+#ifndef DSM_REPLICA_FOLLOW_H
+#define DSM_REPLICA_FOLLOW_H
+
+#include "seat.h"
+
+/* Takes the seat's lock, and goes on with making its copy up, if somebody has begun. */
+dsm_status dsm_seat_take(dsm_call *call, const dsm_group *group, unsigned seat);
+void dsm_seat_drop(const dsm_group *group, unsigned seat);
+
+/* Applies what can be applied, and makes the copy up if it has lost its place. Needs the lock; the
+ * second one takes and drops it. */
+dsm_status dsm_seat_follow_locked(dsm_call *call, const dsm_group *group, unsigned seat,
+                                  dsm_follow *self);
+dsm_status dsm_seat_follow(dsm_call *call, const dsm_group *group, unsigned seat, dsm_follow *self);
+
+#endif

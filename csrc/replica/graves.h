@@ -1,0 +1,26 @@
+/* Deletions that copies remember, so that an older record that comes late does not bring a key
+ * back.
+ *
+ * One with stamp t may go when every copy has applied every record up to t. To know that: read the
+ * clock (the horizon), take each log's lock once and note its tail; records that are written later
+ * have later stamps. When all seats have applied the logs up to these tails, and none has lost its
+ * place, the deletions up to the horizon go, one copy after the other.
+ *
+ * A dsm_graves is the private memory of who does it; whoever comes next begins anew.
+ */
+#ifndef DSM_REPLICA_GRAVES_H
+#define DSM_REPLICA_GRAVES_H
+
+#include "group.h"
+
+#define DSM_GRAVES_MIN 64u /* fewer are left until there is nothing else to do */
+
+typedef struct dsm_graves {
+  uint64_t horizon; /* 0: none was taken */
+  uint64_t tails[DSM_SEATS_MAX];
+} dsm_graves;
+
+/* Takes a horizon, or removes what is behind it. `all`: however few there are. */
+dsm_status dsm_graves_step(dsm_call *call, const dsm_group *group, dsm_graves *self, bool all);
+
+#endif

@@ -1,0 +1,102 @@
+/* Opening groups, and where seats are. */
+#include "group.h"
+
+#include "../mem/nodes.h"
+#include "../mem/region_record.h"
+#include "oplog.h"
+
+/* A seat's record of synchronisation is named by the region's number and its own; the ordered log
+ * has one behind the seats'. */
+static dsm_status open_seat(dsm_call *call, uint16_t region, unsigned number, uint64_t records,
+                            dsm_sync *out) {
+  char name[] = {'s', 'e', 'a', 't', (char)(region >> 8), (char)region, (char)number};
+  dsm_sync_request request = {.kind = DSM_SYNC_SEAT, .name = name, .name_bytes = sizeof name};
+  request.settings[DSM_SYNC_SEAT_RECORDS] = records;
+  request.heap_bytes = sizeof(dsm_seat_shm) + records * sizeof(dsm_op_shm);
+  return dsm_sync_open(call, &request, out);
+}
+
+static void place_log(dsm_group *group, unsigned log, const dsm_sync *sync) {
+  group->logs[log] = (dsm_oplog){*sync, dsm_sync_seat_log(sync)};
+}
+
+dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
+  const dsm_region_shm *record = dsm_region_record(call->space, region);
+  if (!record || record->level == DSM_LEVEL_STRONG || record->seat_count > DSM_SEATS_MAX)
+    return dsm_fail(call, DSM_USAGE, "level of the region", -1, -1, region, 0);
+  *out = (dsm_group){.region = region,
+                     .payloads = (uint16_t)(region + 1),
+                     .level = record->level,
+                     .seat_count = record->seat_count,
+                     .conflict = record->conflict,
+                     .protocol = record->protocol,
+                     .replicas = record->replicas};
+  bool ordered = dsm_group_ordered(out), agreed = dsm_group_agreed(out);
+  uint64_t records = ordered && !agreed ? 0 : DSM_OPLOG_SLOTS;
+  out->log_count = ordered ? 1 : out->seat_count;
+  memcpy(out->nodes, record->seat_nodes, sizeof out->nodes);
+  for (unsigned seat = 0; seat < out->seat_count; seat++) {
+    dsm_seat *self = &out->seats[seat];
+    DSM_TRY(open_seat(call, region, seat, records, &self->sync));
+    self->state = dsm_sync_seat(&self->sync);
+    self->copy = (uint16_t)(region + DSM_FIRST_COPY + seat);
+    if (records) place_log(out, ordered ? DSM_REQUESTS(seat) : seat, &self->sync);
+  }
+  if (!ordered) return DSM_OK;
+  dsm_sync log;
+  DSM_TRY(open_seat(call, region, out->seat_count, DSM_OPLOG_SLOTS, &log));
+  place_log(out, 0, &log);
+  return DSM_OK;
+}
+
+static bool is_up(const dsm_space *space, unsigned node, bool living) {
+  dsm_call call = dsm_call_make((dsm_space *)(uintptr_t)space, 0);
+  dsm_node_entry entry;
+  uint32_t kind = dsm_load_relaxed_u32(&dsm_space_participant(space, 1 + node)->kind);
+  return dsm_nodes_read(&call, node, &entry) == DSM_OK && entry.state == DSM_NODE_UP &&
+         !(living && kind == DSM_PARTICIPANT_DEAD);
+}
+
+/* The next one that is up and not taken, or at least up. */
+static unsigned next_node(const dsm_space *space, unsigned first, uint64_t taken, bool living) {
+  unsigned found = first;
+  for (unsigned step = DSM_NODES_MAX; step-- > 1;) {
+    unsigned node = (first + step) % DSM_NODES_MAX;
+    if (is_up(space, node, living) &&
+        (!(taken >> node & 1) || taken >> found & 1 || found == first))
+      found = node;
+  }
+  return found;
+}
+
+/* Every process computes the same from the tables, so a seat whose node goes needs no store. Seats
+ * whose nodes are up stay where they are, the others go where there is none, if they can. */
+static unsigned place(const dsm_space *space, const dsm_group *group, unsigned seat, bool living) {
+  uint64_t taken = 0;
+  unsigned node = group->nodes[seat] % DSM_NODES_MAX;
+  if (DSM_LIKELY(is_up(space, node, living))) return node;
+  for (unsigned other = 0; other < group->seat_count; other++)
+    if (is_up(space, group->nodes[other] % DSM_NODES_MAX, living))
+      taken |= 1ull << group->nodes[other] % DSM_NODES_MAX;
+  for (unsigned other = 0; other <= seat; other++) {
+    unsigned first = group->nodes[other] % DSM_NODES_MAX;
+    if (is_up(space, first, living)) continue;
+    node = next_node(space, first, taken, living);
+    taken |= 1ull << node;
+  }
+  return node;
+}
+
+unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned seat) {
+  return place(space, group, seat, false);
+}
+
+unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsigned seat) {
+  return place(space, group, seat, true);
+}
+
+unsigned dsm_group_home(const dsm_space *space, const dsm_group *group, unsigned node) {
+  for (unsigned seat = 0; seat < group->seat_count; seat++)
+    if (dsm_group_node(space, group, seat) == node) return seat;
+  return node % group->seat_count;
+}

@@ -1,0 +1,73 @@
+/* What a record does to an object of a copy, and how objects of two copies are joined.
+ *
+ * The value of an object in a copy ends with the stamp of the latest record that changed it. Before
+ * that come, if the key was ever added to, its sums (dsm_sums_shm): the codec is then COUNTED, and
+ * the value's own codec is among them. A key that was deleted is an object with the codec ABSENT,
+ * which reads as absent; so an older record that comes late does not bring it back.
+ *
+ *   sequential         a record is judged as it is applied, in one order, the same at every copy
+ *   last write wins    the greatest stamp; an addition counts for its seat, and a put or delete
+ *                      replaces the additions that it has seen, and no others
+ *   siblings           every write that none supersedes; who reads chooses (conflict=)
+ *
+ *   I  a record whose effect the object has already changes nothing, so all may be applied again
+ *   I  pure: what the key has goes in, what it is to have comes out; no memory is shared, no lock
+ *      taken. In any order that the level allows, the same records leave the same object
+ */
+#ifndef DSM_REPLICA_MERGE_H
+#define DSM_REPLICA_MERGE_H
+
+#include "../object/decide.h"
+#include "../object/write.h"
+#include "oplog.h"
+
+#define DSM_CODEC_COUNTED 252u
+#define DSM_CODEC_SIBLINGS 251u
+#define DSM_MERGE_PARTS 2u /* spare parts that a record's value has room for: sums and stamp */
+
+typedef enum dsm_conflict {
+  DSM_CONFLICT_LAST = 0, /* the last write wins */
+  DSM_CONFLICT_SIBLINGS = 1,
+} dsm_conflict;
+
+/* Behind the value proper: what it is made of. value = base + additions that base has not seen. */
+typedef struct dsm_sums_shm {
+  int64_t base;
+  uint64_t base_stamp;           /* of the put or delete that made it; 0: there was none */
+  uint32_t base_codec, codec;    /* of what was put; of the value proper */
+  int64_t seen[DSM_SEATS_MAX];   /* sums when that was written */
+  int64_t sums[DSM_SEATS_MAX];   /* of all additions of each seat */
+  uint64_t as_of[DSM_SEATS_MAX]; /* stamps up to which they are known */
+} dsm_sums_shm;
+_Static_assert(sizeof(dsm_sums_shm) == 144, "eighteen words");
+
+typedef struct dsm_merged {
+  dsm_value value;    /* to be put, if the object changes */
+  uint64_t stamp;     /* its last part */
+  dsm_sums_shm sums;  /* the part before, if there are any */
+  int64_t total;      /* the value proper, if additions make it */
+  uint8_t *siblings;  /* the value proper, allocated; free() it */
+  dsm_status outcome; /* ordered log: what came of the record … */
+  uint64_t result;    /* … with the new sum, or the version that the key has */
+  dsm_part parts[3];  /* for values that are made here */
+} dsm_merged;
+
+/* True if the object is to become out->value. `old` is NULL if there is none. */
+bool dsm_merge_record(const dsm_group *group, dsm_op *record, const dsm_present *old,
+                      dsm_merged *out);
+/* The same for an object that another copy has. */
+bool dsm_merge_object(const dsm_group *group, const dsm_present *theirs, const dsm_present *old,
+                      dsm_merged *out);
+
+/* The stamp of an object of a copy; 0 if there is none. */
+static inline uint64_t dsm_present_stamp(const dsm_present *object) {
+  uint64_t stamp = 0;
+  if (object && object->length >= sizeof stamp)
+    memcpy(&stamp, object->bytes + object->length - sizeof stamp, sizeof stamp);
+  return stamp;
+}
+
+/* The sums of an object, if it has any. */
+bool dsm_present_sums(const dsm_present *object, dsm_sums_shm *out);
+
+#endif

@@ -1,0 +1,138 @@
+/* Writing and reading the records of a log. */
+#include "oplog.h"
+
+#include "../base/crash.h"
+#include "clock.h"
+
+#define CHECK_SEED 0x4C4F47ull
+#define CHECKED offsetof(dsm_op_shm, stamp)
+#define TAIL DSM_SYNC_SEAT_TAIL
+
+static uint64_t check_of(const dsm_op_shm *slot, uint64_t position, unsigned log) {
+  uint64_t bytes = (uint64_t)slot->key_bytes + slot->value_bytes;
+  if (bytes > DSM_OP_BYTES) bytes = DSM_OP_BYTES;
+  return dsm_hash64((const uint8_t *)slot + CHECKED, offsetof(dsm_op_shm, bytes) - CHECKED + bytes,
+                    CHECK_SEED + (position << 3 | log));
+}
+
+dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail) {
+  bool ok;
+  *tail = dsm_sync_get(call->space, &log->sync.record->far_words[TAIL], &ok);
+  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &log->sync, "tail of a log");
+}
+
+/* Sums, key and value lie end to end; `key_bytes` counts the sums in. */
+static void fill(dsm_op_shm *slot, const dsm_op *record) {
+  uint8_t *to = slot->bytes;
+  if (record->flags & DSM_OP_ELSEWHERE) {
+    memcpy(to, &record->payload, sizeof record->payload);
+    slot->key_bytes = sizeof record->payload;
+    slot->value_bytes = 0;
+    return;
+  }
+  if (record->flags & DSM_OP_COUNTED) {
+    memcpy(to, record->sums, sizeof record->sums);
+    to += sizeof record->sums;
+  }
+  memcpy(to, record->key.bytes, record->key.length);
+  to += record->key.length;
+  slot->key_bytes = (uint16_t)(to - slot->bytes);
+  slot->value_bytes = (uint16_t)record->value.length;
+  for (uint32_t i = 0; i < record->value.part_count; i++) {
+    memcpy(to, record->value.parts[i].bytes, record->value.parts[i].length);
+    to += record->value.parts[i].length;
+  }
+}
+
+uint64_t dsm_oplog_payload(const dsm_group *group, unsigned log, uint64_t tail) {
+  return dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, tail)->payload);
+}
+
+void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload) {
+  dsm_store_release_u64(&dsm_oplog_slot(group, log, tail)->payload, payload);
+}
+
+dsm_status dsm_oplog_write(dsm_call *call, const dsm_group *group, unsigned log, dsm_op *record) {
+  const dsm_oplog *place = &group->logs[log];
+  DSM_TRY(dsm_oplog_tail(call, place, &record->position));
+  dsm_op_shm *slot = dsm_oplog_slot(group, log, record->position);
+  record->stamp = dsm_clock_draw(call->space) | log;
+  record->written_ns = dsm_os_monotonic_ns();
+  record->log = (uint8_t)log;
+  dsm_store_relaxed_u64(&slot->outcome, 0);
+  slot->stamp = record->stamp;
+  slot->written_ns = record->written_ns;
+  memcpy(slot->seen, record->seen, sizeof slot->seen);
+  slot->argument = record->argument;
+  slot->key_kind = record->key.kind;
+  slot->codec = record->value.codec;
+  slot->operation = record->operation;
+  slot->home_flags = (uint8_t)(record->home << 4 | record->flags);
+  fill(slot, record);
+  slot->check = check_of(slot, record->position, log);
+  DSM_CRASH_POINT("log.filled");
+  dsm_sync_set(call->space, &place->sync.record->far_words[TAIL], record->position + 1);
+  DSM_CRASH_POINT("log.written");
+  return DSM_OK;
+}
+
+dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t position, dsm_op *out) {
+  const dsm_op_shm *slot = dsm_oplog_slot(group, log, position), *copy = &out->copy;
+  dsm_copy_out(&out->copy, slot, sizeof *slot);
+  if (copy->check != check_of(copy, position, log) || dsm_stamp_log(copy->stamp) != log)
+    return DSM_RETRY;
+  out->stamp = copy->stamp;
+  out->written_ns = copy->written_ns;
+  out->argument = copy->argument;
+  memcpy(out->seen, copy->seen, sizeof out->seen);
+  out->position = position;
+  out->operation = copy->operation;
+  out->home = copy->home_flags >> 4;
+  out->flags = copy->home_flags & 15;
+  out->log = (uint8_t)log;
+  const uint8_t *from = copy->bytes;
+  bool has_sums = out->flags & DSM_OP_COUNTED && !(out->flags & DSM_OP_ELSEWHERE);
+  uint32_t before_key = has_sums ? sizeof out->sums : 0;
+  out->value = (dsm_value){.codec = copy->codec};
+  out->parts = NULL;
+  if (out->home >= DSM_SEATS_MAX || copy->key_bytes + copy->value_bytes > DSM_OP_BYTES ||
+      copy->key_bytes < before_key)
+    return DSM_RETRY;
+  if (out->flags & DSM_OP_ELSEWHERE) {
+    out->key = (dsm_key){.kind = copy->key_kind};
+    memcpy(&out->payload, from, sizeof out->payload);
+    return DSM_OK;
+  }
+  if (before_key) memcpy(out->sums, from, before_key);
+  out->key = (dsm_key){
+      .bytes = from + before_key, .length = copy->key_bytes - before_key, .kind = copy->key_kind};
+  out->parts = out->own_parts;
+  out->parts[0] = (dsm_part){from + copy->key_bytes, copy->value_bytes};
+  out->value.parts = out->parts;
+  out->value.part_count = 1;
+  out->value.length = copy->value_bytes;
+  return DSM_OK;
+}
+
+/* Vouches for the outcome as this record's: a process that was stopped may say what came of one
+ * whose slot has gone to another. */
+static uint64_t outcome_word(uint64_t stamp, dsm_status outcome, uint64_t result) {
+  uint64_t words[] = {stamp, result, (uint64_t)outcome};
+  return (dsm_hash64(words, sizeof words, CHECK_SEED) & ~255ull) | ((uint64_t)outcome + 1);
+}
+
+dsm_status dsm_oplog_outcome(const dsm_group *group, const dsm_op *record, dsm_status *outcome,
+                             uint64_t *result) {
+  const dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
+  uint64_t said = dsm_load_acquire_u64(&slot->outcome);
+  *result = dsm_load_relaxed_u64(&slot->result);
+  *outcome = (dsm_status)((said & 255) - 1);
+  return said && said == outcome_word(record->stamp, *outcome, *result) ? DSM_OK : DSM_RETRY;
+}
+
+void dsm_oplog_set_outcome(const dsm_group *group, const dsm_op *record, dsm_status outcome,
+                           uint64_t result) {
+  dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
+  dsm_store_relaxed_u64(&slot->result, result);
+  dsm_store_release_u64(&slot->outcome, outcome_word(record->stamp, outcome, result));
+}

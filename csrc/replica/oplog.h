@@ -1,0 +1,100 @@
+/* A log of a replicated region: a ring of records, each true by the one store of the tail.
+ *
+ *   I  a record never changes but for its outcome; its slot is used again when every seat that has
+ *      not lost its place has applied it (submit.h)
+ *   I  a record carries a checksum salted with its position, so one that is being replaced, damaged
+ *      or another log's is told, and never applied
+ *   I  what does not fit a slot is a payload, an object of a hidden region. The slot names it
+ *      before it is there, and until it is filled again, so that a kill leaves none unfound
+ *
+ * operation         needs                  killed
+ * dsm_oplog_write   the log's lock         the record is there or not
+ * dsm_oplog_read    nothing                leaves nothing
+ */
+#ifndef DSM_REPLICA_OPLOG_H
+#define DSM_REPLICA_OPLOG_H
+
+#include "../stripe/object.h"
+#include "group.h"
+
+#define DSM_OP_BYTES 152u /* of sums, key and value together; more is an object elsewhere */
+
+typedef enum dsm_op_kind {
+  DSM_OP_PUT = 1,
+  DSM_OP_DELETE = 2,
+  DSM_OP_ADD = 3,
+  DSM_OP_NONE = 4,        /* a request that was withdrawn; it changes nothing */
+  DSM_OP_TRANSACTION = 5, /* several writes, if they are decided (prepared.h) */
+} dsm_op_kind;
+
+#define DSM_OP_ELSEWHERE 1u /* the bytes are the number of the payload (payload.h) */
+#define DSM_OP_COUNTED 2u   /* the sums that it has seen come before the key */
+#define DSM_OP_CONDITION 4u /* only if the key has the version `argument`; 0: if it is absent */
+
+typedef struct dsm_op_shm {
+  uint64_t check; /* over `stamp` and all that follows */
+  /* What came of it, the same at every copy: a dsm_status and one value. Of the ordered log. */
+  dsm_atomic_u64 outcome, result;
+  dsm_atomic_u64 payload; /* the object that the slot has named last, or 0; stored before that */
+  uint64_t stamp;
+  uint64_t written_ns;          /* CLOCK_MONOTONIC; links delay from here on */
+  uint64_t seen[DSM_SEATS_MAX]; /* stamps that its seat had applied of each log */
+  uint64_t argument; /* the version asked for; of an addition what is added, or the sum */
+  uint16_t key_bytes, value_bytes;
+  uint8_t key_kind, codec, operation, home_flags; /* home << 4 | flags */
+  uint8_t bytes[DSM_OP_BYTES];
+} dsm_op_shm;
+_Static_assert(sizeof(dsm_op_shm) == DSM_OPLOG_SLOT_BYTES, "four lines");
+
+#define DSM_OPLOG_SLOTS 1024u
+
+/* A record as who writes or applies it has it. Pointers are borrowed. */
+typedef struct dsm_op {
+  uint64_t stamp, written_ns, argument;
+  uint64_t seen[DSM_SEATS_MAX];
+  int64_t sums[DSM_SEATS_MAX]; /* with COUNTED */
+  dsm_key key;                 /* of the copy that it is applied to, once that is known */
+  dsm_value value;
+  dsm_part *parts;       /* of the value, with room for DSM_MERGE_PARTS more */
+  dsm_part own_parts[3]; /* of one that was read */
+  uint64_t payload;      /* with ELSEWHERE: its number */
+  uint64_t total;        /* of an addition: what its home has by then */
+  uint64_t position;
+  uint8_t operation, home, flags, log;
+  dsm_op_shm copy; /* of the slot; what key and value point to */
+} dsm_op;
+
+static inline dsm_op_shm *dsm_oplog_slot(const dsm_group *group, unsigned log, uint64_t position) {
+  return group->logs[log].records + position % DSM_OPLOG_SLOTS;
+}
+
+/* The tail: the position of the next record. */
+dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail);
+
+/* The payload that the next slot still names, or 0. The log's lock is held, here and below. */
+uint64_t dsm_oplog_payload(const dsm_group *group, unsigned log, uint64_t tail);
+/* Has the next slot name a payload that is about to be put. */
+void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload);
+/* Draws the record's stamp and appends it, where there is room. Key and value are copied unless
+ * they are in a payload. */
+dsm_status dsm_oplog_write(dsm_call *call, const dsm_group *group, unsigned log, dsm_op *record);
+
+/* Whether key, sums and value fit a slot. */
+static inline bool dsm_op_fits(const dsm_op *record) {
+  return (record->flags & DSM_OP_COUNTED ? sizeof record->sums : 0) + record->key.length +
+             record->value.length <=
+         DSM_OP_BYTES;
+}
+
+/* Copies the record at that position. DSM_RETRY: the slot holds another one by now. */
+dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t position, dsm_op *out);
+
+/* What came of the record, for its writer: DSM_RETRY while nobody has said, or once its slot has
+ * gone to another. */
+dsm_status dsm_oplog_outcome(const dsm_group *group, const dsm_op *record, dsm_status *outcome,
+                             uint64_t *result);
+/* The same, by who applies it. */
+void dsm_oplog_set_outcome(const dsm_group *group, const dsm_op *record, dsm_status outcome,
+                           uint64_t result);
+
+#endif

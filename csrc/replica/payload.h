@@ -1,0 +1,28 @@
+/* Payloads: sums, key and value of a record that are too long for its slot (oplog.h).
+ *
+ * An object of the group's hidden region, under a number that the slot names before it is put, and
+ * until it is filled again. It goes when every copy has applied the record.
+ */
+#ifndef DSM_REPLICA_PAYLOAD_H
+#define DSM_REPLICA_PAYLOAD_H
+
+#include "../object/read.h"
+#include "../object/decide.h"
+#include "../object/write.h"
+#include "oplog.h"
+
+dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op *record);
+/* Completes a record that was read from a slot. *held is to be given to dsm_payload_release. */
+typedef struct dsm_payload {
+  dsm_read read;
+  uint8_t *copy; /* allocated, or NULL: it is looked at where it lies */
+} dsm_payload;
+dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *record,
+                           dsm_payload *held);
+void dsm_payload_release(dsm_call *call, dsm_payload *held);
+/* How long it is; 0 if it is not there. */
+uint64_t dsm_payload_bytes(dsm_call *call, const dsm_group *group, uint64_t number);
+/* Removes it, if it is there. */
+dsm_status dsm_payload_drop(dsm_call *call, const dsm_group *group, uint64_t number);
+
+#endif

@@ -1,0 +1,118 @@
+/* The word that decides, and the writes of a record. */
+#include "prepared.h"
+
+#include "../mem/region_record.h"
+#include "../object/decide.h"
+#include "../object/read.h"
+#include "../object/write.h"
+
+#define PATIENCE_NS 2000000000ull /* with a coordinator that lives and says nothing */
+#define SOONEST_NS 50000ull
+#define LATEST_NS 20000000ull
+
+static dsm_key key_of(const dsm_space *space, const dsm_op *record) {
+  dsm_key key = {.bytes = &record->argument,
+                 .length = sizeof record->argument,
+                 .kind = DSM_KEY_INTEGER,
+                 .region = (uint16_t)record->seen[DSM_PREPARED_WORDS]};
+  key.hash = dsm_key_hash(space, key.bytes, key.length, key.kind, key.region);
+  return key;
+}
+
+static dsm_condition only(const dsm_space *space, const dsm_key *key, uint64_t version) {
+  const dsm_region_shm *region = dsm_region_record(space, key->region);
+  return (dsm_condition){region ? region->replicas : 1, version};
+}
+
+static dsm_status read_word(dsm_call *call, const dsm_key *key, uint64_t *word, uint64_t *version) {
+  dsm_read read;
+  dsm_status status = dsm_read_begin(call, key, &read);
+  for (int tries = 0; status == DSM_OK && tries < 64; tries++) {
+    if (read.header.value_bytes != sizeof *word)
+      return dsm_fail(call, DSM_CORRUPT, "decision of a transaction", -1, -1, *word, 0);
+    status = dsm_read_copy(call, &read, word);
+    *version = read.header.version;
+    if (status == DSM_RETRY)
+      status = dsm_read_begin(call, key, &read);
+    else if (status == DSM_CORRUPT)
+      status = dsm_read_again(call, key, &read);
+    else
+      return status;
+  }
+  return status == DSM_OK ? DSM_LOCK_TIMEOUT : status;
+}
+
+static bool coordinator_lives(const dsm_space *space, const dsm_op *record) {
+  dsm_sync_party party = (dsm_sync_party)record->seen[DSM_PREPARED_COORDINATOR];
+  uint32_t index = dsm_sync_party_participant(party);
+  dsm_os_process process;
+  return index < DSM_PARTICIPANTS_MAX && dsm_space_living(space, index, &process) &&
+         dsm_sync_party_make(
+             index, dsm_load_relaxed_u32(&dsm_space_participant(space, index)->incarnation)) ==
+             party;
+}
+
+dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
+                             uint64_t *due_ns) {
+  uint64_t word = 0, version, now_ns = dsm_os_monotonic_ns(), age_ns = now_ns - record->written_ns;
+  dsm_key key = key_of(call->space, record);
+  dsm_status status = read_word(call, &key, &word, &version);
+  bool blocking = record->seen[DSM_PREPARED_WORDS] & DSM_PREPARED_BLOCKING;
+  if (status == DSM_OK && !word && !blocking &&
+      (age_ns > PATIENCE_NS || !coordinator_lives(call->space, record))) {
+    status = dsm_delete(call, &key, only(call->space, &key, version), &version);
+    if (status == DSM_OK) status = DSM_NOT_FOUND;
+    if (status == DSM_VERSION_CONFLICT) status = read_word(call, &key, &word, &version);
+  }
+  if (status == DSM_LOCK_TIMEOUT) status = DSM_OK; /* somebody decides just now */
+  if (status == DSM_NO_REPLICAS) status = DSM_OK;  /* lost, until that is accepted */
+  *verdict = status == DSM_NOT_FOUND ? DSM_VERDICT_ABORT
+             : word                  ? DSM_VERDICT_COMMIT
+                                     : DSM_VERDICT_NONE;
+  if (status != DSM_OK && status != DSM_NOT_FOUND) return status;
+  uint64_t pause_ns = age_ns / 4;
+  if (pause_ns < SOONEST_NS) pause_ns = SOONEST_NS;
+  if (pause_ns > LATEST_NS) pause_ns = LATEST_NS;
+  if (*verdict == DSM_VERDICT_NONE && now_ns + pause_ns < *due_ns) *due_ns = now_ns + pause_ns;
+  return DSM_OK;
+}
+
+bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out) {
+  dsm_write_shm head;
+  const uint8_t *bytes = record->value.length ? record->parts[0].bytes : NULL;
+  uint64_t left = record->value.length - *at;
+  if (left < sizeof head) return false;
+  memcpy(&head, bytes + *at, sizeof head);
+  left -= sizeof head;
+  if (head.key_bytes > left || head.value_bytes > left - head.key_bytes) return false;
+  const uint8_t *key = bytes + *at + sizeof head;
+  *at += sizeof head + head.key_bytes + head.value_bytes;
+  out->stamp = record->stamp;
+  out->position = record->position;
+  out->log = record->log;
+  out->home = record->home;
+  out->flags = 0;
+  out->argument = 0;
+  out->operation = head.operation;
+  out->key = (dsm_key){.bytes = key, .length = head.key_bytes, .kind = head.key_kind};
+  out->parts = out->own_parts;
+  out->parts[0] = (dsm_part){key + head.key_bytes, head.value_bytes};
+  out->value = (dsm_value){out->parts, 1, head.codec, head.value_bytes};
+  return true;
+}
+
+void dsm_prepared_forget(dsm_call *call, const dsm_op *record) {
+  uint64_t word = 0, version, place = record->seen[DSM_PREPARED_WORDS] >> 16 & 63;
+  dsm_key key = key_of(call->space, record);
+  dsm_status status;
+  do {
+    status = read_word(call, &key, &word, &version);
+    if (status != DSM_OK || !word) break; /* 0: of one whose maker has just begun; it aborts */
+    word &= ~(1ull << place);
+    dsm_part part = {&word, sizeof word};
+    dsm_value value = {&part, 1, DSM_CODEC_INT64, sizeof word};
+    dsm_condition condition = only(call->space, &key, version);
+    status = word ? dsm_put(call, &key, &value, condition, &version)
+                  : dsm_delete(call, &key, condition, &version);
+  } while (status == DSM_VERSION_CONFLICT);
+}

@@ -1,0 +1,53 @@
+/* Transactions over several agreed regions: two-phase commit, with its maker as the coordinator.
+ *
+ *   begin     a word "undecided" under the transaction's number, an object of a hidden region
+ *   prepare   region after region a record with all that is to be written there enters the ordered
+ *             log. No copy follows the log beyond it, so what was read can be compared
+ *   decide    the word becomes the regions that have to commit; or it goes, which aborts
+ *
+ *   I  one store decides for all regions, and whoever follows a log finds it
+ *   I  no word, no transaction: a number is never used again
+ *   I  regions are prepared in the order of their numbers, so transactions never wait in a circle
+ *   I  the word stays until the log of each region has lost the record
+ *
+ * Killed before the decision: whoever meets the record aborts it; of one that hangs, after a time.
+ * A `blocking` one is left undecided until somebody decides, as in the books.
+ */
+#ifndef DSM_REPLICA_PREPARED_H
+#define DSM_REPLICA_PREPARED_H
+
+#include "oplog.h"
+
+#define DSM_PREPARED_BLOCKING (1ull << 32)
+
+/* The record's fields: `argument` is the number, and what it has `seen`: */
+typedef enum dsm_prepared_field {
+  DSM_PREPARED_COORDINATOR = 1, /* a dsm_sync_party */
+  DSM_PREPARED_WORDS = 2,       /* hidden region | place of the log's region << 16 | BLOCKING */
+} dsm_prepared_field;
+
+/* One write; key and value follow. The record's value is a row of them. */
+typedef struct dsm_write_shm {
+  uint32_t key_bytes;
+  uint8_t key_kind, codec, operation, unused;
+  uint64_t value_bytes;
+} dsm_write_shm;
+_Static_assert(sizeof(dsm_write_shm) == 16, "two words");
+
+typedef enum dsm_verdict {
+  DSM_VERDICT_NONE, /* yet */
+  DSM_VERDICT_COMMIT,
+  DSM_VERDICT_ABORT,
+} dsm_verdict;
+
+/* What was decided, by now. *due_ns: when to look again. Blocks for nothing. */
+dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
+                             uint64_t *due_ns);
+
+/* The write at *at of a committed record, as a record of its own; false at the end. */
+bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out);
+
+/* The record's slot has gone to another. Who is killed before leaves some bytes. */
+void dsm_prepared_forget(dsm_call *call, const dsm_op *record);
+
+#endif

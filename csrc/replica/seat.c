@@ -1,0 +1,209 @@
+/* Applying records. */
+#include "seat.h"
+
+#include <stdlib.h>
+
+#include "../base/crash.h"
+#include "../mem/lock.h"
+#include "link.h"
+#include "merge.h"
+#include "payload.h"
+#include "prepared.h"
+
+dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                             uint64_t *position) {
+  bool ok;
+  const dsm_seat *self = &group->seats[seat];
+  *position = dsm_sync_get(call->space, &self->state->applied[log].position, &ok);
+  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &self->sync, "position in a log");
+}
+
+void dsm_seat_begin(const dsm_seat *seat, unsigned log, uint64_t stamp) {
+  dsm_atomic_u64 *begun = &seat->state->applied[log].begun;
+  if (dsm_load_relaxed_u64(begun) < stamp) dsm_store_release_u64(begun, stamp);
+}
+
+void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
+                   uint64_t stamp, uint64_t position) {
+  dsm_applied_shm *applied = &group->seats[seat].state->applied[log];
+  dsm_store_release_u64(&applied->stamp, stamp);
+  DSM_CRASH_POINT("seat.stamped");
+  dsm_sync_set(space, &applied->position, position);
+}
+
+void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log) {
+  dsm_sync_set(space, &group->seats[seat].state->applied[log].position, DSM_PLACE_LOST);
+}
+
+typedef struct applying {
+  const dsm_group *group;
+  dsm_op *record;
+  dsm_merged merged;
+  bool changes;
+} applying;
+
+static const dsm_value *decide(void *context, const dsm_present *old) {
+  applying *self = context;
+  if (self->merged.siblings) free(self->merged.siblings); /* the stripe was repaired meanwhile */
+  self->changes = dsm_merge_record(self->group, self->record, old, &self->merged);
+  return self->changes ? &self->merged.value : NULL;
+}
+
+/* What the copy learns beside the object. */
+static void note(const dsm_seat *seat, const applying *self) {
+  if (!self->changes) return;
+  uint8_t codec = self->merged.value.codec;
+  bool counted = self->merged.value.length > sizeof(dsm_sums_shm);
+  if (codec == DSM_CODEC_ABSENT && !counted) dsm_fetch_add_relaxed_u64(&seat->state->graves, 1);
+}
+
+static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
+                        uint64_t *result) {
+  applying self = {.group = group, .record = record};
+  if (record->key.region != group->seats[seat].copy) {
+    record->key.region = group->seats[seat].copy;
+    record->key.hash = dsm_key_hash(call->space, record->key.bytes, record->key.length,
+                                    record->key.kind, record->key.region);
+  }
+  /* Before the object has sums: who applies it again after a death changes nothing. */
+  dsm_atomic_u32 *counted = &group->seats[seat].state->counted;
+  if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
+      !dsm_load_relaxed_u32(counted))
+    dsm_store_release_u32(counted, 1);
+  dsm_status status = dsm_put_decided(call, &record->key, group->replicas, decide, &self);
+  if (self.merged.siblings) free(self.merged.siblings);
+  if (status != DSM_OK) return status;
+  note(&group->seats[seat], &self);
+  *result = self.merged.result;
+  if (self.merged.outcome == DSM_OS) return DSM_OS;
+  if (dsm_group_ordered(group) && self.merged.outcome != DSM_RETRY)
+    dsm_oplog_set_outcome(group, record, self.merged.outcome, *result);
+  return DSM_OK;
+}
+
+static dsm_status merge_writes(dsm_call *call, const dsm_group *group, unsigned seat,
+                               const dsm_op *record, uint64_t *result) {
+  dsm_op write;
+  for (uint64_t at = 0; dsm_prepared_next(record, &at, &write);)
+    DSM_TRY(merge(call, group, seat, &write, result));
+  return DSM_OK;
+}
+
+/* The last copy to apply a record removes its payload; two that are last remove it twice. */
+static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *record) {
+  for (unsigned seat = 0; seat < group->seat_count; seat++)
+    if (dsm_seat_applied(&group->seats[seat], record->log) < record->stamp) return;
+  dsm_payload_drop(call, group, record->payload);
+}
+
+dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
+                          uint64_t *result) {
+  dsm_payload held;
+  if (DSM_UNLIKELY(dsm_seat_applied(&group->seats[seat], record->log) >= record->stamp)) {
+    /* A killed one did, all but for the position; the payload may be gone by now. */
+    dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+    return DSM_OK;
+  }
+  bool none = record->operation == DSM_OP_NONE;
+  bool elsewhere = record->flags & DSM_OP_ELSEWHERE && !record->parts && !none;
+  if (elsewhere) DSM_TRY(dsm_payload_get(call, group, record, &held));
+  dsm_seat_begin(&group->seats[seat], record->log, record->stamp);
+  dsm_status status = none ? DSM_OK
+                      : record->operation == DSM_OP_TRANSACTION
+                          ? merge_writes(call, group, seat, record, result)
+                          : merge(call, group, seat, record, result);
+  if (elsewhere) dsm_payload_release(call, &held);
+  DSM_TRY(status);
+  DSM_CRASH_POINT("seat.merged");
+  dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+  if (record->flags & DSM_OP_ELSEWHERE) drop_payload(call, group, record);
+  return DSM_OK;
+}
+
+/* From where a log's records come. */
+static unsigned origin(const dsm_space *space, const dsm_group *group, unsigned log) {
+  return dsm_group_node(space, group, dsm_group_ordered(group) ? 0 : log);
+}
+
+static bool passes(dsm_call *call, const dsm_group *group, unsigned seat, const dsm_op *record,
+                   uint64_t *due_ns) {
+  const dsm_space *space = call->space;
+  if (dsm_links_clean(space) || dsm_group_agreed(group)) return true;
+  unsigned from = origin(space, group, record->log), to = dsm_group_node(space, group, seat);
+  uint64_t bytes = sizeof record->copy;
+  if (record->flags & DSM_OP_ELSEWHERE) bytes += dsm_payload_bytes(call, group, record->payload);
+  return dsm_link_carried(space, from, to, record->written_ns, record->stamp, bytes, due_ns);
+}
+
+/* How far the seat may follow. An agreed order reaches it as messages of its protocol, so behind a
+ * slow or cut link it knows of less than there is. */
+static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                         dsm_follow *self, uint64_t *end) {
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[log], end));
+  if (!dsm_group_agreed(group) || self->any_link || dsm_links_clean(call->space)) return DSM_OK;
+  bool ok;
+  uint64_t known = dsm_sync_get(call->space, &group->seats[seat].state->member.known, &ok);
+  if (!ok || known >= *end) return DSM_OK;
+  *end = known;
+  self->behind = true;
+  return DSM_OK;
+}
+
+/* Whether it is decided what becomes of a transaction; one that was aborted does nothing. */
+static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *record,
+                             dsm_follow *self, bool *decided) {
+  dsm_verdict verdict;
+  dsm_op again;
+  *decided = true;
+  if (DSM_LIKELY(record->operation != DSM_OP_TRANSACTION)) return DSM_OK;
+  DSM_TRY(dsm_prepared_look(call, record, &verdict, &self->due_ns));
+  /* The decision goes with the record, so it counts while the record is there. */
+  if (dsm_oplog_read(group, record->log, record->position, &again) != DSM_OK) return DSM_NOT_FOUND;
+  *decided = verdict != DSM_VERDICT_NONE;
+  if (verdict == DSM_VERDICT_ABORT) record->operation = DSM_OP_NONE;
+  return DSM_OK;
+}
+
+/* One log, as far as it goes. */
+static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                             dsm_follow *self) {
+  uint64_t position, tail, result;
+  DSM_TRY(end_of(call, group, seat, log, self, &tail));
+  DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
+  for (; position < tail || position == DSM_PLACE_LOST; position++) {
+    dsm_op record;
+    self->behind = true;
+    if (self->limit == 0) return DSM_OK;
+    if (position == DSM_PLACE_LOST || dsm_oplog_read(group, log, position, &record) != DSM_OK) {
+      dsm_seat_lose(call->space, group, seat, log);
+      return DSM_OK;
+    }
+    if (group->level == DSM_LEVEL_CAUSAL && !dsm_seat_covers(group, seat, record.seen))
+      return DSM_OK;
+    if (!self->any_link && !passes(call, group, seat, &record, &self->due_ns)) return DSM_OK;
+    bool decided;
+    dsm_status status = is_decided(call, group, &record, self, &decided);
+    if (!decided) return DSM_OK;
+    if (status == DSM_OK) status = dsm_seat_apply(call, group, seat, &record, &result);
+    if (status == DSM_NOT_FOUND || status == DSM_NO_REPLICAS) {
+      /* The payload is gone: whoever has applied the record makes this copy up. */
+      dsm_seat_lose(call->space, group, seat, log);
+      return DSM_OK;
+    }
+    DSM_TRY(status);
+    self->limit--;
+    self->applied++;
+  }
+  return DSM_OK;
+}
+
+dsm_status dsm_seat_go_on(dsm_call *call, const dsm_group *group, unsigned seat, dsm_follow *self) {
+  uint32_t before;
+  do { /* what one log brings may be what another's records wait for */
+    before = self->applied;
+    self->behind = false;
+    for (unsigned log = 0; log < group->log_count; log++)
+      DSM_TRY(follow_log(call, group, seat, log, self));
+  } while (self->behind && self->applied != before && self->limit);
+  return DSM_OK;
+}

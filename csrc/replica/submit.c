@@ -1,0 +1,304 @@
+/* The way of a change, and who helps it on. */
+#include "submit.h"
+
+#include <stdlib.h>
+
+#include "../mem/lock.h"
+#include "append.h"
+#include "follow.h"
+#include "wake.h"
+#include "link.h"
+#include "merge.h"
+#include "prepared.h"
+#include "request.h"
+
+#define BUSY_US 50u
+#define STUCK_NS 2000000000ull          /* whoever has the seat in hand is stopped */
+#define UNHEARD_NS 100000000ull         /* a member of an agreed group is cut off */
+#define ROOM_MADE (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
+
+/* What the home's copy has under the key, as far as a record must know it. */
+typedef struct sight {
+  dsm_sums_shm sums;
+  int64_t total;
+  uint8_t codec; /* of the value proper */
+  bool there, counted;
+} sight;
+
+static const dsm_value *see(void *context, const dsm_present *object) {
+  sight *self = context;
+  *self = (sight){.there = object && object->codec != DSM_CODEC_ABSENT};
+  if (!object) return NULL;
+  self->counted = dsm_present_sums(object, &self->sums);
+  self->codec = self->counted ? (uint8_t)self->sums.codec : object->codec;
+  if (self->codec == DSM_CODEC_INT64) memcpy(&self->total, object->bytes, sizeof self->total);
+  return NULL;
+}
+
+/* An addition is written as the sum of its seat. */
+static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen, uint64_t *result) {
+  int64_t difference = (int64_t)record->argument, total, sum;
+  if (seen->there && seen->codec != DSM_CODEC_INT64)
+    return dsm_fail(call, DSM_WRONG_TYPE, "counter", -1, -1, seen->codec, DSM_CODEC_INT64);
+  if (__builtin_add_overflow(seen->there ? seen->total : 0, difference, &total) ||
+      __builtin_add_overflow(seen->sums.sums[record->home], difference, &sum))
+    return dsm_fail(call, DSM_OVERFLOW, "counter", -1, -1, (uint64_t)seen->total,
+                    (uint64_t)difference);
+  record->argument = (uint64_t)sum;
+  record->total = *result = (uint64_t)total;
+  return DSM_OK;
+}
+
+/* Logs of their own: what is asked of the change is judged here, by what the home has. */
+static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record,
+                          uint64_t *result) {
+  const dsm_seat *home = &group->seats[record->home];
+  bool adds = record->operation == DSM_OP_ADD;
+  for (unsigned log = 0; log < group->log_count; log++)
+    record->seen[log] = dsm_seat_applied(home, log);
+  *result = 0;
+  if (!adds && record->operation != DSM_OP_DELETE && !dsm_load_relaxed_u32(&home->state->counted))
+    return DSM_OK;
+  sight seen = {0};
+  DSM_TRY(dsm_put_decided(call, &record->key, group->replicas, see, &seen));
+  if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
+  if (seen.counted || adds) memcpy(record->sums, seen.sums.sums, sizeof record->sums);
+  if (adds) return prepare_sum(call, record, &seen, result);
+  if (seen.counted) record->flags |= DSM_OP_COUNTED;
+  return DSM_OK;
+}
+
+/* Whether the oldest record that a seat lacks is so old that the log goes on without it. */
+static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t patience) {
+  dsm_op oldest;
+  return dsm_oplog_read(group, log, position, &oldest) == DSM_OK &&
+         dsm_os_monotonic_ns() > oldest.written_ns + patience;
+}
+
+/* Whether nobody who still follows the log is beyond that position. */
+static bool is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position) {
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t at;
+    if (dsm_seat_position(call, group, seat, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
+        at > position)
+      return false;
+  }
+  return true;
+}
+
+dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
+  uint64_t tail, position, until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
+  unsigned who = 0;
+  while (dsm_os_monotonic_ns() < until_ns) {
+    DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
+    DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &who));
+    if (tail - position <= DSM_OPLOG_SLOTS - ROOM_MADE) return DSM_OK;
+    dsm_call brief = dsm_call_make(call->space, 0);
+    dsm_follow some = {.limit = ROOM_MADE, .due_ns = UINT64_MAX};
+    dsm_status status = dsm_seat_follow(&brief, group, who, &some);
+    if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
+    bool unheard = status == DSM_OK && dsm_group_agreed(group); /* its member knows of no more */
+    if ((status == DSM_LOCK_TIMEOUT && !is_stuck(group, log, position, STUCK_NS)) ||
+        (unheard && !is_stuck(group, log, position, UNHEARD_NS))) {
+      dsm_os_pause(BUSY_US); /* somebody applies just now: sleeping for the lock takes longer */
+      continue;
+    }
+    if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
+    if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
+    if (is_furthest(call, group, log, position))
+      dsm_os_pause(BUSY_US); /* from whom would it be made up? */
+    else
+      dsm_seat_lose(call->space, group, who, log);
+  }
+  return DSM_RETRY;
+}
+
+/* With the log's lock held. */
+static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, dsm_op *record) {
+  uint64_t tail;
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
+  DSM_TRY(dsm_op_acceptable(call, group, tail, record));
+  DSM_TRY(dsm_oplog_has_room(call, group, log, tail));
+  return dsm_oplog_append(call, group, log, tail, record);
+}
+
+static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
+  const dsm_space *space = call->space;
+  unsigned from = dsm_group_node(space, group, record->home), to = dsm_group_node(space, group, 0);
+  if (!dsm_links_clean(space) && from != to && dsm_link_get(space, from, to).cut)
+    return dsm_fail(call, DSM_UNREACHABLE, "the seat of the group's log", (int)to, -1, from, to);
+  DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
+  dsm_status status = append(call, group, 0, record);
+  dsm_lock_drop(&group->logs[0].sync.record->lock);
+  return status;
+}
+
+/* What the ordered log says of a record, in an error's words. */
+static dsm_status tell(dsm_call *call, const dsm_op *record, dsm_status outcome, uint64_t result) {
+  if (outcome == DSM_OK || outcome == DSM_NOT_FOUND) return outcome;
+  bool version = outcome == DSM_VERSION_CONFLICT;
+  return dsm_fail(call, outcome, version ? "version" : "counter", -1, -1,
+                  version ? record->argument : result, version ? result : record->argument);
+}
+
+/* Whether the home has all that comes before the transaction. */
+static dsm_status is_prepared(dsm_call *call, const dsm_group *group, unsigned home,
+                              const dsm_op *record, uint64_t *result) {
+  uint64_t position;
+  DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+  *result = record->stamp;
+  if (position < record->position || position == DSM_PLACE_LOST) return DSM_RETRY;
+  return dsm_seat_is_whole(call->space, &group->seats[home]) ? DSM_OK : DSM_RETRY;
+}
+
+/* Whether the home has applied a record that is in the log, and what came of it. */
+static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned home,
+                              const dsm_op *record, uint64_t *result) {
+  dsm_status outcome;
+  if (record->operation == DSM_OP_TRANSACTION)
+    return is_prepared(call, group, home, record, result);
+  if (dsm_seat_applied(&group->seats[home], record->log) < record->stamp) return DSM_RETRY;
+  if (!dsm_group_ordered(group)) {
+    *result = record->operation == DSM_OP_ADD ? record->total : record->stamp;
+    return DSM_OK;
+  }
+  if (dsm_oplog_outcome(group, record, &outcome, result) != DSM_OK) {
+    *result = record->stamp; /* its slot has gone to another record */
+    if (record->operation == DSM_OP_PUT && !(record->flags & DSM_OP_CONDITION)) return DSM_OK;
+    return dsm_fail(call, DSM_BEHIND, "what came of the change, which is seen by now", -1, -1, home,
+                    home);
+  }
+  return tell(call, record, outcome, *result);
+}
+
+/* Applies the record to the home's copy, and what came before it. DSM_RETRY: a link is slow. */
+static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *record,
+                             uint64_t *result) {
+  uint64_t position;
+  unsigned home = record->home;
+  DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+  if (DSM_LIKELY(position == record->position) && dsm_links_clean(call->space))
+    return dsm_seat_apply(call, group, home, record, result);
+  dsm_follow all = DSM_FOLLOW_ALL;
+  DSM_TRY(dsm_seat_follow_locked(call, group, home, &all));
+  return submit_done(call, group, home, record, result);
+}
+
+static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *record,
+                                uint64_t *result) {
+  dsm_status outcome;
+  uint64_t sum;
+  if (dsm_group_ordered(group)) {
+    DSM_TRY(append_ordered(call, group, record));
+    DSM_TRY(apply_home(call, group, record, result));
+    if (dsm_oplog_outcome(group, record, &outcome, result) != DSM_OK) return DSM_OK;
+    return tell(call, record, outcome, *result);
+  }
+  /* What a killed one had written here and not applied comes first. */
+  uint64_t position, tail;
+  DSM_TRY(dsm_seat_position(call, group, record->home, record->home, &position));
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[record->home], &tail));
+  dsm_follow all = DSM_FOLLOW_ALL;
+  if (DSM_UNLIKELY(position != tail))
+    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &all));
+  DSM_TRY(prepare(call, group, record, result));
+  DSM_TRY(append(call, group, record->home, record));
+  DSM_TRY(dsm_seat_apply(call, group, record->home, record, &sum));
+  if (record->operation != DSM_OP_ADD) *result = record->stamp;
+  return DSM_OK;
+}
+
+dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                      uint64_t *result) {
+  dsm_status status;
+  uint8_t flags = record->flags;
+  uint64_t argument = record->argument;
+  record->stamp = 0;
+  if (dsm_group_agreed(group)) {
+    if (DSM_UNLIKELY(!dsm_requests_fit(call, group)) && dsm_make_room(call, group, 0) != DSM_OK) {
+      if (call->wait_ms) dsm_os_pause(BUSY_US);
+      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
+    }
+    DSM_TRY(dsm_request(call, group, home, record));
+    return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
+  }
+  record->home = (uint8_t)home;
+  do {
+    DSM_TRY(dsm_seat_take(call, group, home));
+    status = submit_locked(call, group, record, result);
+    dsm_seat_drop(group, home);
+    if (record->stamp) break;
+    record->flags = flags; /* as they were, for the next attempt, which may be another call */
+    record->argument = argument;
+    if (status == DSM_RETRY && call->wait_ms == 0)
+      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
+    if (status == DSM_RETRY)
+      status = dsm_make_room(call, group, dsm_group_ordered(group) ? 0 : home) == DSM_OK
+                   ? DSM_RETRY
+                   : dsm_fail(call, DSM_BEHIND, "room in the group's log", -1, -1, home, 0);
+  } while (status == DSM_RETRY);
+  dsm_followers_wake(call->space);
+  return status;
+}
+
+dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                           uint64_t *result) {
+  if (dsm_group_agreed(group) && record->log != 0) DSM_TRY(dsm_request_wait(call, group, record));
+  if (submit_done(call, group, home, record, result) == DSM_RETRY) {
+    dsm_follow all = DSM_FOLLOW_ALL;
+    DSM_TRY(dsm_seat_follow(call, group, home, &all));
+  }
+  return submit_done(call, group, home, record, result);
+}
+
+/* The stamp of the last record, which may be another one by the time that it is read. If it is
+ * damaged, the latest that any seat has applied: nobody was told of a later one. */
+static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned log, uint64_t *stamp) {
+  uint64_t tail, before = 0;
+  dsm_op last;
+  for (;; before = tail) {
+    DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
+    if (tail == before) break;
+    if (dsm_oplog_read(group, log, tail - 1, &last) != DSM_OK) continue;
+    *stamp = last.stamp;
+    return DSM_OK;
+  }
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t applied = dsm_seat_applied(&group->seats[seat], log);
+    if (applied > *stamp) *stamp = applied;
+  }
+  return DSM_OK;
+}
+
+dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
+                    bool *behind) {
+  *behind = false;
+  for (unsigned log = 0; log < group->log_count; log++) {
+    uint64_t position, tail;
+    stamps[log] = 0;
+    DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
+    DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
+    if (DSM_LIKELY(position == tail)) continue;
+    *behind = true;
+    DSM_TRY(end_of(call, group, log, &stamps[log]));
+  }
+  *behind |= !dsm_seat_is_whole(call->space, &group->seats[seat]);
+  return DSM_OK;
+}
+
+static bool has_reached(const dsm_space *space, const dsm_group *group, unsigned seat,
+                        const uint64_t *stamps) {
+  /* In this order: a copy is closed before it takes stamps whose objects it has not yet. */
+  return dsm_seat_covers(group, seat, stamps) && dsm_seat_is_whole(space, &group->seats[seat]);
+}
+
+dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, const uint64_t *stamps,
+                     uint64_t *due_ns) {
+  if (has_reached(call->space, group, seat, stamps)) return DSM_OK;
+  dsm_follow all = DSM_FOLLOW_ALL;
+  DSM_TRY(dsm_seat_follow(call, group, seat, &all));
+  *due_ns = all.due_ns;
+  return has_reached(call->space, group, seat, stamps)
+             ? DSM_OK
+             : dsm_fail(call, DSM_RETRY, "records of a log", -1, -1, seat, 0);
+}

@@ -1,0 +1,45 @@
+/* A change of a replicated region: into the log, and into the copy of its home.
+ *
+ *   1 take the home's lock    2 look at what the record must know (what the home has seen, sums)
+ *   3 append it               4 apply it to the home's copy    5 drop the lock, wake who follows
+ *
+ * A kill before the end of step 3 leaves nothing, after it the whole change: whoever applies next
+ * goes on. At level sequential the log lies at the group's first seat; if the link from there to
+ * the home is slow, step 4 is left to whoever applies once the record has come, and dsm_submit_done
+ * tells.
+ *
+ * Blocks for the home's lock, at most call->wait_ms, and for room in the log.
+ */
+#ifndef DSM_REPLICA_SUBMIT_H
+#define DSM_REPLICA_SUBMIT_H
+
+#include "oplog.h"
+
+/* The record has operation, key, value with its spare parts, flags CONDITION and argument.
+ *
+ * DSM_OK: its home has applied it; *result is the version or, of an addition, the sum. DSM_RETRY:
+ * it is in the log, and dsm_submit_done will tell. DSM_NOT_FOUND, DSM_VERSION_CONFLICT,
+ * DSM_WRONG_TYPE, DSM_OVERFLOW; DSM_UNREACHABLE, DSM_BEHIND, DSM_LOCK_TIMEOUT: nothing was changed.
+ */
+dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                      uint64_t *result);
+
+/* Goes on with a record that is in the log until the home has applied it, and tells what came of
+ * it. DSM_RETRY: a link or a lock holds it back. DSM_BEHIND: it was applied so long ago that nobody
+ * knows any more. */
+dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                           uint64_t *result);
+
+/* What a copy lacks to have all that is in the logs by now, as strong reads want it: a stamp for
+ * each log, 0 where it lacks nothing. False if it lacks nothing at all. */
+dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
+                    bool *behind);
+/* Has the copy apply records until it has what these stamps stand for: DSM_RETRY and *due_ns if a
+ * link or a lock holds something back. */
+dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, const uint64_t *stamps,
+                     uint64_t *due_ns);
+
+/* Applies for whoever keeps a log from going on; who cannot follow loses his place. */
+dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log);
+
+#endif

@@ -1,0 +1,32 @@
+/* New objects: an object as it will be, the same at every replica, before it has a place.
+ *
+ * A new object is made outside any lock; it is written into an extent that nothing refers to, once
+ * its version is known. The version word stays 0 until a change publishes it.
+ */
+#ifndef DSM_STRIPE_NEW_OBJECT_H
+#define DSM_STRIPE_NEW_OBJECT_H
+
+#include "table.h"
+
+typedef struct dsm_new_object {
+  uint64_t bytes, shape, binding;
+  uint64_t value_offset;
+  uint64_t value_hash; /* 0: not known, or filled in later */
+  uint32_t key_offset;
+  uint8_t flags;
+} dsm_new_object;
+
+/* DSM_KEY_TOO_LONG, DSM_STORE_FULL if it can fit no node. */
+dsm_status dsm_new_object_make(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                               dsm_new_object *out);
+/* Writes the object; *new_object learns the value's hash if it was not known. */
+void dsm_new_object_write(dsm_new_object *new_object, const dsm_key *key, const dsm_value *value,
+                          uint64_t version, dsm_object_shm *object);
+
+/* The description of an object that is copied as it is, and the copying: flags, checksum and
+ * whatever its header holds stay, so that damage is found in the copy as in the source. */
+dsm_new_object dsm_new_object_of(const dsm_header *header);
+void dsm_new_object_copy(const dsm_new_object *new_object, const dsm_object_shm *source,
+                         dsm_object_shm *object);
+
+#endif

@@ -1,0 +1,156 @@
+/* Putting an object with the stripe's lock held. */
+#include "put.h"
+
+#include "../base/crash.h"
+#include "stripe.h"
+
+/* True if the new object fits beside the old one, so that nothing need be reserved. */
+static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
+  const dsm_found *found = &self->change.found[replica];
+  self->places[replica].overwrite.page = 0;
+  if (!found->offset || (found->header.flags | self->wanted.flags) & DSM_OBJECT_ALIGNED)
+    return false;
+  self->places[replica].overwrite = dsm_slab_overwrite_find(
+      log, self->change.route.nodes[replica], self->change.stripe, found->offset,
+      found->header.value_offset + found->header.value_bytes, self->wanted.bytes);
+  return self->places[replica].overwrite.page != 0;
+}
+
+static dsm_status reserve(dsm_putting *self) {
+  dsm_change *change = &self->change;
+  const dsm_new_object *wanted = &self->wanted;
+  bool any_moved = false;
+  dsm_log log = dsm_log_make(change->call, NULL, 0);
+  for (uint32_t i = 0; i < change->replicas; i++) {
+    unsigned node = change->route.nodes[i];
+    if (DSM_LIKELY(fits_beside(self, i, &log))) continue;
+    if (log.status != DSM_OK) return log.status;
+    if (!change->found[i].offset && change->found[i].slot_word != DSM_SLOT_TOMBSTONE) {
+      bool moved;
+      DSM_TRY(dsm_table_reserve(change->call, node, change->stripe, &moved));
+      any_moved |= moved;
+    }
+    if (wanted->flags & DSM_OBJECT_ALIGNED)
+      DSM_TRY(dsm_stripe_reserve_run(change->call, node, change->stripe, DSM_RUN_VALUE,
+                                     (wanted->bytes + DSM_ARENA_PAGE_BYTES - 1) /
+                                         DSM_ARENA_PAGE_BYTES));
+    else
+      DSM_TRY(dsm_stripe_reserve_extent(change->call, node, change->stripe, wanted->bytes,
+                                        &self->places[i].slab));
+  }
+  return any_moved ? dsm_change_find(change) : DSM_OK;
+}
+
+static uint64_t take_reserved(dsm_log *log, unsigned node, uint32_t stripe) {
+  const dsm_layout *layout = &log->call->space->layout;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
+  uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->reserved);
+  if (log->status == DSM_OK && (page < layout->data_page || page >= layout->page_count))
+    dsm_log_corrupt(log, "reserved run outside the segment", node + 1, page, 0);
+  dsm_log_set_sealed(log, node + 1, &copy->reserved, 0);
+  return page * DSM_ARENA_PAGE_BYTES;
+}
+
+/* The extent of the new object at one replica, taken within the log. */
+static uint64_t take_extent(const dsm_putting *self, dsm_log *log, uint32_t replica) {
+  const dsm_put_place *place = &self->places[replica];
+  unsigned node = self->change.route.nodes[replica];
+  if (DSM_LIKELY(place->overwrite.page)) return place->overwrite.offset;
+  if (self->wanted.flags & DSM_OBJECT_ALIGNED) return take_reserved(log, node, self->change.stripe);
+  return dsm_slab_take(log, node, self->change.stripe, self->wanted.bytes, place->slab);
+}
+
+/* Lists the end of the old object, if there is one, and what that means for the slabs. */
+static void list_old(dsm_putting *self, dsm_log *log, uint32_t replica) {
+  dsm_change *change = &self->change;
+  unsigned node = change->route.nodes[replica];
+  const dsm_slab_overwrite *overwrite = &self->places[replica].overwrite;
+  if (DSM_LIKELY(overwrite->page)) {
+    dsm_slab_overwrite_list(log, node, change->stripe, overwrite, change->found[replica].offset);
+    return;
+  }
+  if (change->found[replica].offset) dsm_change_free(change, log, replica);
+  dsm_slab_finish(log, node, change->stripe);
+}
+
+static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
+  dsm_change *change = &self->change;
+  const dsm_space *space = change->call->space;
+  unsigned node = change->route.nodes[replica], segment = node + 1;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, change->stripe);
+  const dsm_found *found = &change->found[replica];
+  log->first = log->count;
+  if (self->places[replica].overwrite.page && log->status == DSM_OK)
+    log->status = dsm_change_verify_length(change, replica);
+  uint64_t offset = take_extent(self, log, replica);
+  if (DSM_UNLIKELY(log->status != DSM_OK)) return;
+  dsm_object_shm *object = dsm_object_at(space, node, offset);
+  if (DSM_UNLIKELY(self->whole != NULL))
+    dsm_new_object_copy(&self->wanted, self->whole, object);
+  else
+    dsm_new_object_write(&self->wanted, change->key, self->value, change->version, object);
+  dsm_log_once(log, segment, &object->version, change->version);
+  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));
+  if (!found->offset)
+    dsm_log_once_sealed(log, segment, &copy->used,
+                        dsm_log_read_sealed(log, segment, &copy->used) + DSM_LIVE_ONE +
+                            (found->slot_word == DSM_SLOT_EMPTY ? DSM_USED_ONE : 0));
+  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);
+  list_old(self, log, replica);
+}
+
+/* Objects that read as absent are not counted. */
+static inline void count_change(const dsm_putting *self, dsm_log *log) {
+  const dsm_found *found = &self->change.found[0];
+  int before = found->offset && found->header.codec != DSM_CODEC_ABSENT;
+  int after = self->value->codec != DSM_CODEC_ABSENT;
+  if (before != after) dsm_change_count(&self->change, log, after - before);
+}
+
+dsm_status dsm_put_locked(dsm_putting *self) {
+  dsm_change *change = &self->change;
+  DSM_TRY(reserve(self));
+  DSM_TRY(dsm_change_next(change));
+  dsm_log log = dsm_change_log(change);
+  for (uint32_t i = change->replicas; i-- > 0;) list_put(self, &log, i);
+  if (!change->copies) count_change(self, &log);
+  DSM_TRY(dsm_log_commit(&log));
+  if (self->wanted.flags & DSM_OBJECT_LAZY)
+    for (uint32_t i = 0; i < change->replicas; i++)
+      dsm_stripe_owe_checksum(change->call->space, change->route.nodes[i], change->stripe);
+  return DSM_OK;
+}
+
+dsm_status dsm_transfer(dsm_call *call, uint32_t stripe, unsigned source, unsigned target,
+                        const dsm_key *key, uint64_t slot, const dsm_header *header) {
+  const dsm_object_shm *object = dsm_object_at(call->space, source, dsm_slot_offset(slot));
+  dsm_putting self = {.change = {.call = call,
+                                 .key = key,
+                                 .stripe = stripe,
+                                 .replicas = 1,
+                                 .route = {.count = 1, .nodes = {(uint8_t)target}},
+                                 .transfer = header->version,
+                                 .copies = true},
+                      .whole = object,
+                      .wanted = dsm_new_object_of(header)};
+  DSM_TRY(dsm_change_find(&self.change));
+  DSM_TRY(dsm_put_locked(&self));
+  return dsm_stripe_release_reserved(call, stripe, target);
+}
+
+dsm_status dsm_put_counted(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                           const dsm_route *route, uint32_t copies) {
+  dsm_putting self = {.change = {.call = call,
+                                 .key = key,
+                                 .stripe = dsm_key_stripe(call->space, key->hash),
+                                 .replicas = copies < route->count ? copies : route->count,
+                                 .route = *route,
+                                 .copies = true},
+                      .value = value};
+  DSM_TRY(dsm_new_object_make(call, key, value, &self.wanted));
+  DSM_TRY(dsm_change_find(&self.change));
+  DSM_TRY(dsm_put_locked(&self));
+  for (uint32_t i = 0; i < self.change.replicas; i++)
+    DSM_TRY(dsm_stripe_release_reserved(call, self.change.stripe, route->nodes[i]));
+  return DSM_OK;
+}

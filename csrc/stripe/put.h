@@ -1,0 +1,51 @@
+/* Putting and deleting one object with the stripe's lock held: one intent over all replicas,
+ * backups first (I-3).
+ *
+ *   1 reserve slot and extent at every replica (can fail, changes nothing that is seen)
+ *   2 fill the extents       3 list, arm, store, clear
+ *
+ * A kill before the arming leaves the old value, after it the new one; what fails leaves everything
+ * as it was. What was reserved is released as the lock is dropped, or by who calls.
+ */
+#ifndef DSM_STRIPE_PUT_H
+#define DSM_STRIPE_PUT_H
+
+#include "change.h"
+#include "new_object.h"
+#include "slab_overwrite.h"
+
+/* Where the new object goes at each replica. */
+typedef struct dsm_put_place {
+  dsm_slab_overwrite overwrite; /* beside the old object, or else */
+  uint64_t slab;                /* the slab to take it from, 0 for the spare page */
+} dsm_put_place;
+
+typedef struct dsm_putting {
+  dsm_change change;
+  const dsm_value *value;
+  const dsm_object_shm *whole; /* of a transfer: the object that is copied as it is */
+  dsm_new_object wanted;
+  dsm_put_place places[DSM_REPLICAS_MAX];
+} dsm_putting;
+
+/* Puts self->value, as self->wanted describes it, or the copy of self->whole. */
+dsm_status dsm_put_locked(dsm_putting *self);
+/* Deletes the object that was found. */
+dsm_status dsm_delete_locked(dsm_change *self);
+
+/* For repairs, with the stripe's lock held: puts a value under a key that the region counts
+ * already.
+ */
+dsm_status dsm_put_counted(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                           const dsm_route *route, uint32_t copies);
+
+/* For repairs and moves, with the stripe's lock held: copies the object in `slot` of the source
+ * node as it is, version and checksum included, to the target node. A kill leaves the target as
+ * before or with the whole object. The counters of the regions stay. */
+dsm_status dsm_transfer(dsm_call *call, uint32_t stripe, unsigned source, unsigned target,
+                        const dsm_key *key, uint64_t slot, const dsm_header *header);
+
+/* For moves, with the stripe's lock held: the key at one node ends, the counters stay. */
+dsm_status dsm_erase(dsm_call *call, uint32_t stripe, unsigned node, const dsm_key *key);
+
+#endif

@@ -1,0 +1,52 @@
+/* Reserving for a stripe, and releasing. */
+#include "stripe.h"
+
+#include "../base/crash.h"
+
+void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
+  dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)copy;
+  for (size_t i = 0; i < sizeof *copy / sizeof *words; i++)
+    dsm_store_relaxed_u64(&words[i], dsm_seal(0, dsm_space_locator(space, node + 1, &words[i])));
+  for (size_t i = 0; i < DSM_INLINE_SLOTS; i++) dsm_store_relaxed_u64(&copy->inline_slots[i], 0);
+}
+
+dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned node) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
+  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  if (dsm_log_get_sealed(&log, node + 1, &copy->reserved) != 0)
+    DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
+  for (unsigned i = 0; i < DSM_RETIRE_MAX && log.status == DSM_OK; i++)
+    if (dsm_log_get_sealed(&log, node + 1, &copy->retire[i]) != 0)
+      DSM_TRY(dsm_arena_give(call, node, stripe, &copy->retire[i]));
+  return log.status;
+}
+
+static void owe_settling(dsm_call *call, uint32_t stripe) {
+  dsm_fetch_or_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, DSM_PENDING_RELEASE);
+}
+
+dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
+                                     uint64_t *slab) {
+  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  bool needed = dsm_slab_needs_page(&log, node, stripe, bytes, slab);
+  if (log.status != DSM_OK || !needed) return log.status;
+  return dsm_arena_take(call, node, stripe, DSM_RUN_SLAB, 1,
+                        &dsm_space_stripe_copy(call->space, node, stripe)->spare);
+}
+
+dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                                  uint64_t pages) {
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
+  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  uint64_t held = dsm_log_get_sealed(&log, node + 1, &copy->reserved);
+  if (log.status != DSM_OK) return log.status;
+  if (held) {
+    dsm_run run;
+    DSM_TRY(dsm_run_read(call, node, held, &run));
+    if (run.pages == pages && run.kind == kind) return DSM_OK;
+    DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
+  }
+  owe_settling(call, stripe);
+  return dsm_arena_take(call, node, stripe, kind, pages, &copy->reserved);
+}

@@ -1,0 +1,32 @@
+/* A stripe's memory, with its lock held (object/stripe_lock.h): reserving ahead of a change.
+ *
+ * Space that a change will need is reserved first, each reservation being an intent of its own, so
+ * that the change itself cannot run out of memory half-way. Runs that were reserved and not used,
+ * or retired by the change, go back to the arena when the stripe is dropped; `pending` in the lock
+ * says that this is owed.
+ */
+#ifndef DSM_STRIPE_STRIPE_H
+#define DSM_STRIPE_STRIPE_H
+
+#include "object.h"
+#include "slab.h"
+
+/* Makes sure that the copy can take an extent of that size without asking the arena; *slab is what
+ * dsm_slab_take wants to know. */
+dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
+                                     uint64_t *slab);
+/* Makes sure that copy->reserved names a run of exactly `pages`. */
+dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                                  uint64_t pages);
+/* Gives the copy's reserved and retired runs back to the arena. */
+dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned node);
+
+/* Writes the empty copies of a new node. Before any other process can attach. */
+void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe);
+
+/* Marks that values of the stripe at the node wait for their checksum. */
+static inline void dsm_stripe_owe_checksum(const dsm_space *space, unsigned node, uint32_t stripe) {
+  dsm_fetch_or_acq_rel_u64(dsm_space_checksums_owed(space, node, stripe), 1ull << (stripe % 64));
+}
+
+#endif

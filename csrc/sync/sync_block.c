@@ -1,0 +1,130 @@
+/* Taking blocks and giving them back: one word each. */
+#include "sync_block.h"
+
+#include "../base/crash.h"
+#include "../mem/room.h"
+
+#define NEXT_BITS 24 /* a word: number of the record + 1 | next block */
+#define NEXT_MASK ((1u << NEXT_BITS) - 1)
+#define WORDS_PER_PAGE (DSM_PAGE_BYTES / 8)
+
+_Static_assert(DSM_SYNCS_MAX < 1u << (44 - NEXT_BITS), "an owner fits beside the next block");
+_Static_assert(DSM_SYNC_BLOCKS_MAX <= NEXT_MASK, "a block's number fits");
+
+static dsm_atomic_u64 *word_of(const dsm_space *space, uint32_t block) {
+  return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.sync_blocks) + block;
+}
+
+static uint64_t sealed(const dsm_space *space, const dsm_sync *sync, uint32_t block,
+                       uint32_t next) {
+  return dsm_seal((uint64_t)(sync->index + 1) << NEXT_BITS | next,
+                  dsm_space_locator(space, DSM_CONTROL_SEGMENT, word_of(space, block)));
+}
+
+bool dsm_sync_block_ours(const dsm_space *space, const dsm_sync *sync, uint32_t block) {
+  bool ok = block > 0 && block <= space->layout.sync_block_count;
+  return ok && dsm_sync_get(space, word_of(space, block), &ok) >> NEXT_BITS == sync->index + 1 &&
+         ok;
+}
+
+dsm_status dsm_sync_block_next(dsm_call *call, const dsm_sync *sync, uint32_t block,
+                               uint32_t *next) {
+  bool ok;
+  if (!dsm_sync_block_ours(call->space, sync, block))
+    return dsm_sync_damaged(call, sync, "chain of a queue");
+  *next = dsm_sync_get(call->space, word_of(call->space, block), &ok) & NEXT_MASK;
+  return DSM_OK;
+}
+
+void dsm_sync_block_link(const dsm_space *space, const dsm_sync *sync, uint32_t block,
+                         uint32_t next) {
+  dsm_store_release_u64(word_of(space, block), sealed(space, sync, block, next));
+}
+
+void dsm_sync_block_drop(const dsm_space *space, uint32_t block) {
+  uint64_t offset = (uint64_t)(dsm_sync_block(space, block) - space->control.base);
+  dsm_os_segment_discard(&space->control, offset, DSM_SYNC_BLOCK_BYTES);
+  DSM_CRASH_POINT("sync.block.emptied");
+  dsm_store_release_u64(word_of(space, block), 0);
+}
+
+/* The words have memory page by page, from the first on: so many of them. */
+static dsm_status back_word(dsm_call *call, uint64_t block, uint64_t *pages) {
+  uint64_t page = block / WORDS_PER_PAGE;
+  if (page < *pages) return DSM_OK;
+  *pages = page + 1;
+  return dsm_room_take(call, &call->space->control,
+                       call->space->layout.sync_blocks + page * DSM_PAGE_BYTES, DSM_PAGE_BYTES);
+}
+
+/* As many free blocks as lie together from `first` on. Only what is free is noted: what is ours by
+ * the next store was not in a chain before. */
+static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u64 *note,
+                      uint32_t first, uint32_t most) {
+  uint32_t got = 0;
+  while (got < most && first + got <= space->layout.sync_block_count) {
+    uint64_t unused = 0;
+    dsm_atomic_u64 *word = word_of(space, first + got);
+    if (got && (first + got) % WORDS_PER_PAGE == 0) break; /* it may have no memory yet */
+    if (dsm_load_relaxed_u64(word) != 0) break;
+    dsm_sync_set(space, note, dsm_sync_note_make(first, got + 1));
+    DSM_CRASH_POINT("sync.block.noted");
+    if (!dsm_cas_acq_rel_u64(word, &unused, sealed(space, sync, first + got, 0))) break;
+    got++;
+  }
+  DSM_CRASH_POINT("sync.block.taken");
+  return got;
+}
+
+static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
+  const dsm_space *space = call->space;
+  uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
+  uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
+  dsm_status status = dsm_room_take(call, &space->control, offset, bytes);
+  return status == DSM_STORE_FULL
+             ? dsm_fail(call, status, "no room for the items of a queue", -1, -1, bytes, 0)
+             : status;
+}
+
+/* Near the end of memory less than was asked for may do. What has got none is free again by its
+ * word alone. */
+static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note, uint32_t first,
+                       uint32_t *count) {
+  const dsm_space *space = call->space;
+  dsm_status status = back(call, first, *count);
+  while (status != DSM_OK && *count > 0) {
+    uint32_t left = status == DSM_STORE_FULL ? *count / 2 : 0;
+    while (*count > left) dsm_store_release_u64(word_of(space, first + --*count), 0);
+    if (left) status = back(call, first, left);
+  }
+  if (status != DSM_OK) {
+    dsm_sync_set(space, note, 0);
+    return status;
+  }
+  for (uint32_t i = 0; i + 1 < *count; i++)
+    dsm_sync_block_link(space, sync, first + i, first + i + 1);
+  return DSM_OK;
+}
+
+/* The search goes round the blocks, so that it finds free ones at once while most are free. */
+dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note,
+                                uint32_t *first, uint32_t *count) {
+  bool ok;
+  const dsm_space *space = call->space;
+  uint32_t all = space->layout.sync_block_count;
+  dsm_atomic_u64 *hint = &dsm_space_control(space)->sync_block_hint;
+  uint64_t known = dsm_sync_get(space, hint, &ok), pages = known >> NEXT_BITS;
+  uint64_t at = known & NEXT_MASK;
+  if (at == 0 || at > all) at = 1;
+  for (uint32_t tries = 0; tries < all; tries++, at = at % all + 1) {
+    *first = (uint32_t)at;
+    DSM_TRY(back_word(call, at, &pages));
+    uint32_t got = claim(space, sync, note, *first, *count);
+    if (got == 0) continue;
+    *count = got;
+    dsm_sync_set(space, hint, pages << NEXT_BITS | ((at + got - 1) % all + 1));
+    return fill(call, sync, note, *first, count);
+  }
+  dsm_sync_set(space, note, 0);
+  return dsm_fail(call, DSM_TOO_MANY, "blocks of queues", -1, -1, all, 0);
+}

@@ -1,0 +1,74 @@
+/* Items to be delivered again, in the order in which they were put: a pairing heap of their places
+ * (Fredman, Sedgewick, Sleator and Tarjan, 1986). Adding one costs a comparison, taking the first
+ * some log n. It is derived, as their number is: dsm__queue_count_places makes it anew. */
+#include "sync_queue_chain.h"
+
+static dsm_status at(dsm_call *call, const dsm_sync *sync, uint32_t place,
+                     dsm_sync_place_shm **out) {
+  if (!dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS))
+    return dsm_sync_damaged(call, sync, "place to be delivered again");
+  *out = dsm__queue_place(call->space, place);
+  return DSM_OK;
+}
+
+/* Makes one heap of two; 0 is an empty one. */
+static dsm_status join(dsm_call *call, const dsm_sync *sync, uint32_t one, uint32_t other,
+                       uint32_t *first) {
+  dsm_sync_place_shm *above, *below;
+  uint64_t position, later, child;
+  *first = one ? one : other;
+  if (one == 0 || other == 0) return DSM_OK;
+  DSM_TRY(at(call, sync, one, &above));
+  DSM_TRY(at(call, sync, other, &below));
+  DSM_TRY(dsm__queue_read(call, sync, &above->position, &position));
+  DSM_TRY(dsm__queue_read(call, sync, &below->position, &later));
+  if (((later - position) & DSM_SEAL_VALUE_MASK) > DSM_SEAL_VALUE_MASK / 2)
+    return join(call, sync, other, one, first);
+  DSM_TRY(dsm__queue_read(call, sync, &above->child, &child));
+  dsm_sync_set(call->space, &below->next, child);
+  dsm_sync_set(call->space, &above->child, other);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t place) {
+  dsm_atomic_u64 *again = &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN];
+  uint64_t first;
+  uint32_t joined;
+  DSM_TRY(dsm__queue_read(call, sync, again, &first));
+  dsm_sync_set(call->space, &dsm__queue_place(call->space, place)->child, 0);
+  DSM_TRY(join(call, sync, (uint32_t)first, place, &joined));
+  dsm_sync_set(call->space, again, joined);
+  return DSM_OK;
+}
+
+/* What was below the first one is joined in pairs, and then all of them from the last pair on. */
+dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
+  dsm_atomic_u64 *again = &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN];
+  dsm_sync_place_shm *found;
+  uint64_t first, left, other, pairs = 0;
+  uint32_t joined = 0;
+  DSM_TRY(dsm__queue_read(call, sync, again, &first));
+  *place = (uint32_t)first;
+  DSM_TRY(at(call, sync, *place, &found));
+  DSM_TRY(dsm__queue_read(call, sync, &found->child, &left));
+  while (left) {
+    uint64_t one = left;
+    DSM_TRY(at(call, sync, (uint32_t)one, &found));
+    DSM_TRY(dsm__queue_read(call, sync, &found->next, &other));
+    left = 0;
+    if (other) {
+      DSM_TRY(at(call, sync, (uint32_t)other, &found));
+      DSM_TRY(dsm__queue_read(call, sync, &found->next, &left));
+    }
+    DSM_TRY(join(call, sync, (uint32_t)one, (uint32_t)other, &joined));
+    dsm_sync_set(call->space, &dsm__queue_place(call->space, joined)->next, pairs);
+    pairs = joined;
+  }
+  for (joined = 0; pairs; pairs = left) {
+    DSM_TRY(
+        dsm__queue_read(call, sync, &dsm__queue_place(call->space, (uint32_t)pairs)->next, &left));
+    DSM_TRY(join(call, sync, joined, (uint32_t)pairs, &joined));
+  }
+  dsm_sync_set(call->space, again, joined);
+  return DSM_OK;
+}

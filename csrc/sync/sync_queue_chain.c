@@ -1,0 +1,254 @@
+/* The chain of blocks: going on at both ends. */
+#include "sync_queue_chain.h"
+
+#include "../base/crash.h"
+
+#define SLOTS (DSM_SYNC_BLOCK_BYTES / sizeof(dsm_sync_slot_shm))
+#define TURN_BITS 20 /* an end: block | low bits of the number of the 64 positions */
+#define TURN_MASK ((1u << TURN_BITS) - 1)
+#define SPARES_KEPT 8u
+
+_Static_assert(SLOTS == 64, "positions are divided by shifting");
+_Static_assert(DSM__PLACES_PER_BLOCK <= 1u << DSM__PLACE_BITS, "a place's number fits");
+
+static uint64_t end_of(uint32_t block, uint64_t position) {
+  return (uint64_t)block << TURN_BITS | (position / SLOTS & TURN_MASK);
+}
+
+static bool is_for(uint64_t end, uint64_t position) {
+  return end >> TURN_BITS && (end & TURN_MASK) == (position / SLOTS & TURN_MASK);
+}
+
+static dsm_status slot_of(dsm_call *call, const dsm_sync *sync, uint64_t end, uint64_t position,
+                          dsm_sync_slot_shm **slot) {
+  uint64_t block = end >> TURN_BITS;
+  if (DSM_UNLIKELY(block == 0 || block > call->space->layout.sync_block_count))
+    return dsm_sync_damaged(call, sync, "end of a queue");
+  *slot =
+      (dsm_sync_slot_shm *)(void *)dsm_sync_block(call->space, (uint32_t)block) + position % SLOTS;
+  return DSM_OK;
+}
+
+/* Puts a noted block behind the last one, for later items. */
+static dsm_status keep(dsm_call *call, const dsm_sync *sync, uint32_t block) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint64_t spares, last;
+  uint32_t next;
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_LAST], &last));
+  DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)(last >> TURN_BITS), &next));
+  dsm_sync_block_link(space, sync, block, next);
+  DSM_CRASH_POINT("sync.queue.keeping");
+  dsm_sync_block_link(space, sync, (uint32_t)(last >> TURN_BITS), block);
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares + 1);
+  DSM_CRASH_POINT("sync.queue.kept");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
+  return DSM_OK;
+}
+
+/* Takes a spare block out of the chain, noted; 0 if there is none. */
+static dsm_status take_spare(dsm_call *call, const dsm_sync *sync, uint32_t *block) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint64_t spares, last;
+  uint32_t next;
+  *block = 0;
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
+  if (spares == 0) return DSM_OK;
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_LAST], &last));
+  DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)(last >> TURN_BITS), block));
+  DSM_TRY(dsm_sync_block_next(call, sync, *block, &next));
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], dsm_sync_note_make(*block, 1));
+  dsm_sync_block_link(space, sync, (uint32_t)(last >> TURN_BITS), next);
+  DSM_CRASH_POINT("sync.queue.unspared");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares - 1);
+  return DSM_OK;
+}
+
+/* Gives spare blocks back beyond as many as the queue has items for. */
+static dsm_status trim(dsm_call *call, const dsm_sync *sync) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint64_t head, tail, spares;
+  uint32_t block;
+  DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_HEAD], &head));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_TAIL], &tail));
+  uint64_t most = ((tail - head) & DSM_SEAL_VALUE_MASK) / SLOTS;
+  if (most > DSM_SYNC_BLOCKS_AT_ONCE) most = DSM_SYNC_BLOCKS_AT_ONCE;
+  if (most < SPARES_KEPT) most = SPARES_KEPT;
+  for (;;) {
+    DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
+    if (spares <= most) return DSM_OK;
+    DSM_TRY(take_spare(call, sync, &block));
+    dsm_sync_block_drop(space, block);
+    dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
+  }
+}
+
+static dsm_status leave_first(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t *end) {
+  const dsm_space *space = call->space;
+  dsm_atomic_u64 *note = &sync->record->far_words[DSM__QUEUE_NOTE];
+  uint32_t old = (uint32_t)(*end >> TURN_BITS), next;
+  DSM_TRY(dsm_sync_block_next(call, sync, old, &next));
+  if (next == 0) return dsm_sync_damaged(call, sync, "chain of a queue");
+  dsm_sync_set(space, note, dsm_sync_note_make(old, 1));
+  DSM_CRASH_POINT("sync.queue.leaving");
+  *end = end_of(next, head);
+  dsm_sync_set(space, &sync->record->words[DSM__QUEUE_FIRST], *end);
+  DSM_CRASH_POINT("sync.queue.left");
+  DSM_TRY(keep(call, sync, old));
+  return trim(call, sync);
+}
+
+dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                            dsm_sync_slot_shm **slot) {
+  uint64_t end;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &end));
+  if (DSM_UNLIKELY(!is_for(end, head))) DSM_TRY(leave_first(call, sync, head, &end));
+  return slot_of(call, sync, end, head, slot);
+}
+
+/* Blocks behind the last one, or the first of all: as many as there are, within limits. */
+static dsm_status grow(dsm_call *call, const dsm_sync *sync, uint64_t items, uint64_t tail,
+                       uint32_t last, uint32_t *block) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint32_t count =
+      items / SLOTS < DSM_SYNC_BLOCKS_AT_ONCE ? (uint32_t)(items / SLOTS) : DSM_SYNC_BLOCKS_AT_ONCE;
+  if (count == 0) count = 1;
+  DSM_TRY(dsm_sync_blocks_take(call, sync, &record->far_words[DSM__QUEUE_NOTE], block, &count));
+  DSM_CRASH_POINT("sync.queue.growing");
+  if (last)
+    dsm_sync_block_link(space, sync, last, *block);
+  else
+    dsm_sync_set(space, &record->words[DSM__QUEUE_FIRST], end_of(*block, tail));
+  DSM_CRASH_POINT("sync.queue.grown");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], count);
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
+  return DSM_OK;
+}
+
+static dsm_status append(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                         uint64_t *end) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint32_t last = (uint32_t)(*end >> TURN_BITS), next = 0;
+  uint64_t spares, places;
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &places));
+  /* What is put can be taken, even if there is no memory left by then (I-9). */
+  if (places == 0 && dsm__queue_acknowledges(sync)) DSM_TRY(dsm__queue_places_add(call, sync));
+  if (last) DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
+  if (next == 0) DSM_TRY(grow(call, sync, (tail - head) & DSM_SEAL_VALUE_MASK, tail, last, &next));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
+  *end = end_of(next, tail);
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_LAST], *end);
+  DSM_CRASH_POINT("sync.queue.appended");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares - 1);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                           dsm_sync_slot_shm **slot) {
+  uint64_t end;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
+  if (DSM_UNLIKELY(!is_for(end, tail))) DSM_TRY(append(call, sync, head, tail, &end));
+  return slot_of(call, sync, end, tail, slot);
+}
+
+dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,
+                                uint32_t *block, dsm_sync_slot_shm **slot) {
+  if (*block == 0) {
+    uint64_t end;
+    DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &end));
+    *block = (uint32_t)(end >> TURN_BITS);
+    if (!is_for(end, position)) DSM_TRY(dsm_sync_block_next(call, sync, *block, block));
+  } else if (position % SLOTS == 0) {
+    DSM_TRY(dsm_sync_block_next(call, sync, *block, block));
+  }
+  return slot_of(call, sync, end_of(*block, position), position, slot);
+}
+
+dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint64_t first, last, places, note, spares = 0;
+  uint32_t next = 0;
+  DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_FIRST], &first));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_LAST], &last));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &places));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_NOTE], &note));
+  if (last == 0) dsm_sync_set(space, &record->far_words[DSM__QUEUE_LAST], last = first);
+  if (last) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)(last >> TURN_BITS), &next));
+  uint64_t block = note >> 8;
+  bool chained = block == first >> TURN_BITS || block == next || block == places;
+  for (uint64_t i = 0; i < (note & 255) && !chained; i++)
+    if (dsm_sync_block_ours(space, sync, (uint32_t)(block + i)))
+      dsm_sync_block_drop(space, (uint32_t)(block + i));
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
+  for (; next; spares++) DSM_TRY(dsm_sync_block_next(call, sync, next, &next));
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
+  uint32_t block = *place >> DSM__PLACE_BITS;
+  uint64_t first;
+  if (block == 0) {
+    DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_PLACES], &first));
+    block = (uint32_t)first;
+  } else if ((*place & ((1u << DSM__PLACE_BITS) - 1)) + 1 < DSM__PLACES_PER_BLOCK) {
+    ++*place;
+    return DSM_OK;
+  } else {
+    DSM_TRY(dsm_sync_block_next(call, sync, block, &block));
+  }
+  if (block && !dsm_sync_block_ours(call->space, sync, block))
+    return dsm_sync_damaged(call, sync, "places of a queue");
+  *place = block << DSM__PLACE_BITS;
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync) {
+  const dsm_space *space = call->space;
+  dsm_sync_shm *record = sync->record;
+  uint32_t block, count = 1;
+  uint64_t first, head;
+  DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_HEAD], &head));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &first));
+  DSM_TRY(take_spare(call, sync, &block));
+  if (block == 0)
+    DSM_TRY(dsm_sync_blocks_take(call, sync, &record->far_words[DSM__QUEUE_NOTE], &block, &count));
+  for (uint32_t i = 0; i < DSM__PLACES_PER_BLOCK; i++) {
+    uint32_t place = block << DSM__PLACE_BITS | i;
+    dsm_sync_place_shm *at = dsm__queue_place(space, place);
+    /* Its serial goes on with the head, so that a receipt from an earlier use is told. */
+    dsm_sync_set(space, &at->state, head << DSM__PLACE_SERIAL_SHIFT | DSM__PLACE_FREE);
+    dsm_sync_set(space, &at->position, i + 1 < DSM__PLACES_PER_BLOCK ? place + 1 : 0);
+    dsm_sync_set(space, &at->times, 0);
+  }
+  dsm_sync_block_link(space, sync, block, (uint32_t)first);
+  DSM_CRASH_POINT("sync.queue.places");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_PLACES], block);
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
+  dsm_sync_set(space, &record->words[DSM__QUEUE_FREE], block << DSM__PLACE_BITS);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_places_release(dsm_call *call, const dsm_sync *sync, bool *released) {
+  dsm_sync_shm *record = sync->record;
+  *released = false;
+  for (;;) {
+    uint64_t first;
+    uint32_t next = 0;
+    DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &first));
+    if (first) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)first, &next));
+    if (next == 0) return *released ? trim(call, sync) : DSM_OK;
+    dsm_sync_set(call->space, &record->far_words[DSM__QUEUE_NOTE],
+                 dsm_sync_note_make((uint32_t)first, 1));
+    dsm_sync_set(call->space, &record->far_words[DSM__QUEUE_PLACES], next);
+    DSM_CRASH_POINT("sync.queue.released");
+    DSM_TRY(keep(call, sync, (uint32_t)first));
+    *released = true;
+  }
+}

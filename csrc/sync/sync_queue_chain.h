@@ -1,0 +1,100 @@
+/* The parts of a queue in memory: its words, its chain of blocks with items, and the places of what
+ * was taken. For sync_queue*.c.
+ *
+ *   I  the first block has the item at the head, or is the one before it; the last has the latest
+ *      item. `first` and `last` say with each block which 64 positions it is for.
+ *   I  what follows the last block is spare, for the next items: as many blocks as the queue has
+ *      items for, and 8 if it is short, so that one that goes up and down seldom asks for memory.
+ *   I  blocks with places, 55 in each, are a chain of their own. It has one before there is an
+ *      item, so what is put can be taken when no memory is left; the others go once no place is
+ *      in use.
+ */
+#ifndef DSM_SYNC_SYNC_QUEUE_CHAIN_H
+#define DSM_SYNC_SYNC_QUEUE_CHAIN_H
+
+#include "../mem/lock.h"
+#include "sync_block.h"
+#include "sync_queue.h"
+
+#define DSM__QUEUE_HEAD 0  /* words of the record: what takers store */
+#define DSM__QUEUE_TAKEN 1 /* derived: places in use */
+#define DSM__QUEUE_AGAIN 2 /* derived: places whose item is to be delivered again */
+#define DSM__QUEUE_DONE 3
+#define DSM__QUEUE_FREE 4 /* derived: first free place, or 0; its position names the next */
+#define DSM__QUEUE_FIRST 5
+#define DSM__QUEUE_TAIL 0 /* far words: what putters store */
+#define DSM__QUEUE_LAST 1
+#define DSM__QUEUE_NOTE 2        /* what may be in no chain (sync_block.h); 0 without the lock */
+#define DSM__QUEUE_PLACES 3      /* the first block with places, or 0 */
+#define DSM__QUEUE_SPARES 4      /* derived: blocks behind the last one */
+#define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the place to be delivered again first, or 0 */
+
+#define DSM__PLACE_FREE 0u
+#define DSM__PLACE_TAKEN 1u
+#define DSM__PLACE_BACK 2u
+#define DSM__PLACE_SERIAL_SHIFT 24
+
+#define DSM__PLACES_PER_BLOCK                                                                      \
+  (DSM_SYNC_BLOCK_BYTES / (sizeof(dsm_sync_place_shm) + sizeof(dsm_sync_slot_shm)))
+#define DSM__PLACE_BITS 6 /* a place: block | number in it */
+
+static inline bool dsm__queue_acknowledges(const dsm_sync *sync) {
+  return sync->settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
+}
+
+static inline dsm_sync_place_shm *dsm__queue_place(const dsm_space *space, uint32_t place) {
+  uint8_t *block = dsm_sync_block(space, place >> DSM__PLACE_BITS);
+  return (dsm_sync_place_shm *)(void *)block + (place & ((1u << DSM__PLACE_BITS) - 1));
+}
+
+static inline dsm_sync_slot_shm *dsm__queue_place_slot(const dsm_space *space, uint32_t place) {
+  uint8_t *block = dsm_sync_block(space, place >> DSM__PLACE_BITS);
+  return (dsm_sync_slot_shm *)(void *)(block + DSM__PLACES_PER_BLOCK * sizeof(dsm_sync_place_shm)) +
+         (place & ((1u << DSM__PLACE_BITS) - 1));
+}
+
+static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
+                                         const dsm_atomic_u64 *word, uint64_t *value) {
+  bool ok;
+  *value = dsm_sync_get(call->space, word, &ok);
+  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, sync, "word of a queue");
+}
+
+void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
+                           uint64_t position, uint8_t codec, const void *bytes, uint32_t length);
+/* Bytes and codec of a slot if they verify for that queue and position. */
+dsm_status dsm__queue_slot_read(dsm_call *call, const dsm_sync *sync, const dsm_sync_slot_shm *slot,
+                                uint64_t position, dsm_sync_item *out);
+
+/* The slot at the head of a queue that is not empty. */
+dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                            dsm_sync_slot_shm **slot);
+/* The slot for the next item; DSM_STORE_FULL, DSM_TOO_MANY. */
+dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                           dsm_sync_slot_shm **slot);
+/* Goes from the slot of a position to that of the next one. */
+dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,
+                                uint32_t *block, dsm_sync_slot_shm **slot);
+/* After a death: gives back what is in no chain, and counts what is spare. */
+dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync);
+
+/* The place after *place, the first one after 0; 0 after the last. */
+dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place);
+/* A block of places more, all free. */
+dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync);
+/* No place is in use: all blocks of them but one become spare. */
+dsm_status dsm__queue_places_release(dsm_call *call, const dsm_sync *sync, bool *released);
+
+/* An item to be delivered again, and the first one of these; its number of them is the caller's. */
+dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t place);
+dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *place);
+
+/* Taking with acknowledgement, under the lock. */
+dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                           dsm_sync_item *out);
+/* Recomputes the derived words; frees places that the head has not passed. */
+dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync);
+/* Frees all places, whoever has them. */
+dsm_status dsm__queue_free_places(dsm_call *call, const dsm_sync *sync);
+
+#endif

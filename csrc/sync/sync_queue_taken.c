@@ -1,0 +1,284 @@
+/* Queue with acknowledgement: the places of items that were taken. */
+#include <string.h>
+
+#include "../base/crash.h"
+#include "sync_kind.h"
+#include "sync_queue.h"
+#include "sync_queue_chain.h"
+
+#define STATE_MASK 3u
+#define PARTICIPANT_SHIFT 2
+#define INCARNATION_SHIFT 11
+#define INCARNATION_BITS 13
+#define INCARNATION_MASK ((1u << INCARNATION_BITS) - 1)
+#define SERIAL_MASK ((1u << 20) - 1)
+#define TIMES_MAX UINT32_MAX
+
+static uint64_t serial_of(uint64_t state) {
+  return state >> DSM__PLACE_SERIAL_SHIFT & SERIAL_MASK;
+}
+
+/* A free place keeps its serial, and each taking adds one, so that an old receipt is told. */
+static uint64_t taken_state(const dsm_space *space, uint64_t before) {
+  dsm_sync_party self = dsm_sync_party_self(space);
+  return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__PLACE_SERIAL_SHIFT |
+         (uint64_t)(self >> 9 & INCARNATION_MASK) << INCARNATION_SHIFT |
+         (uint64_t)(self & 511) << PARTICIPANT_SHIFT | DSM__PLACE_TAKEN;
+}
+
+static uint64_t with_state(uint64_t before, uint64_t state) {
+  return serial_of(before) << DSM__PLACE_SERIAL_SHIFT | state;
+}
+
+static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64_t difference) {
+  uint64_t value;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[word], &value));
+  dsm_sync_set(call->space, &sync->record->words[word], value + (uint64_t)difference);
+  return DSM_OK;
+}
+
+static dsm_status free_place(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t state) {
+  dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+  uint64_t next;
+  dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_FREE));
+  DSM_CRASH_POINT("sync.queue.freed");
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FREE], &next));
+  dsm_sync_set(call->space, &at->position, next);
+  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], place);
+  return DSM_OK;
+}
+
+/* The list of free places is made anew if some of them went. */
+static dsm_status none_taken(dsm_call *call, const dsm_sync *sync) {
+  bool released;
+  DSM_TRY(dsm__queue_places_release(call, sync, &released));
+  return released ? dsm__queue_count_places(call, sync) : DSM_OK;
+}
+
+dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync) {
+  uint64_t head, state, position, taken = 0, again = 0;
+  uint32_t place = 0;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
+  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], 0);
+  dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN], 0);
+  for (;;) {
+    DSM_TRY(dsm__queue_place_next(call, sync, &place));
+    if (place == 0) break;
+    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
+    if ((state & STATE_MASK) != DSM__PLACE_FREE)
+      DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
+    /* At the head: it was not stored, so the item was not taken. */
+    if ((state & STATE_MASK) == DSM__PLACE_FREE || position == head) {
+      DSM_TRY(free_place(call, sync, place, state));
+      continue;
+    }
+    taken++;
+    if ((state & STATE_MASK) != DSM__PLACE_BACK) continue;
+    DSM_TRY(dsm__queue_again_add(call, sync, place));
+    again++;
+  }
+  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_TAKEN], taken);
+  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_AGAIN], again);
+  return taken ? DSM_OK : none_taken(call, sync);
+}
+
+dsm_status dsm__queue_free_places(dsm_call *call, const dsm_sync *sync) {
+  uint64_t state;
+  uint32_t place = 0;
+  for (;;) {
+    DSM_TRY(dsm__queue_place_next(call, sync, &place));
+    if (place == 0) return dsm__queue_count_places(call, sync);
+    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
+    dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_FREE));
+  }
+}
+
+/* The first free place, which stays in the list until the item is taken. */
+static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
+  uint64_t first;
+  const dsm_atomic_u64 *word = &sync->record->words[DSM__QUEUE_FREE];
+  DSM_TRY(dsm__queue_read(call, sync, word, &first));
+  if (first == 0) {
+    DSM_TRY(dsm__queue_places_add(call, sync));
+    DSM_TRY(dsm__queue_read(call, sync, word, &first));
+  }
+  *place = (uint32_t)first;
+  return dsm_sync_block_ours(call->space, sync, *place >> DSM__PLACE_BITS)
+             ? DSM_OK
+             : dsm_sync_damaged(call, sync, "free place of a queue");
+}
+
+/* A damaged item leaves its place, as it would leave the ring. */
+static dsm_status deliver_again(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
+  uint64_t state, position, times;
+  DSM_TRY(dsm__queue_again_take(call, sync, &out->place));
+  dsm_sync_place_shm *place = dsm__queue_place(call->space, out->place);
+  DSM_TRY(dsm__queue_read(call, sync, &place->state, &state));
+  DSM_TRY(dsm__queue_read(call, sync, &place->position, &position));
+  DSM_TRY(dsm__queue_read(call, sync, &place->times, &times));
+  dsm_status status = dsm__queue_slot_read(
+      call, sync, dsm__queue_place_slot(call->space, out->place), position, out);
+  out->times = (uint32_t)(times < TIMES_MAX ? times + 1 : times);
+  dsm_sync_set(call->space, &place->times, out->times);
+  DSM_CRASH_POINT("sync.queue.again");
+  out->receipt = taken_state(call->space, state);
+  if (status == DSM_OK)
+    dsm_sync_set(call->space, &place->state, out->receipt);
+  else
+    DSM_TRY(free_place(call, sync, out->place, state));
+  DSM_CRASH_POINT("sync.queue.taken.again");
+  if (status != DSM_OK) DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
+  DSM_TRY(add(call, sync, DSM__QUEUE_AGAIN, -1));
+  return status;
+}
+
+static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                                dsm_sync_item *out) {
+  dsm_space *space = call->space;
+  uint64_t state, word, next;
+  dsm_sync_slot_shm *slot;
+  DSM_TRY(next_free(call, sync, &out->place));
+  DSM_TRY(dsm__queue_first(call, sync, head, &slot));
+  dsm_status status = dsm__queue_slot_read(call, sync, slot, head, out);
+  if (status != DSM_OK) {
+    dsm_sync_set(space, &sync->record->words[DSM__QUEUE_HEAD], head + 1);
+    return status;
+  }
+  dsm_sync_place_shm *place = dsm__queue_place(call->space, out->place);
+  dsm_sync_slot_shm *copy = dsm__queue_place_slot(call->space, out->place);
+  DSM_TRY(dsm__queue_read(call, sync, &place->state, &state));
+  DSM_TRY(dsm__queue_read(call, sync, &place->position, &next));
+  DSM_TRY(dsm__queue_read(call, sync, &slot->head, &word));
+  memcpy(copy->bytes, out->bytes, out->length);
+  dsm_store_relaxed_u64(&copy->check, dsm_load_relaxed_u64(&slot->check));
+  dsm_sync_set(space, &copy->head, word);
+  dsm_sync_set(space, &place->position, head);
+  dsm_sync_set(space, &place->times, 1);
+  out->receipt = taken_state(space, state);
+  out->times = 1;
+  DSM_CRASH_POINT("sync.queue.placed");
+  /* Never below what is taken: by it those who reap see that there is something to look at. */
+  DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, 1));
+  dsm_sync_set(space, &place->state, out->receipt);
+  DSM_CRASH_POINT("sync.queue.marked");
+  dsm_sync_set(space, &sync->record->words[DSM__QUEUE_HEAD], head + 1);
+  DSM_CRASH_POINT("sync.queue.taken");
+  dsm_sync_set(space, &sync->record->words[DSM__QUEUE_FREE], next);
+  return DSM_OK;
+}
+
+dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                           dsm_sync_item *out) {
+  uint64_t again;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_AGAIN], &again));
+  dsm_status status = DSM_RETRY;
+  if (again)
+    status = deliver_again(call, sync, out);
+  else if (head != tail)
+    status = deliver_first(call, sync, head, out);
+  out->more = again > 1 || ((head + !again) & DSM_SEAL_VALUE_MASK) != tail;
+  return status;
+}
+
+static dsm_status settle_locked(dsm_call *call, const dsm_sync *sync, uint32_t place,
+                                uint64_t receipt, bool done) {
+  uint64_t state = 0, taken;
+  bool ok = dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS);
+  /* What does not verify may be a block that has gone to other use: it is ours no more either. */
+  if (ok) state = dsm_sync_get(call->space, &dsm__queue_place(call->space, place)->state, &ok);
+  if (!ok || state != receipt)
+    return dsm_fail(call, DSM_NOT_OWNER, "item was delivered again", -1, -1, state, receipt);
+  if (!done) {
+    dsm_sync_set(call->space, &dsm__queue_place(call->space, place)->state,
+                 with_state(state, DSM__PLACE_BACK));
+    DSM_CRASH_POINT("sync.queue.settled");
+    DSM_TRY(dsm__queue_again_add(call, sync, place));
+    return add(call, sync, DSM__QUEUE_AGAIN, 1);
+  }
+  DSM_TRY(free_place(call, sync, place, state));
+  DSM_CRASH_POINT("sync.queue.settled");
+  DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
+  return taken ? DSM_OK : none_taken(call, sync);
+}
+
+static dsm_status settle(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t receipt,
+                         bool done) {
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = settle_locked(call, sync, place, receipt, done);
+  dsm_lock_drop(&sync->record->lock);
+  if (status != DSM_OK) return status;
+  if (done)
+    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* who waits for the end of all items */
+  else
+    dsm_sync_wake(sync, 0, 1);
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
+                                      uint64_t receipt) {
+  return settle(call, sync, place, receipt, true);
+}
+
+dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
+                                    uint64_t receipt) {
+  return settle(call, sync, place, receipt, false);
+}
+
+static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {
+  return (state & STATE_MASK) == DSM__PLACE_TAKEN &&
+         (state >> PARTICIPANT_SHIFT & 511) == participant + 1 &&
+         dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
+}
+
+/* Looks without the lock, which its holder may keep for long. The places of the dead do not change,
+ * and no block of places goes while one is in use; what cannot be read is looked at with the lock.
+ */
+static bool may_have(dsm_call *call, const dsm_sync *sync, uint32_t participant,
+                     uint32_t incarnation) {
+  uint64_t state;
+  uint32_t place = 0;
+  for (;;) {
+    if (dsm__queue_place_next(call, sync, &place) != DSM_OK) return true;
+    if (place == 0) return false;
+    const dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    if (dsm__queue_read(call, sync, &at->state, &state) != DSM_OK) return true;
+    if (is_dead(state, participant, incarnation)) return true;
+  }
+}
+
+static dsm_status reap_locked(dsm_call *call, const dsm_sync *sync, uint32_t participant,
+                              uint32_t incarnation, bool *changed) {
+  uint64_t state;
+  uint32_t place = 0;
+  for (;;) {
+    DSM_TRY(dsm__queue_place_next(call, sync, &place));
+    if (place == 0) break;
+    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
+    if (!is_dead(state, participant, incarnation)) continue;
+    dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_BACK));
+    DSM_CRASH_POINT("sync.queue.reaped");
+    *changed = true;
+  }
+  return *changed ? dsm__queue_count_places(call, sync) : DSM_OK;
+}
+
+dsm_status dsm__sync_queue_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
+                                uint32_t incarnation, bool killed, bool *changed) {
+  (void)killed;
+  uint64_t taken = 0;
+  if (dsm__queue_acknowledges(sync))
+    DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
+  if (dsm_load_relaxed_u32(&sync->record->lock.owner) != participant + 1 &&
+      (taken == 0 || !may_have(call, sync, participant, incarnation)))
+    return DSM_OK;
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = dsm__queue_acknowledges(sync)
+                          ? reap_locked(call, sync, participant, incarnation, changed)
+                          : DSM_OK;
+  dsm_lock_drop(&sync->record->lock);
+  return status;
+}

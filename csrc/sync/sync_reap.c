@@ -1,0 +1,49 @@
+/* Taking from the dead what they held by name. */
+#include "../base/crash.h"
+#include "sync.h"
+#include "sync_kind.h"
+
+dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
+                         uint32_t incarnation, bool killed) {
+  bool changed = false;
+  DSM_TRY(dsm_sync_kind_reap(call, sync, participant, incarnation, killed, &changed));
+  if (!changed) return DSM_OK;
+  DSM_CRASH_POINT("sync.reaped");
+  dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
+  dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t incarnation,
+                             bool killed) {
+  uint32_t count;
+  dsm_status worst = DSM_OK;
+  DSM_TRY(dsm_sync_count(call, &count));
+  for (uint32_t index = 0; index < count; index++) {
+    dsm_sync sync;
+    if (dsm_sync_at(call, index, &sync) != DSM_OK) continue; /* its users are told when they come */
+    if (dsm_sync_reap(call, &sync, participant, incarnation, killed) == DSM_LOCK_TIMEOUT)
+      worst = DSM_LOCK_TIMEOUT;
+    /* The dead may have been about to wake others, or have been woken in their place. */
+    dsm_sync_wake(&sync, 0, DSM_SYNC_EVERYONE);
+    dsm_sync_wake(&sync, 1, DSM_SYNC_EVERYONE);
+  }
+  return worst;
+}
+
+dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
+  dsm_space *space = call->space;
+  uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
+  for (uint32_t i = 0; i < high && i < DSM_PARTICIPANTS_MAX; i++) {
+    const dsm_participant_shm *slot = dsm_space_participant(space, i);
+    /* In this order: identity is stored before incarnation, and that before the kind. */
+    uint32_t kind = dsm_load_acquire_u32(&slot->kind);
+    uint32_t incarnation = dsm_load_acquire_u32(&slot->incarnation);
+    dsm_os_process process = {.pid = dsm_load_relaxed_u32(&slot->pid),
+                              .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+    if (kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_DEAD) continue;
+    if (dsm_os_process_alive(&process)) incarnation--;
+    DSM_TRY(dsm_sync_reap(call, sync, i, incarnation, true));
+  }
+  return DSM_OK;
+}

@@ -1,0 +1,168 @@
+/* Records: whether they hold, how many there are, who has them open. */
+#include "sync_record.h"
+
+#include <string.h>
+
+#include "../base/crash.h"
+#include "../base/hash.h"
+#include "../mem/room.h"
+#include "sync_barrier.h"
+#include "sync_names.h"
+#include "sync_queue_chain.h"
+#include "sync_semaphore.h"
+
+#define CHECK_SEED 0x53594E43ull
+#define CHECKED_BYTES (offsetof(dsm_sync_shm, lock) - offsetof(dsm_sync_shm, kind))
+#define BACKED_BYTES 16384ull /* of records, at once */
+#define OPENER_BITS 44
+
+uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index) {
+  return dsm_hash64(&record->kind, CHECKED_BYTES, CHECK_SEED + index);
+}
+
+bool dsm__sync_record_holds(const dsm_space *space, uint32_t index) {
+  const dsm_sync_shm *record = dsm_space_sync(space, index);
+  uint64_t heap = space->layout.sync_heap_bytes;
+  return record->check == dsm__sync_record_check(record, index) && record->kind >= DSM_SYNC_LOCK &&
+         record->kind <= DSM_SYNC_SEAT && record->name_bytes <= DSM_SYNC_NAME_BYTES &&
+         record->heap_offset <= heap && record->heap_bytes <= heap - record->heap_offset;
+}
+
+void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out) {
+  dsm_sync_shm *record = dsm_space_sync(space, index);
+  *out = (dsm_sync){.record = record,
+                    .heap = space->control.base + space->layout.sync_heap + record->heap_offset,
+                    .index = index,
+                    .kind = record->kind};
+  memcpy(out->settings, record->settings, sizeof out->settings);
+}
+
+dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
+  dsm_status status = dsm_room_take(call, &call->space->control, offset, bytes);
+  return status == DSM_STORE_FULL
+             ? dsm_fail(call, status, "no room for an object of synchronisation", -1, -1, bytes, 0)
+             : status;
+}
+
+/* Memory for a record, if it is the first to reach into its 16 KiB. */
+dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
+  uint64_t end = (index + 1ull) * sizeof(dsm_sync_shm) - 1, before = end - sizeof(dsm_sync_shm);
+  if (index && end / BACKED_BYTES == before / BACKED_BYTES) return DSM_OK;
+  return dsm__sync_back(call, call->space->layout.syncs + end / BACKED_BYTES * BACKED_BYTES,
+                        BACKED_BYTES);
+}
+
+/* Records are never removed, and each has its check as the last of what makes it whole. */
+static dsm_status count_anew(dsm_call *call, uint64_t damaged, uint32_t *count) {
+  const dsm_space *space = call->space;
+  dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
+  for (*count = 0; *count < DSM_SYNCS_MAX; ++*count) {
+    DSM_TRY(dsm__sync_back_record(call, *count));
+    if (!dsm__sync_record_holds(space, *count)) break;
+  }
+  uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
+  dsm_cas_acq_rel_u64(word, &damaged, dsm_seal(*count, salt));
+  DSM_CRASH_POINT("sync.counted");
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_count(dsm_call *call, uint32_t *count) {
+  bool ok;
+  dsm_atomic_u64 *word = &dsm_space_control(call->space)->sync_count;
+  uint64_t raw = dsm_load_acquire_u64(word);
+  uint64_t value = dsm_unseal(raw, dsm_space_locator(call->space, DSM_CONTROL_SEGMENT, word), &ok);
+  if (DSM_UNLIKELY(!ok || value > DSM_SYNCS_MAX)) return count_anew(call, raw, count);
+  *count = (uint32_t)value;
+  return DSM_OK;
+}
+
+/* Looks twice: it may be whole, with its new name, before the note is gone. */
+dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
+  uint32_t count;
+  bool ok;
+  const dsm_space *space = call->space;
+  DSM_TRY(dsm_sync_count(call, &count));
+  if (index >= count)
+    return dsm_fail(call, DSM_CORRUPT, "number of a synchronisation record", -1, -1, index, count);
+  if (!dsm__sync_record_holds(space, index)) {
+    if (dsm_sync_get(space, &dsm_space_control(space)->sync_naming, &ok) == index + 1)
+      return dsm_fail(call, DSM_NOT_FOUND, "record is being named", -1, -1, index, 0);
+    if (!dsm__sync_record_holds(space, index))
+      return dsm_fail(call, DSM_CORRUPT, "synchronisation record does not verify", -1, -1, index,
+                      0);
+  }
+  dsm__sync_point(space, index, out);
+  return DSM_OK;
+}
+
+/* ---- who has it open */
+
+/* What cannot be read counts as open to everybody. */
+static void open_bit(const dsm_space *space, uint32_t index, uint32_t participant, bool set) {
+  dsm_atomic_u64 *word = &dsm_space_sync(space, index)->openers[participant / OPENER_BITS];
+  uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
+  uint64_t raw = dsm_load_relaxed_u64(word), bit = 1ull << participant % OPENER_BITS, wanted;
+  do {
+    bool ok;
+    uint64_t value = dsm_unseal(raw, salt, &ok);
+    if (!ok) value = DSM_SEAL_VALUE_MASK;
+    if (ok && !!(value & bit) == set) return;
+    wanted = dsm_seal(set ? value | bit : value & ~bit, salt);
+  } while (!dsm_cas_acq_rel_u64(word, &raw, wanted));
+}
+
+bool dsm__sync_is_open(const dsm_space *space, uint32_t index) {
+  const dsm_sync_shm *record = dsm_space_sync(space, index);
+  for (uint32_t i = 0; i < DSM_SYNC_OPENERS; i++) {
+    bool ok;
+    if (dsm_sync_get(space, &record->openers[i], &ok) || !ok) return true;
+  }
+  return false;
+}
+
+void dsm_sync_hold(const dsm_space *space, uint32_t index) {
+  if (space->participant != DSM_NOBODY) open_bit(space, index, space->participant, true);
+}
+
+void dsm_sync_close(const dsm_space *space, uint32_t index) {
+  if (space->participant != DSM_NOBODY) open_bit(space, index, space->participant, false);
+}
+
+void dsm_sync_close_all(dsm_call *call, uint32_t participant) {
+  uint32_t count;
+  if (dsm_sync_count(call, &count) != DSM_OK) return;
+  for (uint32_t i = 0; i < count; i++) open_bit(call->space, i, participant, false);
+}
+
+/* ---- what it holds */
+
+static bool holds(const dsm_space *space, const dsm_atomic_u64 *word, uint64_t value) {
+  bool ok;
+  return dsm_sync_get(space, word, &ok) == value && ok;
+}
+
+bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
+  const dsm_atomic_u64 *words = sync->record->words;
+  bool ok;
+  switch (sync->kind) {
+  case DSM_SYNC_LOCK: /* held, or its owner died */
+  case DSM_SYNC_COUNTER:
+    return dsm_load_acquire_u64(&words[0]) != 0;
+  case DSM_SYNC_SEMAPHORE: /* permits are there to be found, unless it is as a new one is */
+    return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !holds(space, &words[0], 1) ||
+           !holds(space, &words[1], 1);
+  case DSM_SYNC_BARRIER:
+    return dsm_sync_get(space, &words[0], &ok) & DSM_SYNC_BARRIER_BROKEN || !ok;
+  case DSM_SYNC_EVENT:
+    return dsm_sync_get(space, &words[0], &ok) & 1 || !ok;
+  case DSM_SYNC_CONDITION:
+    return false;
+  case DSM_SYNC_QUEUE: {
+    uint64_t head = dsm_sync_get(space, &words[DSM__QUEUE_HEAD], &ok);
+    return !ok || !holds(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
+           !holds(space, &words[DSM__QUEUE_TAKEN], 0);
+  }
+  default:
+    return true;
+  }
+}

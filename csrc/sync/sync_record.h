@@ -1,0 +1,19 @@
+/* Records of synchronisation as such; for sync_names.c, which gives them names. */
+#ifndef DSM_SYNC_SYNC_RECORD_H
+#define DSM_SYNC_SYNC_RECORD_H
+
+#include "sync.h"
+
+uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index);
+bool dsm__sync_record_holds(const dsm_space *space, uint32_t index);
+/* Where it lies, and what bounds every access to it. */
+void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out);
+/* Whether any participant has it open. */
+bool dsm__sync_is_open(const dsm_space *space, uint32_t index);
+/* Whether it holds something that others will look for, though nobody has it open. */
+bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync);
+/* Memory for a record, and for its share of the heap. */
+dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index);
+dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes);
+
+#endif

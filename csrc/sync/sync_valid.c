@@ -1,0 +1,115 @@
+/* Verifying a record, kind by kind. */
+#include "sync_valid.h"
+
+#include "sync_condition.h"
+#include "sync_kind.h"
+#include "sync_queue_chain.h"
+
+#define SEMAPHORE_COUNT_MASK ((1ull << 24) - 1)
+#define ITEMS_AT_ONCE 4096u /* with the lock: some hundred microseconds … */
+#define OTHERS_TURN_US 50u  /* … and then those who wait for it */
+
+/* How many words of a record are sealed, and how many words its heap begins with. */
+static const struct {
+  uint32_t words, far_words, heap_words;
+} sealed[DSM_SYNC_SEAT + 1] = {
+    [DSM_SYNC_SEMAPHORE] = {2, 0, DSM_PARTICIPANTS_MAX},
+    [DSM_SYNC_BARRIER] = {2, 0, DSM_PARTICIPANTS_MAX},
+    [DSM_SYNC_EVENT] = {1, 0, 0},
+    [DSM_SYNC_CONDITION] = {1, 0, DSM_SYNC_WAITERS_MAX},
+    [DSM_SYNC_QUEUE] = {6, 6, 0},
+    [DSM_SYNC_SEAT] = {0, 1, 0},
+};
+
+static dsm_status verify(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *words,
+                         uint32_t count, const char *what) {
+  bool ok = true;
+  for (uint32_t i = 0; i < count && ok; i++) dsm_sync_get(call->space, &words[i], &ok);
+  return ok ? DSM_OK : dsm_sync_damaged(call, sync, what);
+}
+
+static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
+  bool ok;
+  const dsm_atomic_u64 *cells = (const dsm_atomic_u64 *)(void *)sync->heap;
+  uint64_t total = dsm_sync_get(call->space, &sync->record->words[0], &ok), held = 0;
+  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
+    held += dsm_sync_get(call->space, &cells[i], &ok) & SEMAPHORE_COUNT_MASK;
+  uint64_t available = dsm_sync_get(call->space, &sync->record->words[1], &ok);
+  return held + available == total ? DSM_OK : dsm_sync_damaged(call, sync, "permits do not add up");
+}
+
+static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
+  uint32_t place = 0;
+  for (;;) {
+    DSM_TRY(dsm__queue_place_next(call, sync, &place));
+    if (place == 0) return DSM_OK;
+    const dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(verify(call, sync, &at->state, 1, "place of a queue"));
+    DSM_TRY(verify(call, sync, &at->position, 1, "place of a queue"));
+    DSM_TRY(verify(call, sync, &at->times, 1, "place of a queue"));
+  }
+}
+
+/* Where the look through a queue's items is: the block of the one before `next`. */
+typedef struct progress {
+  uint64_t next, end;
+  uint32_t block;
+  bool begun;
+} progress;
+
+/* DSM_RETRY if there are more: others go on with the queue in between. */
+static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at) {
+  uint64_t head, tail, maxsize = sync->settings[DSM_SYNC_QUEUE_MAXSIZE];
+  dsm_sync_item item;
+  dsm_sync_slot_shm *slot;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
+  uint64_t items = (tail - head) & DSM_SEAL_VALUE_MASK;
+  if (maxsize && items > maxsize) return dsm_sync_damaged(call, sync, "ends of a queue");
+  if (!at->begun) *at = (progress){.next = head, .end = tail, .begun = true};
+  /* While the item before the next one waits, its block is where it was. */
+  if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= items) {
+    at->next = head;
+    at->block = 0;
+  }
+  uint64_t left = (at->end - at->next) & DSM_SEAL_VALUE_MASK;
+  if (left > DSM_SEAL_VALUE_MASK / 2) left = 0; /* they were all taken meanwhile */
+  for (uint64_t i = 0; i < left; i++) {
+    if (i == ITEMS_AT_ONCE) return DSM_RETRY;
+    DSM_TRY(dsm__queue_following(call, sync, at->next, &at->block, &slot));
+    DSM_TRY(dsm__queue_slot_read(call, sync, slot, at->next, &item));
+    at->next = (at->next + 1) & DSM_SEAL_VALUE_MASK;
+  }
+  return dsm__queue_acknowledges(sync) ? places_hold(call, sync) : DSM_OK;
+}
+
+static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {
+  const dsm_sync_shm *record = sync->record;
+  uint32_t heap_words = sealed[sync->kind].heap_words;
+  DSM_TRY(verify(call, sync, record->words, sealed[sync->kind].words, "word of the record"));
+  DSM_TRY(verify(call, sync, record->far_words, sealed[sync->kind].far_words,
+                 "far word of the record"));
+  if (heap_words)
+    DSM_TRY(verify(call, sync, (const dsm_atomic_u64 *)(void *)sync->heap, heap_words,
+                   "what a process has of it"));
+  if (sync->kind == DSM_SYNC_SEMAPHORE) return permits_add_up(call, sync);
+  return sync->kind == DSM_SYNC_QUEUE ? items_hold(call, sync, at) : DSM_OK;
+}
+
+dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync) {
+  progress at = {0};
+  for (;;) {
+    DSM_TRY(dsm_sync_take(call, sync));
+    dsm_status status = verify_locked(call, sync, &at);
+    dsm_lock_drop(&sync->record->lock);
+    if (status != DSM_RETRY) return status;
+    dsm_os_pause(OTHERS_TURN_US);
+  }
+}
+
+dsm_status dsm_sync_make_whole(dsm_call *call, const dsm_sync *sync) {
+  DSM_TRY(dsm_sync_take(call, sync));
+  dsm_status status = dsm_sync_kind_repair(call, sync);
+  dsm_lock_drop(&sync->record->lock);
+  return status == DSM_OK ? dsm_sync_valid(call, sync) : status;
+}

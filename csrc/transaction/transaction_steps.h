@@ -1,0 +1,37 @@
+/* The steps of a commit, for transaction.c alone. Each needs the locks of all stripes. */
+#ifndef DSM_TRANSACTION_TRANSACTION_STEPS_H
+#define DSM_TRANSACTION_TRANSACTION_STEPS_H
+
+#include "transaction.h"
+
+typedef struct dsm_commit {
+  dsm_call *call;
+  dsm_access **accesses;
+  uint32_t count;
+  uint32_t pending_count;
+  dsm_commit_slot slot;
+  dsm_access *culprit;
+} dsm_commit;
+
+/* The accesses of one stripe: the first of them, and how many. */
+static inline uint32_t dsm_commit_members(const dsm_commit *self, uint32_t first) {
+  return self->accesses[first]->group.members;
+}
+
+static inline dsm_pending_extent_shm *
+dsm_commit_pending_extent(const dsm_commit *self, const dsm_access *access, uint32_t replica) {
+  return dsm_space_pending_extents(self->call->space, self->slot.record) + access->first_pending +
+         replica;
+}
+
+/* Slots, extents, objects; on failure everything taken is given back. transaction_prepare.c */
+dsm_status dsm_commit_prepare(dsm_commit *self);
+/* Finds the access at every replica, around the slots that earlier ones of its stripe will take. */
+dsm_status dsm_commit_find(dsm_commit *self, uint32_t first, uint32_t at);
+/* Gives back what all pending extents contain; false if some could not be. transaction_prepare.c */
+bool dsm_commit_give_back(dsm_commit *self);
+
+/* Lists, arms, decides, carries out. transaction_publish.c */
+dsm_status dsm_commit_publish(dsm_commit *self);
+
+#endif

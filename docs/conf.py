@@ -1,0 +1,78 @@
+"""How `make docs` builds the pages of this folder: Markdown, and the docstrings of the package."""
+
+import inspect
+import re
+
+import dsm_native
+from dsm_native.objects.region import DirectRegion
+
+project = "dsm_native"
+author = "the dsm_native authors"
+version = release = dsm_native.__version__
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
+html_theme = "furo"
+html_title = f"dsm_native {version}"
+html_copy_source = html_show_sourcelink = html_show_copyright = False
+myst_heading_anchors = 3
+# Docstrings put names into single backticks: a link to what is documented, else code.
+default_role = "py:obj"
+autodoc_typehints = "none"
+autodoc_member_order = "bysource"
+PARAMETERS_LISTED_MIN = 3
+
+# Each kind of region has these methods of its own; they are told once, as those of Region.
+for method in ("add", "delete", "get", "get_many", "get_versioned", "put", "put_many", "view"):
+    setattr(dsm_native.Region, method, getattr(DirectRegion, method))
+
+
+def setup(app):
+    """Docstrings are written to be read as they are, by `help()`; here they get their marks."""
+    app.connect("autodoc-process-docstring", mark)
+    app.connect("autodoc-process-signature", shorten)
+
+
+def mark(app, what, name, thing, options, lines):
+    """Indented paragraphs are code, errors are links, and parameters stand out."""
+    known = parameters(thing)
+    paragraphs = "\n".join(lines).split("\n\n")
+    for place, text in enumerate(paragraphs):
+        if text.startswith("    "):
+            after_code = place and paragraphs[place - 1].startswith(("::", "    "))
+            paragraphs[place] = text if after_code else f"::\n\n{text}"
+        elif not text.startswith("="):
+            text = re.sub(r"(?<![`\w.])([A-Z]\w+Error)\b(?![`(])", r"`\1`", text)
+            paragraphs[place] = told(text, known)
+    lines[:] = "\n\n".join(paragraphs).split("\n")
+
+
+def parameters(thing):
+    try:
+        return set(inspect.signature(thing).parameters)
+    except (TypeError, ValueError):  # compiled, or no function
+        return set()
+
+
+def told(text, known):
+    """A paragraph in which `name: what it is` begins a sentence, as a list if there are many."""
+    start = re.compile(r"(?:^|(?<=[.;)] )|(?<=\.\n))(\w+(?:,\s\w+)*):\s")
+    starts = [one for one in start.finditer(text) if set(re.findall(r"\w+", one[1])) <= known]
+    if len(starts) < PARAMETERS_LISTED_MIN:
+        return text
+    ends = [one.start() for one in starts[1:]] + [len(text)]
+    items = [
+        f"* **{' '.join(one[1].split())}**: {' '.join(text[one.end() : end].split())}"
+        for one, end in zip(starts, ends, strict=True)
+    ]
+    return "\n\n".join([text[: starts[0].start()].rstrip(), "\n".join(items)])
+
+
+def shorten(app, what, name, thing, options, signature, returned):
+    """Signatures as callers see them: without `self`, C types and what is the package's own."""
+    if signature is None:
+        return None
+    if signature.startswith("(handle"):  # made by the package: see Cluster
+        return "", None
+    signature = re.sub(r"^\(self(?:, )?", "(", signature)
+    signature = re.sub(r"\b(?:bool|int|uint32_t|double|object) (?=\w)", "", signature)
+    signature = re.sub(r", _\w+=[^,)]*", "", signature)
+    return re.sub(r"=<object[^>]*>", "=…", signature), returned

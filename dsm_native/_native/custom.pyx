@@ -1,0 +1,273 @@
+# Protocols that are written in Python, for members of agreed regions (csrc/agreement/member.h).
+#
+# A driver of their own calls them, with the GIL, as the simulator does: `step` for each message,
+# `tick` now and then. What a protocol is to have decided comes as a message "propose" of a client,
+# again and again until it is; what it applies is decided. Messages travel as pickles.
+from dsm_native._native.core cimport (
+    DSM_NOT_FOUND, DSM_OK, DSM_USAGE, dsm_status, uint8_t, uint32_t, uint64_t,
+)
+from dsm_native._native.handle cimport Handle
+from libc.stddef cimport size_t
+from libc.string cimport memcpy
+
+import os
+import pickle
+from importlib import import_module
+
+from dsm_native.exceptions import ClosedError
+
+cdef extern from "agreement/member.h" nogil:
+    enum:
+        DSM_LETTER_BYTES
+    size_t DSM_LETTER_HEAD_BYTES
+    ctypedef struct dsm_letter:
+        uint32_t bytes
+        uint8_t body[4000]
+    ctypedef struct dsm_cut:
+        uint64_t upto
+        uint8_t seat
+    ctypedef struct dsm_member_group "dsm_group":
+        uint32_t region
+        uint8_t seat_count
+    ctypedef struct dsm_member:
+        void *state
+        unsigned seat
+        uint64_t wake_us
+        dsm_member_group group
+    ctypedef struct dsm_protocol:
+        const char *name
+        int (*describe)(const dsm_letter *letter, char *text, size_t room) noexcept
+        dsm_status (*open)(dsm_member *member, uint64_t now_us) noexcept
+        void (*close)(dsm_member *member) noexcept
+        void (*receive)(dsm_member *member, const dsm_letter *letter, uint64_t now_us) noexcept
+        void (*tick)(dsm_member *member, uint64_t now_us) noexcept
+        void (*propose)(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept
+        void (*read)(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept
+        void (*died)(dsm_member *member, unsigned seat, uint64_t now_us) noexcept
+    void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
+                         uint32_t bytes) noexcept
+    void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes,
+                         uint32_t length) noexcept
+    dsm_status dsm_member_kept(dsm_member *member, uint32_t number, void *bytes, uint32_t room,
+                               uint32_t *length) noexcept
+    void dsm_member_decide(dsm_member *member, dsm_cut cut) noexcept
+    void dsm_member_publish(dsm_member *member) noexcept
+    bint dsm_member_has_kept(const dsm_member *member) noexcept
+    void dsm_member_fall_silent(dsm_member *member) noexcept
+    void dsm_member_answer(dsm_member *member, uint64_t upto) noexcept
+    cdef struct dsm_cluster_custom "dsm_cluster":
+        const dsm_protocol *custom
+
+cdef extern from "node/cluster_state.h" nogil:
+    pass
+
+cdef enum:
+    KEPT_BYTES = 1 << 16
+    TICK_US = 10000
+
+cdef object find_factory = None  # (region's number) -> how its protocol is made
+cdef object Message = None  # of dsm_native.testing, once a protocol needs it
+cdef int CLIENT = -1
+cdef dict speakers = {}  # what the members' states point to
+
+
+cdef class Speaker:
+    """A member's protocol, and the numbers under which its durable keys are kept."""
+
+    cdef dsm_member *member
+    cdef object protocol
+    cdef dict numbers
+
+    cdef int begin(self, uint64_t now) except -1:
+        cdef bytearray room = bytearray(KEPT_BYTES)
+        cdef unsigned char[::1] window = room
+        cdef uint32_t length = 0, number = 0
+        cdef dsm_status status
+        durable = {}
+        self.numbers = {}
+        while True:
+            with nogil:
+                status = dsm_member_kept(self.member, number, &window[0], KEPT_BYTES, &length)
+            if status == DSM_NOT_FOUND and (number or not dsm_member_has_kept(self.member)):
+                break
+            if status != DSM_OK:
+                raise RuntimeError("what this member had kept is lost")
+            key, value = pickle.loads(room[:length])
+            self.numbers[key] = number
+            if value is not None:
+                durable[key] = value
+            number += 1
+        make = find_factory(self.member.group.region)
+        seed = int.from_bytes(os.urandom(7), "little")
+        self.protocol = make(self.member.seat, durable, seed, now)
+        return 0
+
+    cdef int keep(self, key, value) except -1:
+        cdef bytes data = pickle.dumps((key, value))
+        cdef const unsigned char *start = data
+        cdef uint32_t length = <uint32_t>len(data)
+        cdef uint32_t number = self.numbers.setdefault(key, len(self.numbers))
+        if length > KEPT_BYTES:
+            raise ValueError(f"{key!r}: a durable write takes at most {KEPT_BYTES:,} bytes")
+        with nogil:
+            dsm_member_keep(self.member, number, start, length)
+        return 0
+
+    cdef int send(self, message, list own) except -1:
+        cdef bytes data
+        cdef const unsigned char *start
+        cdef uint32_t length
+        cdef unsigned target
+        if message.target == self.member.seat:
+            own.append(message)
+            return 0
+        if message.target == CLIENT:
+            return 0  # a client looks at the region
+        data = pickle.dumps((message.source, message.kind, message.body))
+        start, length, target = data, <uint32_t>len(data), message.target
+        if length > DSM_LETTER_BYTES:
+            raise ValueError(f"{message!r} takes {length:,} bytes, more than {DSM_LETTER_BYTES:,}")
+        with nogil:
+            dsm_member_send(self.member, target, 0, start, length)
+        return 0
+
+    cdef int decide(self, item) except -1:
+        cdef dsm_cut cut
+        what, seat, upto = item
+        if what == "requests":
+            cut.seat, cut.upto = seat, upto
+            with nogil:
+                dsm_member_decide(self.member, cut)
+                dsm_member_publish(self.member)
+        elif seat == self.member.seat:
+            dsm_member_answer(self.member, upto)
+        return 0
+
+    cdef int carry_out(self, outputs, uint64_t now) except -1:
+        cdef list own = []
+        while True:
+            for message in outputs.send_now:
+                self.send(message, own)
+            for key, value in outputs.persist:
+                self.keep(key, value)
+            for message in outputs.send_after_persist:
+                self.send(message, own)
+            for item in outputs.apply:
+                self.decide(item)
+            if not own:
+                return 0
+            outputs = self.protocol.step(own.pop(0), now)
+
+    cdef int tell(self, str kind, body, uint64_t now) except -1:
+        message = Message(CLIENT, self.member.seat, kind, body)
+        return self.carry_out(self.protocol.step(message, now), now)
+
+
+cdef void end(dsm_member *member) noexcept:
+    # What a user's code raises concerns its member alone, which is silent from here on.
+    import sys
+    import traceback
+    print(f"the protocol of the member at seat {member.seat} of region {member.group.region} "
+          f"raised, and says nothing any more:", file=sys.stderr)
+    traceback.print_exc()
+    custom_close(member)
+    dsm_member_fall_silent(member)
+
+
+cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with gil:
+    global Message
+    cdef Speaker self = Speaker()
+    self.member = member
+    try:
+        Message = import_module("dsm_native.testing.protocol").Message
+        self.begin(now_us)
+        hold(member, self)
+        member.wake_us = now_us
+        return DSM_OK
+    except ClosedError:  # the cluster ends
+        return DSM_USAGE
+    except BaseException:
+        end(member)
+        return DSM_USAGE
+
+
+cdef void hold(dsm_member *member, Speaker self) noexcept:
+    speakers[<size_t>member] = self
+    member.state = <void *>self
+
+
+cdef void custom_close(dsm_member *member) noexcept with gil:
+    member.state = NULL
+    speakers.pop(<size_t>member, None)
+
+
+cdef void custom_receive(dsm_member *member, const dsm_letter *letter,
+                         uint64_t now_us) noexcept with gil:
+    cdef Speaker self = <Speaker>member.state
+    try:
+        source, kind, body = pickle.loads(
+            letter.body[:letter.bytes - <uint32_t>DSM_LETTER_HEAD_BYTES])
+        self.carry_out(self.protocol.step(Message(source, member.seat, kind, body), now_us), now_us)
+    except BaseException:
+        end(member)
+
+
+cdef void custom_tick(dsm_member *member, uint64_t now_us) noexcept with gil:
+    cdef Speaker self = <Speaker>member.state
+    member.wake_us = now_us + TICK_US
+    try:
+        self.carry_out(self.protocol.tick(now_us), now_us)
+    except BaseException:
+        end(member)
+
+
+cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept with gil:
+    cdef Speaker self = <Speaker>member.state
+    try:
+        self.tell("propose", ("requests", cut.seat, cut.upto), now_us)
+    except BaseException:
+        end(member)
+
+
+cdef void custom_read(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept with gil:
+    # All that was decided before is known here once this is.
+    cdef Speaker self = <Speaker>member.state
+    try:
+        self.tell("propose", ("read", member.seat, upto), now_us)
+    except BaseException:
+        end(member)
+
+
+cdef void custom_died(dsm_member *member, unsigned seat, uint64_t now_us) noexcept nogil:
+    pass
+
+
+cdef int describe(const dsm_letter *letter, char *text, size_t room) noexcept with gil:
+    try:
+        _, kind, body = pickle.loads(
+            letter.body[:letter.bytes - <uint32_t>DSM_LETTER_HEAD_BYTES])
+        said = f"{kind} {body!r}".expandtabs().encode()[:room]
+    except BaseException:
+        said = b"?"
+    memcpy(text, <const char *>said, len(said))
+    return <int>len(said)
+
+
+cdef dsm_protocol protocol
+protocol.name = "custom"
+protocol.describe = describe
+protocol.open = custom_open
+protocol.close = custom_close
+protocol.receive = custom_receive
+protocol.tick = custom_tick
+protocol.propose = custom_propose
+protocol.read = custom_read
+protocol.died = custom_died
+
+
+def drive_custom(Handle handle, find):
+    """From now on this node drives protocols in Python. find(region's number) gives what makes a
+    protocol, as the simulator's `Factory`."""
+    global find_factory
+    find_factory = find
+    (<dsm_cluster_custom *>handle.cluster).custom = &protocol

@@ -1,0 +1,114 @@
+"""dtypes as text, for what is stored beside the elements of an array: a Python literal.
+
+That of .npy files where it can tell all; a dict for structures whose fields overlap, lie in another
+order than their names, or are aligned; a name for what `ml_dtypes` registers. Whatever comes back
+otherwise than it went has no text.
+"""
+
+from __future__ import annotations
+
+import ast
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import numpy as np
+
+REGISTERED = "ml_dtypes"  # the only module that is imported because a text names it
+TEXT_BYTES_MAX = 65535
+NUMPY_KINDS = 24  # numbers of numpy's own element types
+
+
+def text_of(dtype: np.dtype[Any]) -> str | None:
+    """What `dtype_of` makes the same dtype of; None if there is no such text."""
+    if dtype.hasobject or _has_metadata(dtype):
+        return None
+    if dtype.names is None and 0 <= dtype.num < NUMPY_KINDS and dtype.type.__name__ != "record":
+        return repr(dtype.str)  # most, and their own text tells all
+    for description in (_as_numpy, _as_layout):
+        try:
+            text = repr(description(dtype))
+            if len(text.encode()) <= TEXT_BYTES_MAX and _same(dtype_of(text), dtype):
+                return text
+        except ValueError:
+            continue
+    return None
+
+
+def dtype_of(text: str) -> np.dtype[Any]:
+    """The dtype again. ValueError if that is none, ImportError without the module that has it."""
+    try:
+        found = _made(ast.literal_eval(text))
+        if found.hasobject:  # its elements would be addresses
+            raise ValueError(f"{text!r} stands for Python objects")
+        return found
+    except (SyntaxError, TypeError, AttributeError, LookupError) as error:
+        raise ValueError(f"{text!r} is no dtype: {error}") from None
+
+
+def key_of(dtype: np.dtype[Any]) -> Any:
+    """What its text depends on; None if that is more than can be compared fast.
+
+    The fields of a structure can be renamed in place, so it is not known by its identity.
+    """
+    fields = (dtype.fields or {}).values()
+    if dtype.metadata or any(
+        field[0].names or field[0].subdtype or field[0].metadata for field in fields
+    ):
+        return None
+    return dtype.type, dtype.names, tuple(fields), dtype.itemsize, dtype.isalignedstruct
+
+
+def _has_metadata(dtype: np.dtype[Any]) -> bool:
+    fields = (dtype.fields or {}).values()
+    return bool(dtype.metadata) or any(_has_metadata(field[0].base) for field in fields)
+
+
+def _as_numpy(dtype: np.dtype[Any]) -> Any:
+    if dtype.isbuiltin == 2 and dtype.type.__module__ == REGISTERED:
+        return f"{REGISTERED}.{dtype.type.__name__}"
+    return dtype.str if dtype.names is None else dtype.descr
+
+
+def _as_layout(dtype: np.dtype[Any]) -> Any:
+    if dtype.names is None:
+        return _as_numpy(dtype)
+    fields: Any = dtype.fields
+    layout = [fields[name] for name in dtype.names]
+    return {
+        "names": list(dtype.names),
+        "formats": [(_as_layout(field[0].base), field[0].shape) for field in layout],
+        "offsets": [field[1] for field in layout],
+        "titles": [field[2] if len(field) > 2 else None for field in layout],
+        "itemsize": dtype.itemsize,
+        "align": dtype.isalignedstruct,
+    }
+
+
+def _made(description: Any) -> np.dtype[Any]:
+    import numpy as np
+
+    found: np.dtype[Any]
+    if isinstance(description, dict):
+        formats = [(_made(base), shape) for base, shape in description["formats"]]
+        layout: Any = {**description, "formats": formats}
+        found = np.dtype(layout, align=bool(layout.pop("align", False)))
+    elif isinstance(description, str) and description.startswith(f"{REGISTERED}."):
+        kind = getattr(import_module(REGISTERED), description.removeprefix(f"{REGISTERED}."))
+        if not issubclass(kind, np.generic):
+            raise TypeError(f"{description} is no element type")
+        found = np.dtype(kind)
+    else:
+        found = np.lib.format.descr_to_dtype(description)
+    return found
+
+
+def _same(found: np.dtype[Any], dtype: np.dtype[Any]) -> bool:
+    """Equality, and what numpy's own leaves out."""
+    return (
+        found == dtype
+        and found.type is dtype.type
+        and found.isalignedstruct == dtype.isalignedstruct
+        and repr(found) == repr(dtype)
+        and found.metadata == dtype.metadata
+    )

@@ -1,0 +1,121 @@
+# What a cluster keeps for replicated regions beside their copies: settings, clock, emulated links.
+from dsm_native._native.core cimport (
+    DSM_OK, dsm_call, dsm_call_make, dsm_region_open, dsm_region_settings, dsm_space, dsm_status,
+    uint8_t, uint16_t, uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.group cimport (
+    DSM_FIRST_COPY, DSM_LINK_DELAY_US_MAX, DSM_SEATS_MAX, dsm_clock_now, dsm_clock_reach, dsm_group,
+    dsm_group_open, dsm_join_all, dsm_link, dsm_link_get, dsm_link_heal, dsm_link_set,
+    dsm_links_clean,
+)
+from dsm_native._native.handle cimport Handle, handle_ready
+from libc.string cimport memcpy, memset
+
+from dsm_native.exceptions import UsageError
+
+cdef extern from *:
+    """
+    #include "mem/space.h"
+    static inline uint64_t dsm__clock(const dsm_space *space) {
+      return dsm_load_acquire_u64(&dsm_space_control(space)->clock);
+    }
+    """
+    uint64_t dsm__clock(const dsm_space *space) noexcept nogil
+
+
+def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, int level, nodes,
+               int conflict, str chooser, int protocol=0):
+    """Opens or makes a region, with a copy at each of these nodes if it is replicated: (index,
+    replicas, allow_pickle, level, copies, conflict, chooser, protocol), as it is."""
+    handle_ready(handle)
+    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef dsm_region_settings settings, actual
+    cdef uint32_t region = 0
+    cdef dsm_status status
+    encoded, chosen = name.encode(), chooser.encode()
+    cdef const char *text = encoded
+    cdef uint32_t length = <uint32_t>len(encoded)
+    if len(chosen) > sizeof(settings.chooser):
+        raise UsageError(f"a function's name takes at most {sizeof(settings.chooser)} bytes, not "
+                         f"{chooser!r}")
+    memset(&settings, 0, sizeof(settings))
+    settings.replicas = replicas
+    settings.allow_pickle = allow_pickle
+    settings.level = <uint8_t>level
+    settings.conflict = <uint8_t>conflict
+    settings.protocol = <uint8_t>protocol
+    settings.seat_count = <uint8_t>len(nodes)
+    for i, node in enumerate(nodes):
+        settings.seat_nodes[i] = <uint8_t>node
+    settings.chooser_bytes = <uint8_t>len(chosen)
+    memcpy(settings.chooser, <const char *>chosen, len(chosen))
+    with nogil:
+        status = dsm_region_open(&call, text, length, &settings, False, &region, &actual)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, name, handle.lock_timeout)
+    return (region, actual.replicas, bool(actual.allow_pickle), actual.level, actual.seat_count,
+            actual.conflict, actual.chooser[:actual.chooser_bytes].decode(), actual.protocol)
+
+
+def remake_copies(Handle handle, uint32_t region, uint64_t clock):
+    """Has every copy of a replicated region made up from all others before it is used again.
+
+    clock: later stamps are greater than this one.
+    """
+    handle_ready(handle)
+    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef dsm_group group
+    cdef dsm_status status
+    dsm_clock_reach(handle.space, clock)
+    with nogil:
+        status = dsm_group_open(&call, <uint16_t>region, &group)
+        if status == DSM_OK:
+            status = dsm_join_all(&call, &group)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, "copies of a region", handle.lock_timeout)
+
+
+def clock_now(Handle handle):
+    """A stamp above that of every write that has returned."""
+    handle_ready(handle)
+    return dsm_clock_now(handle.space)
+
+
+def any_stamps(Handle handle):
+    """Whether a replicated region was ever written to: before that nobody has seen anything."""
+    handle_ready(handle)
+    return dsm__clock(handle.space) != 0
+
+
+def link_of(Handle handle, unsigned sender, unsigned receiver):
+    """(delay, jitter, KiB per second, loss, repeat, cut) of the link between two nodes: times in
+    microseconds, shares in thousandths."""
+    handle_ready(handle)
+    if dsm_links_clean(handle.space):
+        return (0, 0, 0, 0, 0, False)
+    cdef dsm_link link = dsm_link_get(handle.space, sender, receiver)
+    return (link.delay_us, link.jitter_us, link.kib_per_s, link.loss, link.repeat, link.cut)
+
+
+def set_link(Handle handle, unsigned sender, unsigned receiver, settings):
+    """The reverse of link_of."""
+    cdef dsm_link link
+    cdef dsm_status status
+    link.delay_us, link.jitter_us, link.kib_per_s, link.loss, link.repeat, link.cut = settings
+    handle_ready(handle)
+    cdef dsm_call call = dsm_call_make(handle.space, 0)
+    status = dsm_link_set(&call, sender, receiver, &link)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, "links", 0)
+
+
+def heal_links(Handle handle):
+    """All links are clean again; what they held back arrives."""
+    handle_ready(handle)
+    dsm_link_heal(handle.space)
+
+
+DELAY_US_MAX = DSM_LINK_DELAY_US_MAX
+SEATS_MAX = DSM_SEATS_MAX
+FIRST_COPY = DSM_FIRST_COPY

@@ -1,0 +1,128 @@
+"""Keys that are no `str`, `bytes`, `int` or tuple: how they are stored, and what they come back as.
+
+Two keys are one if they are equal in a dict, as `1`, `1.0`, `True` and `numpy.int64(1)` are. So
+numbers and the like are stored as the plain value that they equal; how a number is shown stands in
+the kind of its key, above the bits that are compared.
+"""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import struct
+import sys
+import uuid
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+from dsm_native.exceptions import CorruptError, KeyTypeError
+
+REAL, OTHER = 5, 6  # kinds, as in csrc/stripe/object.h
+SHOWN_AS_BOOL, SHOWN_AS_FLOAT = 1 << 4, 2 << 4
+# The value itself: str() of a member of `class Colour(str, Enum)` is its name.
+_PLAIN: dict[type, Callable[[Any], Any]] = {
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    int: int.__int__,
+    tuple: tuple,
+}
+_TEXTS: dict[type, Callable[[Any], str]] = {
+    datetime.date: datetime.date.isoformat,
+    datetime.datetime: lambda at: _in_utc(at).replace(fold=0).isoformat(),
+    datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
+    uuid.UUID: str,
+}
+_MADE: dict[str, Callable[[str], Any]] = {
+    "date": datetime.date.fromisoformat,
+    "datetime": datetime.datetime.fromisoformat,
+    "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
+    "UUID": uuid.UUID,
+}
+
+
+def encoded(key: Any) -> tuple[int, Any]:
+    """(kind, bytes), or (how it is shown, the plain key that it equals). KeyTypeError."""
+    kind = type(key)
+    if kind is bool:
+        return SHOWN_AS_BOOL, int(key)
+    if kind is float:
+        return _real(key)
+    if key is None:
+        return OTHER, b"None"
+    if isinstance(key, enum.Enum) and not isinstance(key, (*_PLAIN, float)):
+        return OTHER, _member(key)
+    numpy: Any = sys.modules.get("numpy")
+    if numpy is not None and isinstance(key, numpy.generic):
+        plain = key.item() if key.dtype.kind in "biufSU" else key
+        if type(plain) is not kind:
+            return encoded(plain) if isinstance(plain, bool | float) else (0, plain)
+    for base in (*_PLAIN, float, *_TEXTS):
+        if isinstance(key, base) and _equals_as(kind, base):
+            if base in _PLAIN:
+                return 0, _PLAIN[base](key)
+            if base is float:
+                return _real(float.__float__(key))  # type: ignore[arg-type]
+            return OTHER, f"{base.__name__} {_TEXTS[base](key)}".encode()
+    if isinstance(key, datetime.datetime):  # a Timestamp of pandas, unless it has nanoseconds
+        moment = datetime.datetime.combine(key, datetime.datetime.timetz(key))
+        if key == moment:
+            return encoded(moment)
+    raise KeyTypeError(
+        f"a key must be a str, bytes, number, None, Enum member, date, datetime, timedelta, UUID "
+        f"or a tuple of these, not {kind.__module__}.{kind.__qualname__}; convert it first, for "
+        f"example with str() or int()"
+    )
+
+
+def _equals_as(kind: type, base: type) -> bool:
+    """Whether its objects equal others as those of the base do, from which it is derived."""
+    return kind.__eq__ is base.__eq__ and kind.__hash__ is base.__hash__
+
+
+def _real(key: float) -> tuple[int, Any]:
+    if key != key:
+        raise KeyTypeError("nan cannot be a key: it equals nothing, so nobody would find it again")
+    return (SHOWN_AS_FLOAT, int(key)) if key.is_integer() else (REAL, struct.pack("<d", key))
+
+
+def _in_utc(at: datetime.datetime) -> datetime.datetime:
+    return at if at.utcoffset() is None else at.astimezone(datetime.UTC)
+
+
+def _member(key: enum.Enum) -> bytes:
+    kind = type(key)
+    module, name = kind.__module__, kind.__qualname__
+    if module in ("__main__", "__mp_main__"):  # nodes are to know it
+        import_module("dsm_native.tasks.definitions").tell({name.partition(".")[0]})
+        module = "__main__"
+    if _attribute(module, name) is not kind:
+        raise KeyTypeError(f"{key!r} cannot be a key: no other process finds {module}.{name}")
+    if isinstance(key, enum.Flag):  # combinations have no name
+        return f"Flag {module} {name} {key.value}".encode()
+    return f"Enum {module} {name} {key.name}".encode()
+
+
+def _attribute(module: str, name: str) -> Any:
+    found: Any = sys.modules.get(module) or import_module(module)
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    return found
+
+
+def decoded(kind: int, data: bytes) -> Any:
+    """A key of the kinds that are ours."""
+    if kind == REAL:
+        return struct.unpack("<d", data)[0]
+    if data == b"None":
+        return None
+    what, _, text = data.decode().partition(" ")
+    if what in _MADE:
+        return _MADE[what](text)
+    if what not in ("Enum", "Flag"):
+        raise CorruptError(f"key of unknown kind {kind}: {data!r}")
+    module, name, member = text.split(" ", 2)
+    found = _attribute(module, name)
+    if not isinstance(found, enum.EnumMeta):
+        raise AttributeError(f"a key is a member of {module}.{name}, which is no enum here")
+    return found[member] if what == "Enum" else found(int(member))

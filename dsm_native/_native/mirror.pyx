@@ -1,0 +1,325 @@
+# The host's copy of regions that live in an engine outside (dsm_native/backends/): reads, and the
+# one writer that follows the engine.
+#
+# Values end with the engine's revision, as copies of replicated regions end with a stamp. Words in
+# shared memory say how far the copy is; a read looks at two of them, and waits only if this process
+# has seen something newer. What changes several keys at once *tears* the copy for a moment:
+# then all but eventual reads wait, or they could see one half after the other.
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.exc cimport PyErr_CheckSignals
+from dsm_native._native.codec cimport (
+    CODEC_ARRAY, Encoded, decode_object, encode_key, encode_object, encode_plain,
+)
+from dsm_native._native.core cimport (
+    DSM_ANY_VERSION, DSM_KEY_KINDS, dsm_key, dsm_key_hash, dsm_os_monotonic_ns, dsm_os_pause,
+    dsm_part, dsm_space, dsm_value, uint8_t, uint32_t, uint64_t,
+)
+from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.reader cimport RegionReader
+from dsm_native._native.region cimport OP_DELETE, OP_PUT, Change, RegionCore
+from dsm_native._native.sync cimport DSM_SYNC_ATOMIC, SyncCore
+
+from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, ValueTypeError
+
+cdef extern from *:
+    """
+    #include "base/atomic.h"
+    static inline uint64_t dsm__word(const void *heap, unsigned at) {
+      return dsm_load_acquire_u64((const _Atomic(uint64_t) *)heap + at);
+    }
+    static inline void dsm__set_word(void *heap, unsigned at, uint64_t value) {
+      dsm_store_seq_cst_u64((_Atomic(uint64_t) *)heap + at, value);
+    }
+    """
+    uint64_t dsm__word(const void *heap, unsigned at) noexcept nogil
+    void dsm__set_word(void *heap, unsigned at, uint64_t value) noexcept nogil
+
+cdef extern from "replica/clock.h" nogil:
+    uint64_t dsm_clock_now(const dsm_space *space) noexcept
+    void dsm_clock_reach(const dsm_space *space, uint64_t stamp) noexcept
+
+cdef enum:
+    APPLIED = 0  # all changes up to this revision are in the copy
+    BEGUN = 1    # and none above this one
+    TORN = 2     # 0, or why the copy shows parts of a change
+    ENGINE = 3   # the number that the engine has given itself
+    WORDS = 4
+    PAUSE_US = 100
+    UINT64 = 3   # as sync/atomics.py numbers types
+    HELP_NS = 20000000  # and then every
+    AGAIN_NS = 500000000
+
+WHOLE, HALF, LOADING = 0, 1, 2
+
+
+def encoded_key(key):
+    """The key as bytes that begin with its kind; `reload.key_of` is the way back. KeyTypeError."""
+    cdef unsigned char scratch[8]
+    cdef dsm_key out
+    cdef dsm_space space
+    space.hash_seed = 0
+    _keep = encode_key(key, scratch, &space, 0, &out)
+    return bytes([out.kind & DSM_KEY_KINDS]) + (<const char *>out.bytes)[:out.length]
+
+
+def encoded_value(value, bint allow_pickle):
+    """The value as bytes that begin with its codec; `decoded_value` is the way back."""
+    cdef Encoded plain
+    _keep = encode_plain(value, &plain)
+    if _keep is not NotImplemented:
+        return bytes([plain.codec]) + (<const char *>plain.parts[0].bytes)[:plain.length]
+    buffers, codec = encode_object(value, allow_pickle)
+    return b"".join([bytes([codec]), *buffers])
+
+
+cdef int check_codec(uint8_t codec, bint allow_pickle) except -1:
+    if codec > CODEC_ARRAY and not allow_pickle:
+        raise ValueTypeError(
+            "the value is a pickle, which can run any code where it is read; if all who write to "
+            "this region are trusted, open it with allow_pickle=True")
+    return 0
+
+
+def check_pickle(uint8_t codec, bint allow_pickle):
+    """ValueTypeError if the codec unpickles and that is not allowed."""
+    check_codec(codec, allow_pickle)
+
+
+cdef class Watermark(SyncCore):
+    """How far the host's copy is, for all its processes, and what this process has seen.
+
+    `help` is called when a read finds the copy behind for some time, or this process new to it. It
+    returns what to add to an error.
+    """
+
+    cdef readonly uint64_t seen   # by any call of this process
+    cdef readonly uint64_t wrote  # by a change of its own
+    cdef uint32_t participant
+    cdef uint64_t asked, asked_ns  # the latest call of `help`: for which revision, and when
+    cdef public object help
+
+    def __init__(self, Handle handle, str name):
+        self.open(handle, DSM_SYNC_ATOMIC, name, (UINT64, 1, WORDS), 8 * WORDS)
+        self.participant = handle.space.participant
+        # From now on this host's processes hand over what they have seen (objects/sessions.py).
+        dsm_clock_reach(handle.space, dsm_clock_now(handle.space))
+
+    def see(self, uint64_t revision, bint own=False):
+        """Later reads of this process are no older. own: it is a change that it made."""
+        if revision > self.seen:
+            self.seen = revision
+        if own and revision > self.wrote:
+            self.wrote = revision
+
+    def forget(self, uint64_t revision):
+        """The engine was put back to before what this process has seen."""
+        self.seen = self.wrote = revision
+
+    @property
+    def engine(self):
+        """The number of the engine that the copy is of; 0: it was never filled."""
+        handle_ready(self.handle)
+        return dsm__word(self.sync.heap, ENGINE)
+
+    @engine.setter
+    def engine(self, uint64_t number):
+        handle_ready(self.handle)
+        dsm__set_word(self.sync.heap, ENGINE, number)
+
+    @property
+    def applied(self):
+        """The revision up to which the copy has all changes; 0: it was never filled."""
+        handle_ready(self.handle)
+        return dsm__word(self.sync.heap, APPLIED)
+
+    @property
+    def begun(self):
+        """The latest revision of which anybody on this host may have seen something."""
+        handle_ready(self.handle)
+        return max(self.seen, dsm__word(self.sync.heap, BEGUN))
+
+    @property
+    def torn(self):
+        """WHOLE, HALF (in a change of several keys) or LOADING."""
+        handle_ready(self.handle)
+        return dsm__word(self.sync.heap, TORN)
+
+    def begin(self, uint64_t revision, uint64_t torn):
+        """Before the copy is changed."""
+        handle_ready(self.handle)
+        dsm__set_word(self.sync.heap, TORN, torn)
+        dsm__set_word(self.sync.heap, BEGUN, revision)
+
+    def finish(self, uint64_t revision):
+        """After it."""
+        handle_ready(self.handle)
+        dsm__set_word(self.sync.heap, BEGUN, revision)
+        dsm__set_word(self.sync.heap, APPLIED, revision)
+        dsm__set_word(self.sync.heap, TORN, WHOLE)
+
+    cdef inline bint lags(self, bint eventual) noexcept:
+        if self.participant != self.handle.space.participant:  # a forked child
+            return True
+        if eventual:
+            return self.wrote > dsm__word(self.sync.heap, APPLIED)
+        return (self.seen > dsm__word(self.sync.heap, APPLIED)
+                or dsm__word(self.sync.heap, TORN) != 0)
+
+    cdef int catch_up(self, bint eventual, str subject, double seconds) except -1:
+        # Blocks until the copy has what this process has seen.
+        cdef uint64_t wanted = self.wrote if eventual else self.seen
+        cdef uint64_t start = dsm_os_monotonic_ns(), now
+        state = ""
+        if self.participant != self.handle.space.participant:
+            self.help(0)
+            self.participant = self.handle.space.participant
+        while (wanted > dsm__word(self.sync.heap, APPLIED)
+               or (not eventual and dsm__word(self.sync.heap, TORN))):
+            now = dsm_os_monotonic_ns()
+            if now - start >= seconds * 1e9:
+                raise ReplicaBehindError(
+                    f"the copy of region {subject!r} on this host is at revision "
+                    f"{dsm__word(self.sync.heap, APPLIED)}, and this process has seen {wanted}; it "
+                    f"did not catch up within {seconds:.3g} s. Nothing was read; "
+                    f'consistency="strong" reads from the engine{state}')
+            if now - start >= HELP_NS and (
+                    wanted != self.asked or now - self.asked_ns >= AGAIN_NS):
+                self.asked, self.asked_ns = wanted, now
+                state = self.help(wanted)
+                wanted = min(wanted, self.wrote if eventual else self.seen)
+            PyErr_CheckSignals()
+            handle_ready(self.handle)
+            with nogil:
+                dsm_os_pause(PAUSE_US)
+        return 0
+
+
+cdef class MirrorReader(RegionReader):
+    """Reads of the host's copy of a region. See `dsm_native.backends.region.NearRegion`."""
+
+    cdef Watermark mark
+    cdef str subject
+    cdef bint eventual
+
+    def follow(self, Watermark mark, str subject, bint eventual):
+        """subject: the region's name for its users. eventual: only own changes are waited for."""
+        self.mark = mark
+        self.subject = subject
+        self.eventual = eventual
+        self.stamp_bytes = 8
+
+    cdef inline int ready(self) except -1:
+        handle_ready(self.handle)
+        if self.mark.lags(self.eventual):
+            self.mark.catch_up(self.eventual, self.subject, self.handle.lock_timeout)
+        return 0
+
+    cdef object decode(self, uint8_t codec, object buffer):
+        check_codec(codec, self.allow_pickle)
+        return decode_object(codec, buffer)
+
+    def catch_up(self, double seconds):
+        """Waits until the copy is no older than what this process has seen: so long, and at most
+        lock_timeout: ReplicaBehindError."""
+        handle_ready(self.handle)
+        if self.mark.lags(self.eventual):
+            seconds = min(seconds, self.handle.lock_timeout)
+            self.mark.catch_up(self.eventual, self.subject, seconds)
+
+    def has_applied(self, uint64_t revision):
+        """Whether the copy has that change."""
+        return self.mark.applied >= revision
+
+    def get(self, key, default=None, *, consistency=None):
+        """The value in the host's copy, or `default`.
+
+        Blocks only while that copy is older than what this process has seen: ReplicaBehindError
+        after lock_timeout. consistency="strong" asks the engine.
+        """
+        if consistency is not None:
+            return self._at_level(consistency).get(key, default)
+        self.ready()
+        return self.look_up(key, default)
+
+    def get_versioned(self, key, *, consistency=None):
+        """(value, version) in the host's copy; KeyNotFoundError if it is absent."""
+        if consistency is not None:
+            return self._at_level(consistency).get_versioned(key)
+        self.ready()
+        return RegionReader.get_versioned(self, key)
+
+    def __getitem__(self, key):
+        self.ready()
+        return RegionReader.__getitem__(self, key)
+
+    def __contains__(self, key):
+        self.ready()
+        return RegionReader.__contains__(self, key)
+
+    def __len__(self):
+        self.ready()
+        return RegionReader.__len__(self)
+
+    def get_many(self, keys, default=None, *, consistency=None):
+        """As `get`, for many keys."""
+        if consistency is not None:
+            return self._at_level(consistency).get_many(keys, default)
+        self.ready()
+        return RegionReader.get_many(self, keys, default)
+
+    def view(self, key):
+        """As in a region of this host: a bytes-like object or array where it lies."""
+        self.ready()
+        return RegionReader.view(self, key)
+
+    def stripe_keys(self, stripe):
+        """List of the keys in one stripe of the copy."""
+        self.ready()
+        return RegionReader.stripe_keys(self, stripe)
+
+
+cdef class MirrorWriter(RegionCore):
+    """Changes of the host's copy, by the one thread that follows the engine. Keys and values come
+    encoded."""
+
+    cdef int prepare(self, Change *change, dsm_key *key, int kind, bytes encoded) except -1:
+        handle_ready(self.handle)
+        key.kind = <uint8_t>PyBytes_AS_STRING(encoded)[0]
+        key.bytes = PyBytes_AS_STRING(encoded) + 1
+        key.length = <uint32_t>(PyBytes_GET_SIZE(encoded) - 1)
+        key.region = self.index
+        key.hash = dsm_key_hash(self.handle.space, key.bytes, key.length, key.kind, self.index)
+        change.kind = kind
+        change.prefetched = False
+        change.key = key
+        change.condition.replicas = self.replication_factor
+        change.condition.if_version = DSM_ANY_VERSION
+        return 0
+
+    def put_encoded(self, bytes key, bytes value, uint64_t revision):
+        """Key and value as `encoded_key` and `encoded_value` made them."""
+        cdef dsm_key laid
+        cdef Change change
+        cdef dsm_part parts[2]
+        cdef dsm_value whole
+        self.prepare(&change, &laid, OP_PUT, key)
+        parts[0].bytes = PyBytes_AS_STRING(value) + 1
+        parts[0].length = <uint64_t>(PyBytes_GET_SIZE(value) - 1)
+        parts[1].bytes = &revision
+        parts[1].length = 8
+        whole.parts = parts
+        whole.part_count = 2
+        whole.codec = <uint8_t>PyBytes_AS_STRING(value)[0]
+        whole.length = parts[0].length + 8
+        change.value = &whole
+        self.change(&change, key, None)
+
+    def delete_encoded(self, bytes key):
+        """Whether it was there or not."""
+        cdef dsm_key laid
+        cdef Change change
+        self.prepare(&change, &laid, OP_DELETE, key)
+        try:
+            self.change(&change, key, None)
+        except KeyNotFoundError:
+            pass

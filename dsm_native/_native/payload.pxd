@@ -1,0 +1,5 @@
+cdef class Noted:
+    cdef object note
+    cdef object place
+    cdef dict known
+    cdef list gone

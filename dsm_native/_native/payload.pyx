@@ -1,0 +1,329 @@
+# Large arguments and results: several buffers stored as one object, seen in place by the receiver.
+cimport cython
+from cpython.buffer cimport (
+    PyBUF_ANY_CONTIGUOUS, PyBUF_ND, PyBUF_SIMPLE, PyBUF_STRIDES, PyBuffer_IsContiguous,
+    PyBuffer_Release, PyObject_GetBuffer,
+)
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from libc.string cimport memcpy
+from dsm_native._native.codec cimport CODEC_BYTES, encode_key
+from dsm_native._native.core cimport (
+    DSM_ANY_VERSION, DSM_LOCK_SLICE_MS, DSM_OK, dsm_call, dsm_call_make, dsm_cluster,
+    dsm_cluster_enter, dsm_cluster_exit, dsm_condition, dsm_key, dsm_key_stripe, dsm_part, dsm_put,
+    dsm_status, dsm_value, uint16_t, uint32_t, uint64_t, uint8_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Patience
+
+import sys
+from pickle import PickleBuffer
+
+from dsm_native.exceptions import CorruptError
+
+
+cdef extern from "base/hash.h" nogil:
+    uint64_t dsm_hash64(const void *data, size_t length, uint64_t seed) noexcept
+
+
+cdef extern from "mem/space.h" nogil:
+    ctypedef struct dsm_route:
+        uint8_t nodes[5]
+
+
+cdef extern from "stripe/route_restore.h" nogil:
+    dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) noexcept
+
+
+@cython.no_gc_clear
+cdef class Noted:
+    """Its end, which may come in any thread at any moment, leaves the note in the list `gone`.
+
+    As long as it lives, `known` leads from its place to it, without being a reference. Unlike the
+    callbacks of weak references, none of this is Python code, in which Ctrl-C would be lost.
+    """
+
+    def __dealloc__(self):
+        if self.known is not None and self.known.get(self.place) == <size_t><void *>self:
+            del self.known[self.place]
+        if self.gone is not None:
+            self.gone.append(self.note)
+
+
+def living(dict known, place):
+    """What is known by that place and lives, or None."""
+    at = known.get(place)
+    return None if at is None else <object><void *><size_t>at
+
+
+cdef class StoredBuffer(Noted):
+    """Whoever refers to it keeps what is stored under the key."""
+
+    cdef public object check  # the checksum of what is stored, once it was wanted
+
+    def __cinit__(self, bytes key, list gone, dict known=None, place=None):
+        self.note, self.gone, self.known, self.place = key, gone, known, place
+        if known is not None:
+            known[place] = <size_t><void *>self
+
+    @property
+    def key(self):
+        return self.note
+
+
+def store(Handle handle, uint16_t region, key, list buffers):
+    """Stores the buffers, one behind the other, as one `bytes` object without joining them."""
+    cdef Py_ssize_t count = len(buffers), held = 0, i
+    cdef Py_buffer *views = <Py_buffer *>PyMem_Malloc(count * sizeof(Py_buffer))
+    cdef dsm_part *parts = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
+    cdef dsm_value value
+    try:
+        if views == NULL or parts == NULL:
+            raise MemoryError()
+        value.parts = parts
+        value.part_count = <uint32_t>count
+        value.codec = CODEC_BYTES
+        value.length = 0
+        for i in range(count):
+            PyObject_GetBuffer(buffers[i], &views[i], PyBUF_SIMPLE)
+            held += 1
+            parts[i].bytes = views[i].buf
+            parts[i].length = <uint64_t>views[i].len
+            value.length += parts[i].length
+        put(handle, region, key, &value)
+    finally:
+        for i in range(held):
+            PyBuffer_Release(&views[i])
+        PyMem_Free(views)
+        PyMem_Free(parts)
+
+
+cdef int put(Handle handle, uint16_t region, object key, const dsm_value *value) except -1:
+    cdef unsigned char scratch[8]
+    cdef dsm_key encoded
+    cdef dsm_condition condition
+    cdef uint64_t version = 0
+    cdef dsm_status status
+    cdef dsm_cluster *cluster
+    cdef dsm_call call
+    cdef Patience patience = Patience(handle, None)
+    handle_ready(handle)
+    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    condition.replicas = 1
+    condition.if_version = DSM_ANY_VERSION
+    while True:
+        cluster = handle.cluster
+        call = dsm_call_make(&cluster.space, DSM_LOCK_SLICE_MS)
+        dsm_cluster_enter(cluster)
+        with nogil:
+            status = dsm_put(&call, &encoded, value, condition, &version)
+            dsm_cluster_exit(cluster)
+        if status == DSM_OK:
+            return 0
+        patience.again(status, &call.fault, "a task's data")
+
+
+def checksum(data):
+    """64-bit hash of a buffer, as the segments use it."""
+    cdef Py_buffer view
+    cdef uint64_t found
+    PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
+    with nogil:
+        found = dsm_hash64(view.buf, view.len, 0)
+    PyBuffer_Release(&view)
+    return found
+
+
+def address(data):
+    """Where a buffer begins."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
+    PyBuffer_Release(&view)
+    return <size_t>view.buf
+
+
+def primary_node(Handle handle, uint16_t region, key):
+    """The node that holds the primary of the key."""
+    cdef unsigned char scratch[8]
+    cdef dsm_key encoded
+    cdef dsm_call call
+    cdef dsm_route route
+    handle_ready(handle)
+    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    call = dsm_call_make(handle.space, 0)
+    cdef dsm_status status = dsm_route_read(
+        &call, dsm_key_stripe(handle.space, encoded.hash), &route)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, key, 0)
+    return route.nodes[0]
+
+
+cdef object ndarray = None   # numpy's, once anybody has imported it
+cdef dict dtypes = {}        # the types that one letter tells in full, by that letter
+cdef enum:
+    ARRAYS_MAX = 8
+
+# The description: Head, key, per array a Shape and the lengths of its sides, the rest of the call.
+cdef struct Head:
+    uint16_t key_bytes  # first, as in every payload's description
+    uint16_t arrays
+    uint32_t rest_bytes
+
+cdef struct Shape:
+    uint64_t bytes
+    uint32_t letter
+    uint16_t position   # among the arguments
+    uint8_t dimensions
+    uint8_t is_fortran
+
+ARRAYS_HEAD_BYTES = sizeof(Head)
+
+
+cdef int load_numpy() except -1:
+    global ndarray
+    if ndarray is None:
+        import numpy
+        for letter in "?bBhHiIlLqQefdgFDG":
+            dtypes[ord(letter)] = numpy.dtype(letter)
+        ndarray = numpy.ndarray
+    return 0
+
+
+cdef class Arrays:
+    """Those of some values that need no pickle, held until they are stored."""
+
+    cdef Py_buffer views[ARRAYS_MAX]
+    cdef Shape shapes[ARRAYS_MAX]
+    cdef int count
+
+    def __dealloc__(self):
+        cdef int i
+        for i in range(self.count):
+            PyBuffer_Release(&self.views[i])
+
+    cdef bint admit(self, object value, Py_ssize_t position, uint64_t above) except -1:
+        cdef Py_buffer *view = &self.views[self.count]
+        cdef Shape *shape = &self.shapes[self.count]
+        if type(value) is not ndarray or self.count == ARRAYS_MAX or position > 0xFFFF:
+            return False
+        dtype = value.dtype
+        shape.letter = ord(dtype.char)
+        known = dtypes.get(shape.letter)
+        if dtype is not known and (dtype != known or dtype.metadata is not None):
+            return False  # of another byte order, of records, or with something to say besides
+        try:
+            PyObject_GetBuffer(value, view, PyBUF_ND | PyBUF_STRIDES | PyBUF_ANY_CONTIGUOUS)
+        except (BufferError, ValueError):
+            return False
+        self.count += 1
+        if <uint64_t>view.len <= above:
+            self.count -= 1
+            PyBuffer_Release(view)
+            return False
+        shape.bytes = <uint64_t>view.len
+        shape.position = <uint16_t>position
+        shape.dimensions = <uint8_t>view.ndim
+        shape.is_fortran = not PyBuffer_IsContiguous(view, c"C")
+        return True
+
+    def without(self, tuple values):
+        """The values with None in place of the arrays."""
+        cdef list left = list(values)
+        cdef int i
+        for i in range(self.count):
+            left[self.shapes[i].position] = None
+        return tuple(left)
+
+    def bytes_of(self, tuple values):
+        """The bytes of the arrays among the values, as they lie in memory."""
+        return [PickleBuffer(values[self.shapes[i].position]).raw() for i in range(self.count)]
+
+    def description(self, bytes key, bytes rest):
+        """What leads to the arrays once they are stored under the key; it ends with `rest`."""
+        cdef Head head
+        cdef Py_ssize_t sides, length = sizeof(Head)
+        cdef int i
+        cdef char *at
+        head.key_bytes = <uint16_t>PyBytes_GET_SIZE(key)
+        head.arrays = <uint16_t>self.count
+        head.rest_bytes = <uint32_t>PyBytes_GET_SIZE(rest)
+        length += head.key_bytes + head.rest_bytes
+        for i in range(self.count):
+            length += sizeof(Shape) + self.shapes[i].dimensions * sizeof(Py_ssize_t)
+        described = PyBytes_FromStringAndSize(NULL, length)
+        at = PyBytes_AS_STRING(described)
+        memcpy(at, &head, sizeof(Head))
+        memcpy(at + sizeof(Head), PyBytes_AS_STRING(key), head.key_bytes)
+        at += sizeof(Head) + head.key_bytes
+        for i in range(self.count):
+            sides = self.shapes[i].dimensions * sizeof(Py_ssize_t)
+            memcpy(at, &self.shapes[i], sizeof(Shape))
+            memcpy(at + sizeof(Shape), self.views[i].shape, sides)
+            at += sizeof(Shape) + sides
+        memcpy(at, PyBytes_AS_STRING(rest), head.rest_bytes)
+        return described
+
+
+def arrays_among(tuple values, uint64_t above):
+    """The arrays of more than `above` bytes that need no pickle, as Arrays, or None.
+
+    None also if one of them stands there twice: it would arrive as two.
+    """
+    cdef Arrays found = None
+    cdef Py_ssize_t i
+    cdef int j
+    if ndarray is None:
+        if "numpy" not in sys.modules:
+            return None
+        load_numpy()
+    for i in range(len(values)):
+        value = values[i]
+        if type(value) is not ndarray:
+            continue
+        if found is None:
+            found = Arrays.__new__(Arrays)
+        if found.admit(value, i, above):
+            for j in range(found.count - 1):
+                if values[found.shapes[j].position] is value:
+                    return None
+    return found if found is not None and found.count else None
+
+
+cdef const char *part_of(bytes described, Py_ssize_t *at, Py_ssize_t length) except NULL:
+    cdef const char *part = PyBytes_AS_STRING(described) + at[0]
+    at[0] += length
+    if at[0] > PyBytes_GET_SIZE(described):
+        raise CorruptError(f"{PyBytes_GET_SIZE(described)} bytes do not describe an array")
+    return part
+
+
+def arrays_again(bytes described, list stored):
+    """([(position, array), …], rest) of a description. The arrays are views of what is stored.
+
+    That is one buffer that holds them all, or one for each.
+    """
+    cdef Head head
+    cdef Shape shape
+    cdef Py_ssize_t at = 0, start = 0, length
+    cdef int _i, _side
+    cdef list found = []
+    load_numpy()
+    memcpy(&head, part_of(described, &at, sizeof(Head)), sizeof(Head))
+    if len(stored) != 1 and len(stored) != head.arrays:
+        raise CorruptError(f"{head.arrays} arrays are described as {len(stored)} stored ones")
+    stored_in = stored[0]
+    at += head.key_bytes
+    for _i in range(head.arrays):
+        memcpy(&shape, part_of(described, &at, sizeof(Shape)), sizeof(Shape))
+        lengths = []
+        for _side in range(shape.dimensions):
+            memcpy(&length, part_of(described, &at, sizeof(Py_ssize_t)), sizeof(Py_ssize_t))
+            lengths.append(length)
+        if len(stored) > 1:
+            stored_in, start = stored[len(found)], 0
+        found.append((shape.position, ndarray(tuple(lengths), dtypes[shape.letter], stored_in,
+                                              start, None, "F" if shape.is_fortran else "C")))
+        start += shape.bytes + (64 - shape.bytes % 64) % 64
+    rest = part_of(described, &at, head.rest_bytes)
+    return found, rest[:head.rest_bytes]

@@ -1,0 +1,155 @@
+# Values that are pickled. Their buffers (arrays, columns of data frames) are left out of the pickle
+# (protocol 5) and lie behind it, each at a multiple of 64 bytes, so that a view uses them in place.
+#
+#   number of buffers (4), checksum (4), bytes of the pickle and of each buffer (8 each),
+#   the pickle, the buffers
+#
+# The checksum covers what stands before the buffers: who looks at a value in place compares no more
+# of it, and a damaged pickle could do anything. 0: it was stored before there was one.
+from dsm_native._native.core cimport uint32_t, uint64_t
+from libc.string cimport memcpy
+
+import copyreg
+import io
+import pickle
+import struct
+import sys
+from importlib import import_module
+
+cdef object pickled_by_name = None  # of definitions.py, once a class of `__main__` was met
+
+
+cdef extern from "base/hash.h" nogil:
+    uint64_t dsm_hash64(const void *data, size_t length, uint64_t seed) noexcept
+
+cdef extern from "Python.h":
+    const Py_buffer *PyPickleBuffer_GetBuffer(object buffer) except NULL
+
+cdef enum:
+    ALIGNMENT = 64
+    COPIED_BYTES_MAX = 32768  # a shorter pickle is not worth a second try
+    LARGE_BYTES = 4096
+    NUMPY_VOID = 20  # dtypes of lower numbers are those that numpy is sure to leave out itself
+
+
+cdef uint32_t pickle_check(const unsigned char *lengths, uint64_t lengths_bytes,
+                           const unsigned char *pickled, uint64_t pickled_bytes) noexcept:
+    cdef uint64_t seed = dsm_hash64(lengths, lengths_bytes, 0)
+    return <uint32_t>dsm_hash64(pickled, pickled_bytes, seed) | 1
+
+
+cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept:
+    cdef uint32_t count, check
+    cdef uint64_t pickled, start
+    if length < 16:
+        return False
+    memcpy(&count, text, 4)
+    memcpy(&check, text + 4, 4)
+    memcpy(&pickled, text + 8, 8)
+    start = 16 + 8 * <uint64_t>count
+    if count == 0 or pickled == 0 or start > length or pickled > length - start:
+        return False
+    return check == 0 or check == pickle_check(text + 8, start - 8, text + start, pickled)
+
+
+def make_writable(buffer):
+    """Has an array that is being pickled, whose buffer this is, come back writable.
+
+    The pickle would say that it was read-only, as views and what pandas hands out are; but what
+    comes back is the receiver's own.
+    """
+    cdef Py_buffer *view = <Py_buffer *>PyPickleBuffer_GetBuffer(buffer)
+    numpy = sys.modules.get("numpy")
+    if view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray):
+        view.readonly = 0
+
+
+def reduce_array(array):
+    """As numpy does, but dates, slices and registered dtypes are no part of the pickle either."""
+    contiguous = array.flags.c_contiguous or array.flags.f_contiguous
+    if (array.nbytes < LARGE_BYTES or array.dtype.hasobject or array.dtype.num < 0
+            or contiguous and array.dtype.num < NUMPY_VOID):
+        return array.__reduce_ex__(5)
+    numpy = sys.modules["numpy"]
+    again = numpy.zeros(1).__reduce_ex__(5)[0]
+    order = "F" if array.flags.f_contiguous else "C"
+    laid = array.ravel(order).view("u1")
+    return again, (pickle.PickleBuffer(laid), array.dtype, array.shape, order)
+
+
+cdef dict reducers():
+    return {sys.modules["numpy"].ndarray: reduce_array, **copyreg.dispatch_table}
+
+
+cdef bytes pickled_with(object value, list buffers, dict table):
+    global pickled_by_name
+
+    def keep(buffer):
+        make_writable(buffer)
+        buffers.append(buffer)
+
+    if pickled_by_name is None:
+        if table is None:
+            pickled = pickle.dumps(value, 5, buffer_callback=keep)
+        else:
+            file = io.BytesIO()
+            pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+            pickler.dispatch_table = table
+            pickler.dump(value)
+            pickled = file.getvalue()
+        if b"main__" not in pickled:
+            return pickled
+        # What it names of the script is to be known on nodes. From now on each is looked through.
+        pickled_by_name = import_module("dsm_native.tasks.definitions").pickled
+        buffers.clear()
+    return pickled_by_name(value, keep, table)
+
+
+cdef bytes pickled_object(object value, list buffers):
+    if not str(type(value).__module__).startswith("pandas"):
+        pickled = pickled_with(value, buffers, None)
+        # That function of numpy's is named for an array whose elements are within the pickle.
+        if (len(pickled) < COPIED_BYTES_MAX or "numpy" not in sys.modules
+                or b"_reconstruct" not in pickled):
+            return pickled
+        pickled = None
+        buffers.clear()
+    return pickled_with(value, buffers, reducers())
+
+
+cdef list pickled_parts(object value):
+    buffers = []
+    pickled = pickled_object(value, buffers)
+    if not buffers:
+        return [pickled]
+    raws = [buffer.raw() for buffer in buffers]
+    lengths = struct.pack(f"<{len(raws) + 1}q", len(pickled), *(raw.nbytes for raw in raws))
+    head = struct.pack("<2I", len(raws), pickle_check(lengths, len(lengths), pickled, len(pickled)))
+    head += lengths
+    parts = [head, pickled, bytes(-(len(head) + len(pickled)) % ALIGNMENT)]
+    for raw in raws:
+        parts += [raw, bytes(-raw.nbytes % ALIGNMENT)]
+    return parts
+
+
+cdef object unpickled(object data, object buffers):
+    try:
+        return pickle.loads(data, buffers=buffers)
+    except AttributeError as error:
+        if b"__main__" in bytes(data):
+            error.add_note("it was stored by a program whose main script defines its class: put "
+                           "the class into a module, which nodes and other programs can import")
+        raise
+
+
+cdef object unpickled_in_place(object buffer):
+    view = memoryview(buffer)
+    count, _check, pickled = struct.unpack_from("<2Iq", view)
+    lengths = struct.unpack_from(f"<{count}q", view, 16)
+    start = 16 + 8 * count
+    at = start + pickled + -(start + pickled) % ALIGNMENT
+    buffers = []
+    for length in lengths:
+        buffers.append(view[at:at + length])
+        at += length + -length % ALIGNMENT
+    return unpickled(view[start:start + pickled], buffers)

@@ -1,0 +1,19 @@
+from dsm_native._native.core cimport uint64_t
+from dsm_native._native.group cimport dsm_op
+from dsm_native._native.replica_reader cimport ReplicaReader
+
+
+cdef class ReplicaCore(ReplicaReader):
+    cdef bint posts   # changes are left as requests, and waited for together
+    cdef dsm_op last  # the latest of them; stamp 0: there is none
+    cdef list posted  # (position, stamp) of all since settled()
+
+    cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
+                            object timeout) except? 0
+    cdef int condition(self, dsm_op *record, object if_version) except -1
+    cdef uint64_t submit(self, dsm_op *record, object key, object timeout) except? 0
+    cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0
+    cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,
+                            object timeout, object consistency) except? 0
+    cdef uint64_t post(self, dsm_op *record, object key, object timeout) except? 0
+    cdef bint withdraw(self, const dsm_op *record)

@@ -1,0 +1,58 @@
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from typing_extensions import disjoint_base
+
+from dsm_native._native.replica_reader import ReplicaReader
+
+@disjoint_base
+class ReplicaCore(ReplicaReader):
+    def refusal(self, status: int, key: Any, limit: float) -> Exception | None: ...
+    def settled(self, timeout: float | None = None) -> None: ...
+    def posting(self, other: ReplicaReader) -> None: ...
+    def put(
+        self,
+        key: Any,
+        value: Any,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int: ...
+    def put_many(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> None: ...
+    def delete(
+        self,
+        key: Any,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int: ...
+    def add(
+        self,
+        key: Any,
+        difference: int = 1,
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int: ...
+    def __setitem__(self, key: Any, value: Any, /) -> None: ...
+    def __delitem__(self, key: Any, /) -> None: ...
+    def encode_write(self, key: Any, value: Any, removes: bool = False) -> bytes: ...
+    @staticmethod
+    def written(write: bytes) -> Any: ...
+    def prepare(
+        self,
+        writes: bytes,
+        number: int,
+        words: int,
+        place: int,
+        blocking: bool,
+        timeout: float | None,
+    ) -> int: ...

@@ -1,0 +1,353 @@
+# Reading one copy of a replicated region: that of the seat which a process, or session, calls home.
+#
+# A read is that of a strong region, on the hidden region that is the copy. Before it two words are
+# looked at: whether the copy is being made up from another, and whether this handle is owed what it
+# has seen elsewhere or was handed. Then, and only then, it waits. Reads of agreed regions are
+# linearizable, unless the call says otherwise: they wait for what was decided before them.
+from cpython.exc cimport PyErr_CheckSignals
+from dsm_native._native.core cimport (
+    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make,
+    dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_os_monotonic_ns, dsm_os_pause, dsm_status,
+    uint16_t, uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.group cimport (
+    DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
+    dsm_ends, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
+    dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach, dsm_read_round,
+    dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_is_whole, dsm_seat_position,
+    dsm_stamp_log,
+)
+from dsm_native._native.handle cimport handle_ready
+from dsm_native._native.reader cimport RegionReader, level_of
+from libc.string cimport memcmp, memcpy
+from libcpp cimport bool as cbool
+
+from dsm_native._native.reader import LEVELS
+from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
+
+cdef enum:
+    PAUSE_US = 200
+    REPAIR_S = 2  # how long one waits for a segment that is being replaced
+
+
+cdef class ReplicaReader(RegionReader):
+    """Reads of a replicated region from one of its seats. See `ReplicatedRegion`."""
+
+    def join(self, uint32_t region, unsigned seat):
+        """Takes the group of that region, and the seat as home."""
+        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+        cdef dsm_status status = dsm_group_open(&call, <uint16_t>region, &self.group)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
+        self.sit(seat)
+
+    def share(self, ReplicaReader other, unsigned seat):
+        """The same group as that handle, with the seat as home."""
+        self.group = other.group
+        self.sit(seat)
+
+    cdef int sit(self, unsigned seat) except -1:
+        if seat >= self.group.seat_count:
+            raise UsageError(f"region {self.name!r} has {self.group.seat_count} copies")
+        self.seat = seat
+        self.index = self.group.seats[seat].copy
+        self.stamp_bytes = 8
+        return 0
+
+    @property
+    def consistency(self):
+        """The level at which calls work that name none: "sequential", "causal" or "eventual";
+        "strong" where a protocol agrees on the order."""
+        return LEVELS[0 if self.group.protocol else self.group.level]
+
+    @property
+    def ordered(self):
+        """Whether all changes have one order, in which each is judged."""
+        return self.group.level == DSM_LEVEL_SEQUENTIAL
+
+    @property
+    def number(self):
+        """That of the region itself, not of a copy."""
+        return self.group.region
+
+    def nodes(self):
+        """The node at which each seat sits now."""
+        handle_ready(self.handle)
+        return [dsm_group_node(self.handle.space, &self.group, seat)
+                for seat in range(self.group.seat_count)]
+
+    def home_of(self, unsigned node):
+        """The seat that processes of that node call home."""
+        handle_ready(self.handle)
+        return dsm_group_home(self.handle.space, &self.group, node)
+
+    def lags(self):
+        """For each seat: (records that its copy has not applied, seconds since the first of them
+        was written, whether it has lost its place and is to be made up)."""
+        cdef dsm_lag lag
+        cdef dsm_call call
+        handle_ready(self.handle)
+        found = []
+        for seat in range(self.group.seat_count):
+            call = dsm_call_make(self.handle.space, 0)
+            dsm_group_lag(&call, &self.group, seat, &lag)
+            found.append((lag.records, lag.age_ns * 1e-9, lag.lost))
+        return found
+
+    def views(self):
+        """Of an agreed region, for each seat: (term, the seat that leads in it or None, whether its
+        node drives its member, requests that wait for a decision)."""
+        cdef uint64_t view, tail = 0
+        cdef unsigned seat
+        cdef dsm_call call
+        handle_ready(self.handle)
+        found = []
+        for seat in range(self.group.seat_count):
+            view = DSM_MEMBER_SILENT
+            if self.group.seats[seat].state.joined == self.group.seats[0].state.epoch:
+                view = self.group.seats[seat].state.member.view
+            driver = self.group.seats[seat].state.member.driver
+            driven = view != DSM_MEMBER_SILENT and dsm_driver_node(driver) == dsm_group_node(
+                self.handle.space, &self.group, seat)
+            if view == DSM_MEMBER_SILENT:
+                view = 0
+            call = dsm_call_make(self.handle.space, 0)
+            dsm_oplog_tail(&call, &self.group.logs[1 + seat], &tail)
+            found.append((view >> 8, (view & 255) - 1 if view & 255 else None, driven,
+                          tail - dsm_requests_ordered(self.handle.space, &self.group, seat)))
+        return found
+
+    def progress(self):
+        """Of a region with one order: (records in its log so far, how many the home's copy has)."""
+        cdef uint64_t tail = 0, position = 0
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        dsm_oplog_tail(&call, &self.group.logs[0], &tail)
+        dsm_seat_position(&call, &self.group, self.seat, 0, &position)
+        return tail, min(tail, position)
+
+    def awaited(self):
+        """The number of the transaction that the home's copy has come to, or None."""
+        cdef dsm_op record
+        cdef uint64_t position = 0
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        if (dsm_seat_position(&call, &self.group, self.seat, 0, &position) == DSM_OK
+                and dsm_oplog_read(&self.group, 0, position, &record) == DSM_OK
+                and record.operation == DSM_OP_TRANSACTION):
+            return record.argument
+        return None
+
+    def wish_leader(self, unsigned seat):
+        """Whoever leads the members hands that over, if the protocol has leaders."""
+        handle_ready(self.handle)
+        self.group.seats[0].state.led_by = 1 + seat
+
+    def next_epoch(self):
+        """The members are to begin anew; two who say so at once may count as one."""
+        handle_ready(self.handle)
+        self.group.seats[0].state.epoch += 1
+
+    def listen(self, uint64_t nanoseconds):
+        """For so long somebody wants to know of the members' messages."""
+        handle_ready(self.handle)
+        self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
+
+    cdef inline int ready(self) except -1:
+        handle_ready(self.handle)
+        if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+            self.settle()
+        return 0
+
+    cdef inline int ready_to_read(self) except -1:
+        self.ready()
+        if self.group.protocol:
+            self.catch_up()
+        return 0
+
+    cdef int settle(self) except -1:
+        # The home is made up, or lacks what this session has seen elsewhere or was handed.
+        cdef uint64_t wanted[5]
+        memcpy(wanted, self.owed, sizeof(wanted))
+        self.reach(self.seat, wanted, self.handle.lock_timeout, self.name, "Nothing was done")
+        if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
+            self.owes = False
+        return 0
+
+    cdef int reach(self, unsigned seat, const uint64_t *stamps, double limit, object subject,
+                   str what) except -1:
+        # Blocks until the seat's copy has all that the stamps stand for.
+        cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
+        cdef double waited
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_cluster *cluster
+        cdef dsm_status status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
+        while status != DSM_OK:
+            waited = (dsm_os_monotonic_ns() - start) * 1e-9
+            if status != DSM_RETRY and status != DSM_LOCK_TIMEOUT and (
+                    status != DSM_CORRUPT or waited > REPAIR_S):
+                raise fault_error(status, &call.fault, subject, limit)
+            if waited >= limit:
+                raise self.behind(subject, seat, limit, what, call.fault.process.pid)
+            PyErr_CheckSignals()
+            handle_ready(self.handle)
+            cluster = self.handle.cluster
+            call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+            dsm_cluster_enter(cluster)
+            with nogil:
+                dsm_os_pause(PAUSE_US)
+                status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
+                dsm_cluster_exit(cluster)
+        return 0
+
+    def behind(self, subject, unsigned seat, limit, what, holder=0):
+        """The error that tells who keeps whom waiting. holder: pid of who has the copy in hand."""
+        node = self.nodes()[seat]
+        records, seconds, lost = self.lags()[seat]
+        state = ("it is to be made up from another, and none can be reached" if lost else
+                 f"{records:,} records are missing, the oldest for {seconds:.3g} s")
+        if holder:
+            state = f"pid {holder} has it in hand, and may be stopped"
+        return ReplicaBehindError(
+            f"{subject!r}: the copy of region {self.name!r} at node {node} did not catch up within "
+            f"{limit:.3g} s: {state}. {what}; see cluster.links and region.lag()",
+            seat=seat, node=node, records=records)
+
+    def catch_up(self, timeout=None):
+        """Blocks until the home's copy has all that was written before the call: what makes the
+        next read a strong one. ReplicaBehindError after `timeout` seconds (default:
+        lock_timeout)."""
+        cdef uint64_t stamps[5]
+        cdef cbool behind = False
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        if self.group.protocol and not dsm_links_clean(self.handle.space):
+            stamps[0] = self.ask(self.handle.lock_timeout if timeout is None else timeout)
+            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
+                       self.name, "Nothing was read")
+            return
+        cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, 0)
+        if behind:
+            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
+                       self.name, "Nothing was read or changed")
+
+    cdef uint64_t ask(self, double limit) except? 0:
+        # What a linearizable read must see, as a majority of the members confirms by now. Where no
+        # link is emulated it is what is in the ordered log, and nobody need be asked.
+        cdef uint64_t ticket = 0, stamp = 0, start = dsm_os_monotonic_ns()
+        cdef dsm_cluster *cluster
+        cdef dsm_call call
+        cdef dsm_status status = DSM_RETRY
+        while status != DSM_OK:
+            if (dsm_os_monotonic_ns() - start) * 1e-9 >= limit:
+                raise UnreachableError(
+                    f"no majority of the members of region {self.name!r} answered node "
+                    f"{self.nodes()[self.seat]} within {limit:.3g} s. Nothing was read; "
+                    f'consistency="sequential" reads what that node has')
+            PyErr_CheckSignals()
+            handle_ready(self.handle)
+            cluster = self.handle.cluster
+            call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+            dsm_cluster_enter(cluster)
+            with nogil:
+                status = dsm_read_round(&call, &self.group, self.seat, &ticket, &stamp)
+                dsm_cluster_exit(cluster)
+        return stamp
+
+    cdef int strengthen(self, object consistency) except -1:
+        # Before a read at that level: whatever is stronger than the region's own wants all records.
+        if self.group.protocol:
+            if consistency is None or level_of(consistency) == 0:
+                self.catch_up()
+            return 0
+        if level_of(consistency) < self.group.level:
+            self.catch_up()
+        return 0
+
+    def seen(self):
+        """Stamps, one for each log, of what calls through this handle may have seen."""
+        cdef unsigned log
+        handle_ready(self.handle)
+        return tuple([max(self.owed[log], dsm_seat_begun(&self.group.seats[self.seat], log))
+                      for log in range(self.group.log_count)])
+
+    def ends(self):
+        """The same of all that is in the logs by now, those behind a cut link left out."""
+        cdef uint64_t stamps[5]
+        cdef cbool behind = False
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, 0)
+        nodes = self.nodes()
+        found = []
+        for log in range(self.group.log_count):
+            origin = nodes[0 if self.group.level == DSM_LEVEL_SEQUENTIAL else log]
+            cut = dsm_link_get(self.handle.space, origin, nodes[self.seat]).cut
+            found.append(0 if cut else stamps[log])
+        return tuple(found)
+
+    def has_applied(self, uint64_t stamp):
+        """Whether the home's copy has the write with that stamp."""
+        cdef unsigned log = dsm_stamp_log(stamp)
+        return (log < self.group.log_count
+                and dsm_seat_applied(&self.group.seats[self.seat], log) >= stamp)
+
+    def owe(self, stamps):
+        """From the next call on the home has what they stand for, which that call waits for."""
+        cdef unsigned log
+        for log in range(min(<unsigned>len(stamps), <unsigned>DSM_SEATS_MAX)):
+            self.owed[log] = max(self.owed[log], <uint64_t>stamps[log])
+        self.owes = True
+
+    def get(self, key, default=None, *, consistency=None):
+        """As in a strong region, from the home's copy: never blocks on a writer or a link.
+
+        `consistency`: a stronger level than the region's own has the home first apply all that was
+        written before the call (ReplicaBehindError if it cannot be reached within lock_timeout).
+        """
+        self.ready()
+        if consistency is not None or self.group.protocol:
+            self.strengthen(consistency)
+        return self.look_up(key, default)
+
+    def get_versioned(self, key, *, consistency=None):
+        """(value, version) in the home's copy; the version is the write's stamp, the same at every
+        seat."""
+        self.ready()
+        if consistency is not None or self.group.protocol:
+            self.strengthen(consistency)
+        return RegionReader.get_versioned(self, key)
+
+    def __getitem__(self, key):
+        self.ready_to_read()
+        return RegionReader.__getitem__(self, key)
+
+    def __contains__(self, key):
+        self.ready_to_read()
+        return RegionReader.__contains__(self, key)
+
+    def __len__(self):
+        self.ready_to_read()
+        return RegionReader.__len__(self)
+
+    def get_many(self, keys, default=None, *, consistency=None):
+        """As in a strong region, from the home's copy."""
+        self.ready()
+        if consistency is not None or self.group.protocol:
+            self.strengthen(consistency)
+        return RegionReader.get_many(self, keys, default)
+
+    def view(self, key):
+        """As in a strong region, from the home's copy."""
+        self.ready_to_read()
+        return RegionReader.view(self, key)
+
+    def stripe_keys(self, stripe):
+        """As in a strong region, from the home's copy."""
+        self.ready_to_read()
+        return RegionReader.stripe_keys(self, stripe)

@@ -1,0 +1,784 @@
+# A sender's end of a node's mailbox: tasks that are under way, and what comes back.
+#
+# A Task is in exactly one place: a queue of the scheduler, a slot of a channel, or finished. Each
+# move is one call here without a switch of threads inside, so that neither another thread nor
+# Ctrl-C sees it half done. Longer than 400 lines: tasks, channels and maps' results reach into each
+# other on the hot path, which only types of one module may do without a call into Python.
+from cpython.bytes cimport PyBytes_GET_SIZE
+from dsm_native._native.core cimport (
+    DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
+    dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
+    dsm_participant_info, dsm_participant_read, dsm_status, uint8_t, uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.mailbox cimport (
+    decoded, dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
+    dsm_wakeup_signal, dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST,
+    DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
+    dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
+    dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
+    dsm_ring_news, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, DSM_SENDER_WORDS,
+    dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
+    dsm_store_relaxed_u64, dsm_store_release_u64, is_plain, listen, Mailbox, PAYLOAD_PICKLE,
+    PAYLOAD_PLAIN_MAX, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
+    RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
+)
+from dsm_native._native.payload cimport Noted
+
+import os
+import weakref
+
+from dsm_native.exceptions import CorruptError
+
+# Not from 0 on: who has a participant's slot next must not take the answers of the one before.
+cdef uint64_t first_serial = dsm_os_monotonic_ns()
+cdef uint64_t serials = first_serial
+cdef uint64_t NEVER = <uint64_t>-1
+DISOWNED = -1  # the retries of a task that nobody wants any more
+cdef enum:
+    WINDOW_MAX = 192  # the other slots are for tasks of tasks, which no window may keep out
+    ROUND_MAX = 256   # tasks of a map that are made in one go
+    ROUND_NS = 1000000
+    AHEAD_BYTES = 1 << 25  # of arguments, for tasks of a map that are not done
+
+
+cdef class Function(Noted):
+    """A function as the nodes get it: a number, and bytes that are sent to a node once.
+
+    `setup` is the initializer that must have run in the node's process first, or None.
+    """
+
+    cdef readonly uint32_t number
+    cdef readonly object payload
+    cdef readonly uint8_t codec
+    cdef readonly Function setup
+    cdef readonly str name
+    cdef readonly object payloads  # what must live as long as this does
+
+    def __cinit__(self, uint32_t number, tuple encoded, Function setup, str name, list gone,
+                  dict known):
+        self.note, self.gone, self.known = number, gone, known
+        self.place = (encoded[0], None if setup is None else setup.number)
+        known[self.place] = <size_t><void *>self
+        self.number = number
+        self.payload, self.codec, self.payloads = encoded
+        self.setup = setup
+        self.name = name
+
+
+cdef class Outcome:
+    """What a task came to, until somebody reads it (`Payloads.read`)."""
+
+    cdef public uint8_t kind      # of the record that answered it; 0: none has
+    cdef public uint8_t outcome_codec
+    cdef public int channel          # of the node that it was sent to last
+    cdef public object outcome    # as it came: no user's code has seen it
+
+
+cdef class Task(Outcome):
+    """One call: its function, its argument, who wants the outcome, how often it was begun.
+
+    Once it is answered it stands for its outcome.
+    """
+
+    cdef public Function function
+    cdef public object receiver       # .complete(task) takes it, answered; None: nobody wants it
+    cdef public Py_ssize_t index  # the receiver's; how many there were here, if it has none
+    cdef public object body       # bytes, or with codec 0 the plain argument itself
+    cdef public uint8_t codec
+    cdef readonly uint64_t serial
+    cdef public int tries
+    cdef public int retries
+    cdef public int node          # where it must run; -1: anywhere
+    cdef public uint8_t depth     # 0, or one more than the task that asked for it
+    cdef public double timeout    # seconds from its function's beginning; 0: none
+    cdef uint64_t ends_ns         # nobody wants it, and it is overdue from then on; 0: else
+    cdef public object payloads    # what must live as long as it may run
+    cdef int slot
+    cdef Py_ssize_t weight        # bytes that were stored for it, in a map
+
+    def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
+                  uint8_t codec, int retries, int node, double timeout):
+        global serials
+        serials += 1
+        self.serial = serials
+        self.function = function
+        self.receiver = receiver
+        self.index = index if index >= 0 else <Py_ssize_t>(serials - first_serial)
+        self.body = body
+        self.codec = codec
+        self.retries = retries
+        self.node = node
+        self.timeout = timeout
+        self.slot = -1
+
+    def completed(self):
+        """Nobody wants it any more: lets go of all that it was sent with, wherever it stands."""
+        self.receiver = self.function = self.body = self.payloads = None
+
+    def end(self, error):
+        """Answers it with an error of ours."""
+        self.outcome = error
+        self.outcome_codec = 0
+        self.kind = RECORD_ENDED
+        return self
+
+
+cdef class WorkerChannel(Mailbox):
+    """What this process has sent to one node and not yet heard of."""
+
+    cdef list tasks
+    cdef set known                # numbers of functions that the node has
+    cdef list surplus             # … and of those that it is still to be told to drop
+    cdef readonly int in_flight
+    cdef readonly uint32_t incarnation  # of the process that it is for; 0: there is none
+    cdef readonly uint32_t pid          # … and its number
+    cdef int sender
+    cdef int free_count
+    cdef uint8_t free[256]
+    cdef public int window        # how many tasks may be under way at once
+    cdef public int timed         # how many of them have a time-out
+    cdef uint64_t done_seen, busy_seen
+    cdef uint64_t done_then       # by the node, when tasks were last taken back; NEVER: none were
+
+    def __init__(self, Handle handle, node):
+        handle_ready(handle)
+        self.sender = handle.space.participant
+        cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+        cdef dsm_status status = dsm_sender_back(&call, self.node)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, handle.name, 0)
+        self.forget_all()
+
+    cdef dsm_mailbox_shm *box(self):
+        return &dsm_space_mailboxes(self.handle.space).boxes[self.sender][self.node]
+
+    def serving(self):
+        """Incarnation of the node's process, if it takes tasks; 0 if there is none."""
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+        cdef uint32_t incarnation
+        with nogil:
+            incarnation = dsm_sender_serving(&call, self.node)
+        return incarnation
+
+    def open(self, uint32_t incarnation, uint8_t codec, payload):
+        """Begins to send to that process. What an earlier one had was abandoned.
+
+        The payload tells it of us, and to forget whoever had our slot before: ahead of any task,
+        since other threads send as soon as this returns. False while there is no room for it.
+        """
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+        dsm_sender_open(&call, self.node, incarnation)
+        if not self.tell(RECORD_HELLO, codec, 0, 0, payload):
+            # What our predecessor had sent is void, but the node has yet to read it.
+            dsm_wakeup_signal(&self.worker().wakeup)
+            dsm_wakeup_signal_second(&self.worker().wakeup)
+            return False
+        cdef dsm_participant_info info
+        dsm_participant_read(self.handle.space, 1 + self.node, &info)
+        self.pid = info.pid
+        self.incarnation = incarnation
+        return True
+
+    def intact(self):
+        """Whether the node's process still reads what we send; false after damage."""
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        return bool(dsm_sender_valid(&call, self.node, self.incarnation))
+
+    def idle(self):
+        """Whether the node runs nothing, or only what waits for other tasks: a hint."""
+        handle_ready(self.handle)
+        return dsm_load_acquire_u32(&self.worker().running) == 0
+
+    def stands(self):
+        """Whether the node still runs what it ran when tasks were last taken back from it."""
+        handle_ready(self.handle)
+        return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
+                and dsm_load_acquire_u32(&self.worker().running) != 0)
+
+    cdef void forget_all(self):
+        self.tasks = [None] * DSM_MAILBOX_SLOTS
+        self.known = set()
+        self.surplus = []
+        self.in_flight = self.timed = 0
+        self.done_then = NEVER
+        self.window = 2
+        self.free_count = DSM_MAILBOX_SLOTS
+        for slot in range(DSM_MAILBOX_SLOTS):
+            self.free[slot] = <uint8_t>(DSM_MAILBOX_SLOTS - 1 - slot)
+
+    cdef void release(self, Task task):
+        self.tasks[task.slot] = None
+        self.free[self.free_count] = <uint8_t>task.slot
+        self.free_count += 1
+        self.in_flight -= 1
+        self.timed -= task.timeout > 0 or task.ends_ns > 0
+        task.slot = -1
+
+    cdef dsm_status define(self, dsm_mailbox_shm *box, uint64_t *at, Function function) except *:
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        if function.setup is not None and function.setup.number not in self.known:
+            status = self.define(box, at, function.setup)
+            if status != DSM_OK:
+                return status
+        record.kind = RECORD_DEFINE
+        record.codec = function.codec
+        record.slot = record.depth = 0
+        record.function = function.number
+        record.serial = 0 if function.setup is None else function.setup.number
+        status = self.put(&box.to_node, at, &record, function.payload)
+        if status == DSM_OK:
+            self.known.add(function.number)
+        return status
+
+    cdef dsm_status send_task(self, dsm_mailbox_shm *box, uint64_t *at, Task task) except *:
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        cdef Function function = task.function
+        cdef int slot
+        if function.number not in self.known:
+            status = self.define(box, at, function)
+            if status != DSM_OK:
+                return status
+        slot = self.free[self.free_count - 1]
+        record.kind = RECORD_TASK
+        record.codec = task.codec
+        record.slot = <uint8_t>slot
+        record.depth = task.depth
+        record.function = function.number
+        record.serial = task.serial
+        status = self.put(&box.to_node, at, &record, task.body)
+        if status == DSM_OK:
+            dsm_store_release_u64(&box.claims[slot], task.serial)
+            self.free_count -= 1
+            self.tasks[slot] = task
+            self.in_flight += 1
+            self.timed += task.timeout > 0
+            task.slot = slot
+            task.channel = self.node
+        return status
+
+    def offer_nested(self, queue):
+        """Sends one task of a task, if the first is one, whatever the window, unless one waits here
+        to be begun.
+
+        One at a time, since the node begins it on top of what it is doing: the latest asked for
+        comes first, so stacks stay as deep as the tasks are nested.
+        """
+        cdef Task task
+        if not queue or not (<Task?>queue[0]).depth:
+            return
+        for task in self.tasks:
+            if task is not None and task.depth and not self.begun(task):
+                return
+        self.send_from(queue, self.in_flight + 1)
+        dsm_wakeup_signal_second(&self.worker().wakeup)  # its first listener may be inside a task
+
+    def offer(self, queue, int limit):
+        """Sends tasks from the front of the queue (a deque) as far as window and ring admit."""
+        self.send_from(queue, min(self.window, limit))
+
+    cdef int send_from(self, object queue, int limit) except -1:
+        cdef dsm_status status = DSM_OK
+        cdef Task task
+        cdef uint64_t at, first
+        handle_ready(self.handle)
+        if not self.incarnation:  # its process has ended since the caller's look
+            return 0
+        cdef dsm_mailbox_shm *box = self.box()
+        first = at = dsm_ring_tail(&box.to_node)
+        while queue and self.in_flight < limit and self.free_count:
+            task = queue[0]
+            if task.receiver is not None:
+                status = self.send_task(box, &at, task)
+                if status != DSM_OK:
+                    break
+            queue.popleft()
+        if at != first:
+            dsm_ring_publish(&box.to_node, at)
+            dsm_wakeup_signal(&self.worker().wakeup)
+        if status != DSM_OK and status != DSM_TOO_MANY:
+            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+        return 0
+
+    def tell(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
+        """Sends another record; False if there is no room now."""
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        cdef uint64_t at = dsm_ring_tail(&box.to_node)
+        record.kind = kind
+        record.codec = codec
+        record.slot = record.depth = 0
+        record.function = function
+        record.serial = serial
+        status = self.put(&box.to_node, &at, &record, payload)
+        if status == DSM_TOO_MANY:
+            return False
+        if status != DSM_OK:
+            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+        dsm_ring_publish(&box.to_node, at)
+        dsm_wakeup_signal(&self.worker().wakeup)
+        return True
+
+    def take(self, arrived):
+        """Appends to the deque what came: answered tasks; (codec, payload) of what nobody wants."""
+        cdef dsm_record_shm record
+        cdef const uint8_t *payload = NULL
+        cdef dsm_status status
+        cdef Task task
+        cdef int count = 0
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        if not dsm_ring_news(&box.to_sender):
+            return 0
+        cdef uint64_t at
+        while True:
+            at = dsm_ring_head(&box.to_sender)
+            status = dsm_ring_next(&box.to_sender, &at, &record, &payload)
+            if status != DSM_OK:
+                break
+            value = decoded(record.codec, payload, record.bytes)
+            # At once: a collection of garbage may come into what follows, and somebody's finalizer,
+            # who waits for a task and takes the next record.
+            dsm_ring_consume(&box.to_sender, at)
+            if RECORD_RESULT <= record.kind <= RECORD_REFUSED:
+                task = self.tasks[record.slot % DSM_MAILBOX_SLOTS]
+                if task is not None and task.serial == record.serial:
+                    dsm_store_relaxed_u64(&box.claims[task.slot], 0)
+                    self.release(task)
+                    task.kind = record.kind
+                    task.outcome_codec = record.codec
+                    task.outcome = value
+                    arrived.append(task)
+                else:  # of somebody who had our slot before, or of a task that is not wanted
+                    arrived.append((record.codec, value))
+            count += 1
+        if status != DSM_NOT_FOUND:
+            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+        return count
+
+    def adapt(self, double target_s):
+        """Sets the window to what keeps the node busy for that long at its latest pace."""
+        cdef uint64_t done = dsm_load_relaxed_u64(&self.worker().done)
+        cdef uint64_t busy = dsm_load_relaxed_u64(&self.worker().busy_ns)
+        cdef double each
+        if done == self.done_seen:
+            return
+        each = <double>(busy - self.busy_seen) / <double>(done - self.done_seen) * 1e-9 + 1e-6
+        self.done_seen, self.busy_seen = done, busy
+        self.window = max(2, min(<int>(target_s / each), <int>WINDOW_MAX))
+
+    def revoke(self, Task task):
+        """Takes back a task that its node has not begun; False if it has."""
+        handle_ready(self.handle)
+        if task.slot < 0 or self.tasks[task.slot] is not task:
+            return False
+        if not dsm_mailbox_revoke(self.box(), task.slot, task.serial):
+            return False
+        self.release(task)
+        return True
+
+    def withdraw(self, Task task):
+        """Whether the task, which was sent here or is still queued, will not begin any more."""
+        if task.kind or task.receiver is None or (task.slot >= 0 and not self.revoke(task)):
+            return False
+        task.completed()
+        return True
+
+    def begun(self, Task task):
+        """Whether the node has begun the task."""
+        return (task.slot >= 0 and not self.handle.closed and bool(
+            dsm_load_acquire_u64(&self.box().claims[task.slot]) & DSM_CLAIM_STARTED))
+
+    def disown(self, Task task, double grace_s):
+        """Nobody wants a task any more that its node has begun: it never runs again.
+
+        True if a signal to the node's process ends it now. What does not end by that in `grace_s`
+        seconds is overdue. A task in another thread than the main one cannot be ended alone.
+        """
+        cdef dsm_mailbox_shm *box
+        if not self.begun(task):
+            return False
+        box = self.box()
+        task.retries = DISOWNED
+        if (not dsm_mailbox_disown(box, task.slot, task.serial)
+                or dsm_load_acquire_u64(&self.worker().main_task) != task.serial):
+            return False
+        self.timed += task.timeout <= 0
+        task.ends_ns = dsm_os_monotonic_ns() + <uint64_t>(grace_s * 1e9)
+        return True
+
+    cdef int forget(self, number) except -1:
+        # Lets the node drop a function, now or when there is room to say so.
+        if number in self.known:
+            self.known.discard(number)
+            self.surplus.append(number)
+        while self.surplus and self.tell(
+                RECORD_FORGET, PAYLOAD_PICKLE, self.surplus[len(self.surplus) - 1], 0, b""):
+            self.surplus.pop()
+        return 0
+
+    def reclaim(self, int at_most, queue):
+        """Moves tasks that were not begun and may run elsewhere to the queue, the latest ones.
+        """
+        cdef Task task
+        taken = []
+        waiting = [entry for entry in self.tasks if entry is not None and entry.node < 0]
+        waiting.sort(key=serial_of, reverse=True)
+        for task in waiting:
+            if len(taken) >= at_most:
+                break
+            if self.revoke(task):
+                taken.append(task)
+        queue.extend(taken[::-1])
+        if taken:
+            self.done_then = dsm_load_relaxed_u64(&self.worker().done)
+
+    def abandon(self):
+        """After the node's end: (tasks that it had begun, tasks that it had not); empties all.
+
+        What it had sent must have been taken before.
+        """
+        cdef Task task
+        cdef dsm_mailbox_shm *box
+        handle_ready(self.handle)
+        box = self.box()
+        begun, queued = [], []
+        for task in sorted((entry for entry in self.tasks if entry is not None), key=serial_of):
+            started = dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED
+            (begun if started else queued).append(task)
+            task.slot = -1
+        self.incarnation = 0
+        self.forget_all()
+        return begun, queued
+
+    def overdue(self):
+        """A task that runs for longer than it may, or None."""
+        cdef Task task
+        cdef uint64_t now = dsm_os_monotonic_ns(), since
+        if not self.timed:
+            return None
+        cdef dsm_mailbox_shm *box = self.box()
+        for task in self.tasks:
+            if task is None or not (task.timeout > 0 or task.ends_ns) or not (
+                    dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED):
+                continue
+            since = dsm_load_relaxed_u64(&box.started_ns[task.slot])
+            if since != NEVER and 0 < task.ends_ns < now:
+                return task
+            # What still prepares began later than now.
+            if task.timeout > 0 and now > since and (now - since) * 1e-9 > task.timeout:
+                return task
+        return None
+
+    def under_way(self):
+        """The tasks that were sent and not answered."""
+        return [task for task in self.tasks if task is not None]
+
+
+def forget(list gone, list channels):
+    """Lets the nodes drop the functions of these numbers; empties the list."""
+    cdef WorkerChannel channel
+    while gone:
+        number = gone.pop()
+        for channel in channels:
+            channel.forget(number)
+
+
+cdef class Wakeup:
+    """Where this process waits for what nodes answer. It holds the mapping, not the handle, so that
+    a cluster which its owner has dropped ends although the collector's thread still waits here.
+    """
+
+    cdef dsm_cluster *cluster
+    cdef int sender
+    cdef public uint32_t nodes  # channels that are open, from the first on
+    cdef public bint over       # the wait is to end, and the next ones at once
+    cdef uint32_t answered      # calls that were made before the latest wait ended
+    cdef uint32_t spin_ns
+    cdef object __weakref__
+
+    def __cinit__(self, Handle handle):
+        handle_ready(handle)
+        self.cluster = handle.cluster
+        self.sender = handle.space.participant
+        dsm_cluster_ref(self.cluster)
+        wakeups.add(self)
+
+    def __dealloc__(self):
+        self.release()
+
+    cdef dsm_mailbox_end end(self, uint32_t changes):
+        cdef dsm_mailbox_end end
+        end.all = dsm_space_mailboxes(&self.cluster.space)
+        end.nodes = self.nodes
+        end.sender = self.sender
+        end.node = -1
+        end.changes = changes
+        end.incarnation = 0
+        return end
+
+    def release(self):
+        """Lets go of the mapping; in a forked child, where no collector runs."""
+        cdef dsm_cluster *cluster = self.cluster
+        self.cluster = NULL
+        if cluster != NULL:
+            dsm_cluster_unref(cluster)
+
+    def changes(self):
+        """How often a node's process has come or gone, as far as was told."""
+        if self.cluster == NULL:
+            return 0
+        return dsm_load_acquire_u32(&self.end(0).all.wakeups[self.sender].changes)
+
+    def others(self):
+        """Whether other processes send tasks, too."""
+        cdef dsm_mailboxes_shm *all
+        cdef uint64_t senders
+        if self.cluster == NULL:
+            return False
+        all = self.end(0).all
+        for word in range(DSM_SENDER_WORDS):
+            senders = dsm_load_relaxed_u64(&all.senders[word])
+            if word == self.sender // 64:
+                senders &= ~(<uint64_t>1 << (self.sender % 64))
+            if senders:
+                return True
+        return False
+
+    def tell_progress(self, uint32_t done, uint32_t items):
+        """How far the maps of this process are, for who looks; 0 items: it runs none."""
+        cdef dsm_wakeup_shm *wakeup
+        if self.cluster != NULL:
+            wakeup = &self.end(0).all.wakeups[self.sender]
+            dsm_store_relaxed_u32(&wakeup.map_done, done)
+            dsm_store_relaxed_u32(&wakeup.map_items, items)
+
+    def lead(self):
+        """The calling thread becomes the first listener."""
+        if self.cluster != NULL:
+            dsm_wakeup_lead(&self.end(0).all.wakeups[self.sender])
+
+    def leave(self, uint32_t changes):
+        """… and leaves it to the second."""
+        cdef dsm_mailbox_end end
+        if self.cluster != NULL:
+            end = self.end(changes)
+            dsm_wakeup_leave(&end)
+
+    def listen_first(self, Handle handle, uint32_t changes, uint32_t slices):
+        """Waits for news of any node, at most `slices` times 50 ms."""
+        handle_ready(handle)
+        cdef dsm_mailbox_end end = self.end(changes)
+        return listen(handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
+
+    def wake_first(self):
+        """Makes the first listener look again."""
+        if self.cluster != NULL:
+            dsm_wakeup_pass(&self.end(0).all.wakeups[self.sender])
+
+    def wake_second(self):
+        """Makes the second listener look around."""
+        if self.cluster != NULL:
+            dsm_wakeup_signal_second(&self.end(0).all.wakeups[self.sender])
+
+    def wait(self, uint32_t changes, uint32_t slices):
+        """Waits as the second listener, at most `slices` times 50 ms.
+
+        Ends at once if somebody has called since the wait before ended: there are nodes that have
+        come or go. False once the cluster has stopped.
+        """
+        cdef dsm_cluster *cluster = self.cluster
+        cdef dsm_mailbox_end end
+        cdef uint32_t unused = 0
+        cdef uint32_t calls
+        cdef bint news = False
+        if cluster == NULL:
+            return False
+        end = self.end(changes)
+        with nogil:
+            calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
+            while (slices and not news and not self.over and calls == self.answered
+                    and dsm_cluster_running(cluster)):
+                news = dsm_mailbox_wait(&end, DSM_LISTENER_SECOND, &unused,
+                                        DSM_LOCK_SLICE_MS * 1000)
+                slices -= 1
+                calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
+            self.answered = calls
+        return not self.over and bool(dsm_cluster_running(cluster))
+
+
+cdef object wakeups = weakref.WeakSet()
+
+
+def _release_all():
+    for wakeup in list(wakeups):
+        wakeup.release()
+
+
+os.register_at_fork(after_in_child=_release_all)
+
+
+cdef object serial_of(Task task):
+    return task.serial
+
+
+MISSING = object()
+cdef object missing = MISSING
+
+
+cdef class MapResults:
+    """Takes the outcomes of a map: results by index, the first failure, how many are missing.
+
+    It also tells how far ahead tasks are made: `least` are, and up to `most` while they are small.
+    """
+
+    cdef public list results        # plain values, and the Outcome of all that is to be read
+    cdef readonly Py_ssize_t missing
+    cdef readonly Outcome failure   # the first exception, or None
+    cdef Py_ssize_t least, most, ahead_bytes
+    cdef set unfinished             # where it stands while any are missing
+
+    def __cinit__(self, Py_ssize_t least, Py_ssize_t most, set unfinished):
+        self.unfinished = unfinished
+        self.results = []
+        self.least = least
+        self.most = most
+
+    cdef void expect(self, Task task, Py_ssize_t weight):
+        task.index = len(self.results)
+        task.weight = weight
+        self.results.append(missing)
+        self.missing += 1
+        self.ahead_bytes += weight
+        if self.missing == 1:
+            self.unfinished.add(self)
+
+    cdef bint full(self):
+        return self.missing >= self.least and (
+            self.missing >= self.most or self.ahead_bytes >= AHEAD_BYTES)
+
+    def hungry(self):
+        """Whether the nodes may soon have nothing to do."""
+        return self.missing < self.least or (
+            self.missing <= self.most // 2 and self.ahead_bytes <= AHEAD_BYTES // 2)
+
+    cdef int take(self, Task task) except -1:
+        cdef Outcome outcome
+        entry = task.outcome
+        if task.kind != RECORD_RESULT or task.outcome_codec > PAYLOAD_PLAIN_MAX:
+            outcome = Outcome.__new__(Outcome)  # a task is four times as large
+            outcome.kind = task.kind
+            outcome.outcome_codec = task.outcome_codec
+            outcome.channel = task.channel
+            outcome.outcome = entry
+            entry = outcome
+        if self.results[task.index] is not missing:
+            return 0  # again, after an interrupt, or because that has collected garbage
+        self.results[task.index] = entry
+        if task.kind != RECORD_RESULT and self.failure is None:
+            self.failure = entry
+        self.missing -= 1
+        self.ahead_bytes -= task.weight
+        if not self.missing:
+            self.unfinished.discard(self)
+        return 0
+
+    def complete(self, Task task):
+        """Takes an answered task."""
+        self.take(task)
+        return True
+
+
+def deliver(arrived, other):
+    """Hands what has arrived to whom it is for: `other(entry)` for all but what maps can take.
+
+    No code of users runs here. An entry leaves the deque once it is dealt with, so that an
+    interrupt loses none, and who waits inside a signal's handler finds it. What `other` refuses
+    stays; False if there is such.
+    """
+    cdef Py_ssize_t left = len(arrived)
+    while left > 0 and arrived:
+        entry = arrived[0]
+        if (type(entry) is Task and gathered(<Task>entry)) or other(entry):
+            if arrived and arrived[0] is entry:
+                arrived.popleft()
+        elif arrived and arrived[0] is entry:
+            arrived.rotate(-1)
+        left -= 1
+    return not arrived
+
+
+cdef bint gathered(Task task) except -1:
+    # The common case of a map; False if it is another.
+    receiver = task.receiver
+    if type(receiver) is not MapResults or task.outcome_codec > PAYLOAD_PICKLE:
+        return False
+    (<MapResults>receiver).take(task)
+    task.completed()
+    return True
+
+
+cdef class Supply:
+    """The tasks of a map, made of its items as they are asked for.
+
+    Each iteration is a round: it ends when the map has enough ahead, and otherwise now and then, so
+    that what is made can be sent. While few are under way, it is short: the next item may be long
+    in coming, or may even wait for what becomes of an earlier one.
+    """
+
+    cdef readonly MapResults receiver
+    cdef readonly bint more  # whether there may be more items
+    cdef Function function
+    cdef object rest, payloads
+    cdef Handle handle
+    cdef int retries
+    cdef double timeout
+    cdef Py_ssize_t left
+    cdef uint64_t end
+
+    def __cinit__(self, Function function, MapResults receiver, rest, payloads, int retries,
+                  double timeout):
+        self.function = function
+        self.receiver = receiver
+        self.rest = rest
+        self.handle = payloads._handle
+        self.payloads = payloads
+        self.retries = retries
+        self.timeout = timeout
+        self.more = True
+
+    def __iter__(self):
+        self.left = min(<Py_ssize_t>ROUND_MAX, max(1, self.receiver.missing))
+        self.end = dsm_os_monotonic_ns() + ROUND_NS
+        return self
+
+    def __next__(self):
+        cdef Task task
+        cdef Py_ssize_t before, weight = 0
+        if not self.left or self.receiver.full() or dsm_os_monotonic_ns() > self.end:
+            raise StopIteration
+        item = next(self.rest, MISSING)
+        if item is MISSING:
+            self.more = False
+            raise StopIteration
+        self.left -= 1
+        if is_plain(self.handle, item):
+            task = Task.__new__(Task, self.function, self.receiver, 0, item, 0, self.retries, -1,
+                                self.timeout)
+        else:
+            before = self.payloads.stored_bytes
+            body, codec, payloads = self.payloads.encode(item)
+            task = Task.__new__(Task, self.function, self.receiver, 0, body, codec, self.retries,
+                                -1, self.timeout)
+            task.payloads = payloads
+            weight = <Py_ssize_t>self.payloads.stored_bytes - before + PyBytes_GET_SIZE(body)
+        self.receiver.expect(task, weight)
+        return task

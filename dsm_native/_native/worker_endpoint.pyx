@@ -1,0 +1,400 @@
+# The node's end of all mailboxes: tasks come from any process, are claimed, run, and answered.
+#
+# Plain arguments and results, and those that pickle, are dealt with here; everything else (large
+# values, errors, functions) is the work of dsm_native.node, to which it is told. One result is
+# published before the next task begins, so a kill can cost at most the task in hand; only who takes
+# nothing in, being stopped or inside a long call, has his answers later, and keeps nobody waiting.
+#
+# The main thread reads while it is between tasks (`inside` is 0); meanwhile nobody else does. While
+# it is inside a task, another thread may, so that tasks of tasks begin (dsm_native.tasks.nesting).
+# To look at `inside`, to read and to put aside is one step without a switch of threads.
+from dsm_native._native.core cimport (
+    DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
+    dsm_cluster_exit, dsm_cluster_running, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
+    uint8_t,
+)
+from dsm_native._native.handle cimport handle_ready
+from dsm_native._native.mailbox cimport (
+    decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
+    dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
+    dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
+    dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
+    dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
+    listen, Mailbox, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET, RECORD_HELLO,
+    RECORD_RESULT, RECORD_SETTING, RECORD_TASK,
+)
+
+import os
+import pickle
+import time
+from collections import deque
+
+from dsm_native.exceptions import CorruptError
+
+cdef object loads = pickle.loads
+cdef double ROOM_WAIT_S = 0.0005
+cdef int ROOM_LOOKS = 20
+cdef uint64_t NEVER = <uint64_t>-1
+cdef object NOTHING = object()
+cdef object TAKEN = object()
+
+cdef bint forked = False
+
+
+def _in_child():
+    global forked
+    forked = True
+
+
+os.register_at_fork(after_in_child=_in_child)
+
+
+cdef struct Letter:  # a record with where it comes from
+    dsm_record_shm record
+    uint64_t session
+    int sender
+
+
+cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
+    # Functions are numbered by each sender for itself.
+    return (<uint64_t>sender << 32) | function
+
+
+cdef class WorkerEndpoint(Mailbox):
+    """Receives and answers. `functions` maps keys to what is ready to be called."""
+
+    cdef readonly dict functions
+    cdef readonly dict defined   # key → (codec, payload, key of the initializer or 0)
+    cdef readonly dict set_up    # key of an initializer that has run → how it failed, or ""
+    cdef readonly dict settings  # sender → (codec, payload) of what it told of itself
+    cdef readonly object slow    # dsm_native.node's object for all that is not the common case
+    cdef readonly object aside   # tasks that came while a task was running
+    cdef readonly list nested    # … and tasks of tasks, that nobody has begun
+    cdef readonly int inside     # whether the main thread is inside a task
+    cdef readonly uint64_t task  # … the latest one's serial
+    cdef readonly int depth      # … and how many tasks wait for it
+    cdef int slot, sender        # … where its claim is
+    cdef uint64_t session
+    cdef uint32_t incarnation, spin_ns
+    cdef uint32_t answered       # calls, by the thread that begins tasks of tasks
+    cdef int last                # who was read from last; they take turns
+    cdef int stuck               # who had no room for an answer, or -1
+    cdef int served              # whose settings hold (slow.serve)
+
+    def __init__(self, handle, node, slow):
+        handle_ready(self.handle)
+        self.functions = {}
+        self.defined = {}
+        self.set_up = {}
+        self.settings = {}
+        self.aside = deque()
+        self.nested = []
+        self.slow = slow
+        self.incarnation = self.handle.incarnation()
+        self.last = self.served = self.stuck = -1
+        dsm_store_relaxed_u32(&self.worker().running, 0)
+
+    cdef dsm_mailbox_end end(self):
+        cdef dsm_mailbox_end end
+        end.all = dsm_space_mailboxes(self.handle.space)
+        end.nodes = end.changes = 0
+        end.sender = -1
+        end.node = self.node
+        end.incarnation = self.incarnation
+        return end
+
+    cdef dsm_mailbox_shm *box(self, int sender):
+        return &dsm_space_mailboxes(self.handle.space).boxes[sender][self.node]
+
+    # ---- answers -------------------------------------------------------------------------------
+
+    cdef dsm_status publish(self, Letter *to, uint8_t kind, uint8_t codec, payload) except *:
+        # One record, and wakes who waits for it. DSM_NOT_FOUND if there is nobody any more,
+        # DSM_TOO_MANY without room now.
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        cdef dsm_mailbox_shm *box
+        cdef uint64_t at
+        handle_ready(self.handle)
+        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), to.sender, self.node,
+                                 to.session):
+            return DSM_NOT_FOUND
+        box = self.box(to.sender)
+        record.kind = kind
+        record.codec = codec
+        record.slot = to.record.slot
+        record.depth = 0
+        record.function = 0
+        record.serial = to.record.serial
+        at = dsm_ring_tail(&box.to_sender)
+        status = self.put(&box.to_sender, &at, &record, payload)
+        if status == DSM_OK:
+            dsm_ring_publish(&box.to_sender, at)
+            dsm_wakeup_signal(&dsm_space_mailboxes(self.handle.space).wakeups[to.sender])
+            if self.stuck == to.sender:
+                self.stuck = -1
+        elif status != DSM_TOO_MANY:
+            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+        return status
+
+    cdef bint send(self, Letter *to, uint8_t kind, uint8_t codec, payload) except *:
+        # Answers; False if there is nobody any more. Who takes nothing in may be stopped, or inside
+        # a long call: then another thread goes on with it, so that he keeps nobody waiting.
+        cdef int looks = ROOM_LOOKS
+        cdef dsm_status status = self.publish(to, kind, codec, payload)
+        while status == DSM_TOO_MANY:
+            if not looks or self.stuck == to.sender:
+                self.stuck = to.sender
+                # Done, so it cannot be overdue.
+                dsm_store_relaxed_u64(&self.box(to.sender).started_ns[to.record.slot], NEVER)
+                self.slow.answer_later(origin_of(to), kind, codec, payload)
+                return True
+            looks -= 1
+            time.sleep(ROOM_WAIT_S)
+            status = self.publish(to, kind, codec, payload)
+        return status == DSM_OK
+
+    def post(self, origin, uint8_t kind, uint8_t codec, payload):
+        """As `answer`, but None at once if there is no room."""
+        cdef Letter to
+        to.sender, to.session, to.record.slot, to.record.serial = origin
+        cdef dsm_status status = self.publish(&to, kind, codec, payload)
+        return None if status == DSM_TOO_MANY else status == DSM_OK
+
+    def answer(self, origin, uint8_t kind, uint8_t codec, payload):
+        """For `slow`: answers the task that came with that origin; False if nobody wants it."""
+        cdef Letter to
+        to.sender, to.session, to.record.slot, to.record.serial = origin
+        self.failed = kind == RECORD_ERROR
+        return self.send(&to, kind, codec, payload)
+
+    # ---- tasks ---------------------------------------------------------------------------------
+
+    def step(self):
+        """For the main thread between tasks: deals with the next record, and runs it if it is a
+        task; False if there is none.
+        """
+        cdef Letter letter
+        handle_ready(self.handle)
+        entry = self.deepest()
+        if entry is None and self.aside:
+            entry = self.aside.popleft()
+        if entry is not None:
+            value = unpacked(&letter, entry)
+            self.begin_inside(&letter, value)
+            return True
+        value = self.read(&letter)
+        if value is NOTHING:
+            return False
+        if letter.record.kind == RECORD_TASK:
+            self.begin_inside(&letter, value)
+        return True
+
+    def deepest(self):
+        """Takes the task of a task that stands deepest, for it others wait first; or None."""
+        cdef Py_ssize_t best = 0, index
+        cdef int depth = 0
+        if not self.nested:
+            return None
+        for index, entry in enumerate(self.nested):
+            if <int>entry[0] >= depth:
+                best, depth = index, entry[0]
+        return self.nested.pop(best)
+
+    def receive(self):
+        """For another thread while the main one is inside a task: deals with the next record.
+
+        False if there is none, or if the main thread reads itself. Tasks are put aside, not
+        claimed, so that their senders can still have them run elsewhere.
+        """
+        cdef Letter letter
+        handle_ready(self.handle)
+        if not self.inside:
+            return False
+        value = self.read(&letter)
+        if value is NOTHING:
+            return False
+        if letter.record.kind == RECORD_TASK:
+            entry = (letter.record.depth, letter.sender, letter.session, letter.record.codec,
+                     letter.record.slot, letter.record.function, letter.record.serial, value)
+            if letter.record.depth:
+                self.nested.append(entry)
+            else:
+                self.aside.append(entry)
+        return True
+
+    cdef object read(self, Letter *letter):
+        # The payload of the next task, whose record is consumed; NOTHING; TAKEN if it was something
+        # else. That is dealt with at once: another thread may read what follows.
+        cdef const uint8_t *payload = NULL
+        cdef dsm_mailbox_end end = self.end()
+        cdef dsm_mailbox_shm *box
+        cdef dsm_record_shm *record = &letter.record
+        cdef uint64_t key
+        letter.sender = dsm_mailbox_sender(&end, self.last)
+        if letter.sender < 0:
+            return NOTHING
+        self.last = letter.sender
+        box = self.box(letter.sender)
+        letter.session = dsm_load_acquire_u64(&box.session)
+        cdef uint64_t at = dsm_ring_head(&box.to_node)
+        cdef dsm_status status = dsm_ring_next(&box.to_node, &at, record, &payload)
+        if status == DSM_NOT_FOUND:
+            return NOTHING
+        if status != DSM_OK:
+            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+        value = decoded(record.codec, payload, record.bytes)
+        dsm_ring_consume(&box.to_node, at)
+        key = key_of(letter.sender, record.function)
+        if record.kind == RECORD_DEFINE:
+            setup = key_of(letter.sender, <uint32_t>record.serial) if record.serial else 0
+            self.defined[key] = (record.codec, value, setup)
+            return TAKEN
+        if record.kind == RECORD_FORGET:
+            self.defined.pop(key, None)
+            self.functions.pop(key, None)
+            self.set_up.pop(key, None)
+            return TAKEN
+        if record.kind == RECORD_HELLO:
+            self.forget_all(letter.sender)
+        if record.kind == RECORD_HELLO or record.kind == RECORD_SETTING:
+            self.settings[letter.sender] = (record.codec, value)
+            if self.served == letter.sender:
+                self.served = -1
+            return TAKEN
+        return value
+
+    cdef int forget_all(self, int sender) except -1:
+        # Another process sends in this slot from now on: functions of the former are void.
+        for known in (self.functions, self.defined, self.set_up):
+            for key in [key for key in known if key >> 32 == sender]:
+                del known[key]
+        return 0
+
+    def run_now(self, entry):
+        """Runs a task that was put aside, in the calling thread."""
+        cdef Letter letter
+        value = unpacked(&letter, entry)
+        self.begin(&letter, value)
+
+    cdef int begin_inside(self, Letter *letter, object value) except -1:
+        self.inside += 1
+        self.task, self.depth = letter.record.serial, letter.record.depth
+        self.slot, self.sender, self.session = letter.record.slot, letter.sender, letter.session
+        dsm_store_relaxed_u64(&self.worker().main_task, self.task)
+        try:
+            self.begin(letter, value)
+        finally:
+            self.inside -= 1
+        return 0
+
+    def unwanted(self):
+        """Whether the main thread is inside a task that nobody wants any more."""
+        return self.orphaned() or (
+            self.inside > 0 and not self.handle.closed
+            and bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
+
+    def orphaned(self):
+        """Whether the main thread is inside a task of a process that has left or died."""
+        return (self.inside > 0 and not self.handle.closed
+                and not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), self.sender,
+                                          self.node, self.session))
+
+    cdef int begin(self, Letter *letter, object value) except -1:
+        cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
+        cdef dsm_worker_shm *worker = self.worker()
+        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), letter.sender, self.node,
+                                 letter.session):
+            return 0  # who wanted it has left while it was aside
+        if not dsm_mailbox_claim(self.box(letter.sender), letter.record.slot, letter.record.serial,
+                                 started):
+            return 0  # taken back: it runs elsewhere, or nowhere
+        dsm_fetch_add_relaxed_u32(&worker.running, 1)
+        try:
+            self.run(letter, value)
+        finally:
+            handle_ready(self.handle)
+            worker = self.worker()
+            dsm_fetch_add_relaxed_u32(&worker.running, <uint32_t>-1)
+        if self.account(started):
+            self.trace(self.functions.get(key_of(letter.sender, letter.record.function)), started,
+                       spent)
+        return 0
+
+    def call(self):
+        """Makes the thread that begins tasks of tasks look around."""
+        if not self.handle.closed:
+            dsm_wakeup_signal_second(&self.worker().wakeup)
+
+    def await_call(self, uint32_t slices):
+        """Sleeps until there may be tasks of tasks, at most `slices` times 50 ms; ClosedError once
+        the cluster stops."""
+        handle_ready(self.handle)
+        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef dsm_wakeup_shm *wakeup = &self.worker().wakeup
+        cdef uint32_t calls = self.answered
+        dsm_cluster_enter(cluster)
+        with nogil:
+            while slices and calls == self.answered and dsm_cluster_running(cluster):
+                calls = dsm_wakeup_await_call(wakeup, calls, DSM_LOCK_SLICE_MS * 1000)
+                slices -= 1
+            dsm_cluster_exit(cluster)
+        self.answered = calls
+
+    def pause(self, bint paused):
+        """A task of this node waits for other tasks, or goes on: who sends tasks is to know."""
+        if not self.handle.closed:
+            dsm_fetch_add_relaxed_u32(&self.worker().running, <uint32_t>-1 if paused else 1)
+
+    cdef int run(self, Letter *letter, object value) except -1:
+        cdef dsm_record_shm *record = &letter.record
+        cdef uint64_t key = key_of(letter.sender, record.function)
+        if letter.sender != self.served:
+            try:
+                self.slow.serve(letter.sender)
+            except BaseException as error:  # … and the next task tries again
+                self.slow.fail(origin_of(letter), error)
+                return 0
+            self.served = letter.sender
+        function = self.functions.get(key)  # after an initializer, namespaces.py loads all pickles
+        if function is None or record.codec >= PAYLOAD_PICKLE + (0 if self.set_up else 1):
+            self.slow.run(origin_of(letter), record.codec, key, value)
+            return 0
+        try:
+            if record.codec == PAYLOAD_PICKLE:
+                value = loads(value)
+            self.function_begins(letter.sender, record.slot)
+            result = function(value)
+        except BaseException as error:  # SystemExit of a task is the task's, too
+            self.returned()
+            self.slow.fail(origin_of(letter), error)
+            return 0
+        del value
+        self.returned()
+        if is_plain(self.handle, result):
+            self.send(letter, RECORD_RESULT, 0, result)
+        else:
+            self.slow.answer(origin_of(letter), result)
+        return 0
+
+    cpdef int returned(self) except -1:
+        """After a task: a child that it has forked may come back here, too, and is ended."""
+        if forked:
+            self.slow.end_fork()
+        return 0
+
+    def wait(self, uint32_t slices):
+        """Waits for a record, at most `slices` times 50 ms; ClosedError once the cluster stops."""
+        handle_ready(self.handle)
+        cdef dsm_mailbox_end end = self.end()
+        return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
+
+
+cdef object origin_of(Letter *letter):
+    return letter.sender, letter.session, letter.record.slot, letter.record.serial
+
+
+cdef object unpacked(Letter *letter, entry):
+    (letter.record.depth, letter.sender, letter.session, letter.record.codec, letter.record.slot,
+     letter.record.function, letter.record.serial, value) = entry
+    return value

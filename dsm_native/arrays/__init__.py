@@ -1,0 +1,1 @@
+"""Shared arrays: memory of numbers that processes read and write in place."""

@@ -1,0 +1,1 @@
+"""Regions whose objects live in an engine that many machines share; `dsm.open("etcd://…")`."""

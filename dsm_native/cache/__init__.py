@@ -1,0 +1,1 @@
+"""Caches that all processes share: one loader per key, and what happens when it is killed."""

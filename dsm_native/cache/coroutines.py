@@ -1,0 +1,64 @@
+"""Where coroutine functions of a storage run, and where coroutines make calls that block.
+
+A storage's coroutine runs in the event loop of whoever awaits the call that needs it, so it finds
+the connections of that loop. For all others (calls that block, and the thread that writes back) the
+process has one loop of its own, which stays, as connections want it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import os
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from dsm_native.exceptions import UsageError
+
+THREADS = 32  # not the loop's own executor: the storage may need that while these wait for it
+
+_awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
+_pools: dict[int, ThreadPoolExecutor] = {}  # both by process: a fork leaves threads behind
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+async def beside(call: Callable[[], Any]) -> Any:
+    """What the call returns, in another thread. Once it has begun, cancelling does not stop it."""
+    loop, context = asyncio.get_running_loop(), contextvars.copy_context()
+    context.run(_awaiting.set, loop)
+    pool = _pools.get(os.getpid()) or _pools.setdefault(os.getpid(), ThreadPoolExecutor(THREADS))
+    return await loop.run_in_executor(pool, context.run, call)
+
+
+def result_of(awaitable: Awaitable[Any]) -> Any:
+    """Blocks until it is done."""
+
+    async def awaited() -> Any:
+        return await awaitable
+
+    loop = _awaiting.get(None) or own_loop()
+    if loop is asyncio._get_running_loop():
+        raise UsageError("within a storage's coroutine, await get_async() and put_async()")
+    future = asyncio.run_coroutine_threadsafe(awaited(), loop)
+    done = threading.Event()
+    future.add_done_callback(lambda _: done.set())
+    try:
+        while not done.wait(0.05):
+            if loop.is_closed():
+                raise UsageError("the event loop was closed before the storage had answered")
+        return future.result()
+    finally:
+        future.cancel()  # if this thread was interrupted
+
+
+def own_loop() -> asyncio.AbstractEventLoop:
+    """That of this process, which runs from now on."""
+    if os.getpid() not in _loops:
+        loop = asyncio.new_event_loop()
+        if _loops.setdefault(os.getpid(), loop) is loop:
+            threading.Thread(target=loop.run_forever, name="dsm-storage", daemon=True).start()
+        else:
+            loop.close()
+    return _loops[os.getpid()]

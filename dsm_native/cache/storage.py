@@ -1,0 +1,136 @@
+"""What a cache stands in front of: a mapping, or functions that load, save and delete.
+
+It is outside: called without any lock of ours, slow, and it may fail. Each function is for one key
+or for many, and may be a coroutine function; asyncio is imported only for those.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from dsm_native._native.reader import missing
+from dsm_native.exceptions import UsageError
+
+NO_VALUE: Any = missing()  # what is loaded when there is nothing, and saved to delete
+FUNCTIONS = ("load", "save", "delete", "load_many", "save_many", "delete_many")
+
+
+class Storage:
+    """One interface to a mapping (`store`) or to the FUNCTIONS given."""
+
+    def __init__(self, store: Any, functions: Mapping[str, Any]) -> None:
+        given = {name: functions[name] for name in FUNCTIONS if functions[name] is not None}
+        for name, function in given.items():
+            if store is not None or not callable(function):
+                raise UsageError(f"{name} must be a function, and without store=, not {function!r}")
+        self._given = given = given if store is None else _functions_of(store)
+        self.loads_many = "load_many" in given
+        self.loads = "load" in given or self.loads_many
+        self.saves = "save" in given or "save_many" in given
+        self.deletes = "delete" in given or "delete_many" in given
+        if self.deletes and not self.saves:
+            raise UsageError("a cache that deletes in its storage needs save= as well")
+
+    def prepare(self) -> None:
+        """Starts what saving needs: at the interpreter's end no thread can be had any more."""
+        if any(map(inspect.iscoroutinefunction, self._given.values())):
+            from dsm_native.cache.coroutines import own_loop
+
+            own_loop()
+
+    def load(self, key: Any) -> Any:
+        """The value, or NO_VALUE."""
+        if "load" in self._given:
+            return from_function(self._given["load"], key)
+        return self.load_many([key]).get(key, NO_VALUE)
+
+    async def load_async(self, key: Any) -> Any:
+        """The same; the event loop goes on."""
+        if "load" in self._given:
+            return await from_function_async(self._given["load"], key)
+        return await beside(self.load, key)
+
+    def load_many(self, keys: list[Any]) -> Mapping[Any, Any]:
+        """The values of those keys that have one."""
+        found = _called(self._given["load_many"], keys)
+        if not isinstance(found, Mapping):
+            raise UsageError(f"load_many must return a dict by key, not {type(found).__name__}")
+        return found
+
+    def save(self, changes: Mapping[Any, Any]) -> None:
+        """Stores values, deletes what is NO_VALUE. If it raises, any part may have taken place."""
+        gone = [key for key, value in changes.items() if value is NO_VALUE]
+        kept = {key: value for key, value in changes.items() if value is not NO_VALUE}
+        if kept and "save_many" in self._given:
+            _called(self._given["save_many"], kept)
+        else:
+            for key, value in kept.items():
+                _called(self._given["save"], key, value)
+        if gone and "delete_many" in self._given:
+            _called(self._given["delete_many"], gone)
+        else:
+            for key in gone:  # which the storage may never have had
+                from_function(self._given["delete"], key)
+
+
+def _functions_of(store: Any) -> dict[str, Any]:
+    if hasattr(store, "connection_pool") and hasattr(store, "mget"):
+        from dsm_native.stores import Redis
+
+        store = Redis(store)  # by itself, redis-py would give back bytes for whatever it took
+    if not hasattr(store, "__getitem__"):
+        raise UsageError(f"store must be a mapping, not {store!r}")
+    methods = {"load_many": "load_many", "save": "__setitem__", "save_many": "update"}
+    found = {name: getattr(store, its) for name, its in methods.items() if hasattr(store, its)}
+    found["load"] = partial(_if_there, store.__getitem__)
+    if hasattr(store, "__delitem__"):
+        found["delete"] = partial(_if_there, store.__delitem__)
+    return found
+
+
+def _if_there(method: Callable[[Any], Any], key: Any) -> Any:
+    with contextlib.suppress(KeyError):  # a mapping's, in whatever words
+        return method(key)
+    return NO_VALUE
+
+
+def _called(function: Callable[..., Any], *arguments: Any) -> Any:
+    result = function(*arguments)
+    if inspect.isawaitable(result):
+        from dsm_native.cache.coroutines import result_of
+
+        return result_of(result)
+    return result
+
+
+async def beside(function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    """What a function returns that may block."""
+    from dsm_native.cache import coroutines
+
+    return await coroutines.beside(partial(function, *arguments, **named))
+
+
+def from_function(load: Callable[[Any], Any], key: Any) -> Any:
+    """What load(key) returns; NO_VALUE if it raises KeyError(key)."""
+    try:
+        return _called(load, key)
+    except KeyError as error:
+        if error.args[:1] == (key,):  # any other is a mistake in the function
+            return NO_VALUE
+        raise
+
+
+async def from_function_async(load: Callable[[Any], Any], key: Any) -> Any:
+    """The same; the event loop goes on."""
+    if not inspect.iscoroutinefunction(load):
+        return await beside(from_function, load, key)
+    try:
+        return await load(key)
+    except KeyError as error:
+        if error.args[:1] == (key,):
+            return NO_VALUE
+        raise

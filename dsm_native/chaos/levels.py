@@ -1,0 +1,180 @@
+"""Recorded calls on replicated regions, one for each weaker level and protocol, and their judge.
+
+A session reads, writes and deletes a few keys from a home that it draws, and moves to another home
+now and then, taking along what it has seen. The keys are other ones several times a second, so that
+there are many short histories; each is held against its level. A key is deleted once at most: a
+read that finds nothing does not say which delete it saw, and to try them all takes for ever.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from pathlib import Path
+from typing import Any
+
+from dsm_native.cluster import Cluster
+from dsm_native.exceptions import (
+    KeyNotFoundError,
+    LockTimeoutError,
+    ReplicaBehindError,
+    UnreachableError,
+    UsageError,
+)
+from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.objects.agreed import PROTOCOLS
+from dsm_native.objects.kinds import open_region
+from dsm_native.objects.region import Region
+from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.objects.sessions import Session
+from dsm_native.settings import OWN_REGIONS
+from dsm_native.testing import (
+    Recorder,
+    check_causal,
+    check_eventual,
+    check_linearizable,
+    check_sequential,
+    merge,
+)
+from dsm_native.testing.history import Operation
+from dsm_native.testing.verdict import Verdict
+
+AGREED = PROTOCOLS[1:]  # whose regions are linearizable
+LEVELS = ("sequential", "causal", "eventual", *AGREED)
+KEYS = "xyz"
+ROUND_S = 0.25
+MOVES = 0.03  # of calls that are made from another home
+REFUSED = (KeyNotFoundError, UnreachableError, LockTimeoutError)  # nothing was changed
+CATCH_UP_S = 60.0
+
+
+def region_name(level: str) -> str:
+    """The region on which the calls of that level are made."""
+    return f"{OWN_REGIONS}chaos.{level}"
+
+
+def own_region(cluster: Cluster, name: str, **settings: Any) -> Region:
+    """The region of that name, which no user sees; from then on `Cluster.region` knows it."""
+    if name not in cluster._regions:
+        cluster._regions[name] = open_region(cluster._handle, name, **settings)
+        ensure_nodes(cluster._handle)
+    return cluster._regions[name]
+
+
+def open_level(cluster: Cluster, level: str) -> ReplicatedRegion:
+    """The same region, made if it is not there."""
+    agreed = level in AGREED
+    region = own_region(
+        cluster,
+        region_name(level),
+        protocol=level if agreed else None,
+        consistency=None if agreed else level,
+    )
+    assert isinstance(region, ReplicatedRegion)
+    return region
+
+
+class LevelSession:
+    """The calls of one client on the region of one level. `seed` is no other client's."""
+
+    def __init__(self, cluster: Cluster, folder: Path, level: str, seed: int) -> None:
+        self._cluster, self._folder, self._level = cluster, folder / level, level
+        self._name, self._serial = f"client-{seed}", 0
+        self._draw = random.Random(f"{seed} {level}")
+        self._round = -1
+        self._recorder: Recorder | None = None
+
+    def _begin(self, number: int) -> None:
+        """A new session of the history, with keys of its own from the first call of a round on."""
+        self.close()
+        folder = self._folder / str(number)
+        folder.mkdir(parents=True, exist_ok=True)
+        self._round, self._serial = number, self._serial + 1
+        self._recorder = Recorder(folder, f"{self._name}-{self._serial}")
+        self._session = self._drawn_session()
+
+    def _drawn_session(self, after: bytes | None = None) -> Session:
+        while True:
+            home = self._draw.choice(open_level(self._cluster, self._level).members)
+            with contextlib.suppress(UsageError):  # that node was removed just now
+                return self._cluster.session(home=home, after=after)
+
+    def step(self, _key: str = "") -> None:
+        """One call."""
+        number = int(time.monotonic() / ROUND_S)
+        if number != self._round or self._recorder is None:
+            self._begin(number)
+        elif self._draw.random() < MOVES:
+            self._session = self._drawn_session(after=self._session.token())
+        assert self._recorder is not None
+        region = self._session.region(region_name(self._level))
+        key = self._draw.choice(KEYS)
+        kind = self._draw.choices(("get", "put", "delete"), (60, 40, 1))[0]
+        if kind == "delete" and not self._may_delete(key):
+            kind = "get"
+        self._serial += 1
+        value = f"{self._name}.{self._serial}" if kind == "put" else None
+        try:
+            with self._recorder.recording(kind, key, value) as outcome:
+                try:
+                    if kind == "get":
+                        outcome.value = region.get(f"{number} {key}")
+                    elif kind == "put":
+                        region.put(f"{number} {key}", value)
+                    else:
+                        region.delete(f"{number} {key}")
+                except REFUSED:
+                    outcome.refuse()
+        except ReplicaBehindError:  # a change may come later, so it is the last of its session
+            self.close()
+
+    def _may_delete(self, key: str) -> bool:
+        """Whether nobody has tried to delete that key of this round yet."""
+        tried = self._folder.with_name(f"{self._level} deletes")
+        tried.mkdir(exist_ok=True)
+        try:
+            (tried / f"{self._round} {key}").touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
+
+    def close(self) -> None:
+        """Ends the session of the history."""
+        if self._recorder is not None:
+            self._recorder.close()
+        self._recorder = None
+
+
+def judge(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]:
+    """(operations, what the level forbids of what was seen, or ""), once links are whole.
+
+    Also told: copies that differ although all is quiet.
+    """
+    region = open_level(cluster, level)
+    copies = [region.at(node) for node in region.members]
+    for copy in copies:
+        copy.catch_up(CATCH_UP_S)
+    held = [dict(copy.items()) for copy in copies]
+    if any(other != held[0] for other in held):
+        return 0, f"the copies of the {level} region differ"
+    total = 0
+    for path in sorted((folder / level).glob("*")):
+        operations = merge(path)
+        total += len(operations)
+        verdict = _verdict(
+            level, operations, {key: held[0].get(f"{path.name} {key}") for key in KEYS}
+        )
+        if not verdict.ok:
+            return total, str(verdict)
+    return total, ""
+
+
+def _verdict(level: str, operations: list[Operation], held: dict[str, object]) -> Verdict:
+    if level == "sequential":
+        return check_sequential(operations)
+    if level in AGREED:
+        return check_linearizable(operations)
+    if level == "causal":
+        return check_causal(operations)
+    return check_eventual(operations, {"every copy": held})

@@ -1,0 +1,24 @@
+"""Completion of commands, options and names of clusters, made by shtab from the parser."""
+
+from __future__ import annotations
+
+import argparse
+
+from dsm_native.exceptions import DSMError
+
+SHELLS = ["bash", "zsh", "fish", "tcsh"]
+NAMES = 'ls /dev/shm | sed -n "s/^dsm-$(id -u)-\\([^-]*\\)$/\\1/p"'
+
+
+def script(parser: argparse.ArgumentParser, shell: str) -> str:
+    """What the shell is to read, for example by `eval "$(dsm completion bash)"`."""
+    try:
+        import shtab
+    except ImportError:
+        raise DSMError("completion needs shtab: pip install 'dsm_native[completion]'") from None
+    for commands in parser._actions:
+        for command in commands.choices.values() if isinstance(commands.choices, dict) else ():
+            for action in command._actions:
+                if action.dest in ("name", "names"):
+                    action.complete = shtab.cmd(NAMES)
+    return shtab.complete(parser, shell)

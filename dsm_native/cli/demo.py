@@ -1,0 +1,140 @@
+"""The main job: a picture drawn by four nodes into one shared array, one of them killed on the way.
+
+Each task draws a band of the Mandelbrot set. The killed node had begun a band: what it wrote is
+undone and the band drawn again, by whichever node is free. At the end the picture is compared, bit
+by bit, with what one process draws alone, and both times are told beside what this machine's
+processors allow.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from dsm_native import stale_segments
+from dsm_native.attached import current
+from dsm_native.cluster import Cluster
+
+PICTURE = "demo.picture"
+HEIGHT, ROUNDS = 720, 400  # lines of the picture; steps until a point counts as inside
+BAND = 8  # lines of a task
+INK = " .:-=+*#%@"
+COLOURS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # of a terminal with 256
+
+
+def band(top: int, height: int) -> Any:
+    """How many steps each point of these lines takes to leave the circle of radius 2."""
+    lines = np.arange(top, min(top + BAND, height))
+    x = np.linspace(-2.1, 0.9, height * 3 // 2)
+    c = x[None, :] + 1j * (2.0 * lines / height - 1.0)[:, None]
+    z, steps = np.zeros_like(c), np.zeros(c.shape, "i4")
+    for _ in range(ROUNDS):
+        inside = np.abs(z) <= 2
+        z[inside] = z[inside] ** 2 + c[inside]
+        steps += inside
+    return steps
+
+
+def draw(task: tuple[int, int]) -> None:
+    """The task: draws a band into the shared picture. Runs on a node, perhaps twice."""
+    top, height = task
+    steps = band(top, height)
+    with current().array(PICTURE).writing(slice(top, top + BAND)) as lines:
+        lines[:] = steps
+
+
+class _Killer:
+    """Kills a node once half of the tasks are done; tells how far they are on a terminal."""
+
+    def __init__(self, cluster: Cluster, tasks: int) -> None:
+        self._cluster, self._tasks = cluster, tasks
+        self._done = 0
+        self.pid: int | None = None
+
+    def __call__(self, finished: int) -> None:
+        self._done += finished
+        if sys.stderr.isatty():
+            print(f"\r  {self._done} of {self._tasks} bands ", end="", file=sys.stderr, flush=True)
+        if self.pid is None and self._done >= self._tasks // 2:
+            self.pid = self._cluster.nodes[-1].pid
+            if self.pid is not None:
+                os.kill(self.pid, signal.SIGKILL)
+
+
+def _processors() -> int:
+    return len(os.sched_getaffinity(0))
+
+
+def _expected(nodes: int, height: int) -> Iterator[str]:
+    started = time.perf_counter()
+    for top in range(0, height, height // 10):  # bands differ: some of everywhere
+        band(top, height)
+    alone = (time.perf_counter() - started) / 10 * height / BAND
+    at_once = min(nodes, _processors())
+    points = f"{height * 3 // 2} x {height} points"
+    yield f"{nodes} nodes draw a picture of {points} into one shared array."
+    yield "One of them is killed on the way. Then one process draws the same alone, to compare."
+    yield f"On {_processors()} processors: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
+    if at_once < nodes:
+        yield f"(With {nodes} processors, {nodes} nodes would be up to {nodes} times as fast.)"
+
+
+def shown(picture: Any, colours: bool) -> Iterator[str]:
+    """The picture as lines of a terminal: two points in each character, or shades of ink."""
+    width = min(shutil.get_terminal_size().columns, 96)
+    rows = width * 2 // 3 // 2 * 2
+    lines = np.linspace(0, picture.shape[0] - 1, rows).astype(int)
+    columns = np.linspace(0, picture.shape[1] - 1, width).astype(int)
+    shades = np.log(picture[np.ix_(lines, columns)]) / np.log(ROUNDS)
+    if not colours:
+        for line in (shades[::2] * (len(INK) - 1)).astype(int):
+            yield "".join(INK[shade] for shade in line).rstrip()
+        return
+    numbers = np.where(shades >= 1, 16, np.take(COLOURS, (shades * 11.99).astype(int), mode="clip"))
+    for upper, lower in zip(numbers[::2], numbers[1::2], strict=True):
+        cells = (f"\x1b[38;5;{a};48;5;{b}m▀" for a, b in zip(upper, lower, strict=True))
+        yield "".join(cells) + "\x1b[0m"
+
+
+def _bars(times: dict[str, float]) -> Iterator[str]:
+    longest = max(times.values())
+    for name, seconds in times.items():
+        yield f"  {name:12} {'█' * max(1, round(50 * seconds / longest))} {seconds:.1f} s"
+
+
+def run(nodes: int = 4, height: int = HEIGHT) -> int:
+    """Runs the demo and prints its report; 0 only if everything matched and nothing was left."""
+    for line in _expected(nodes, height):
+        print(line, flush=True)
+    with Cluster(nodes=nodes, replication_factor=min(2, nodes)) as cluster:
+        name = cluster.name
+        picture = cluster.array(PICTURE, (height, height * 3 // 2), "i4", tile_rows=BAND)
+        tasks = [(top, height) for top in range(0, height, BAND)]
+        killer = _Killer(cluster, len(tasks))
+        started = time.perf_counter()
+        cluster.map(draw, tasks, progress=killer)
+        together = time.perf_counter() - started
+        drawn = picture.snapshot()
+        problems = cluster.check().problems
+    started = time.perf_counter()
+    same = np.array_equal(drawn, np.concatenate([band(top, height) for top, _ in tasks]))
+    alone = time.perf_counter() - started
+    print("\r", end="", file=sys.stderr, flush=True)
+    for line in shown(drawn, sys.stdout.isatty()):
+        print(line)
+    for line in _bars({"one process": alone, f"{nodes} nodes": together}):
+        print(line)
+    left = [segment for segment in stale_segments.segments() if name in segment]
+    print(f"  killed on the way: pid {killer.pid}; its band was drawn again by another")
+    print(f"  every point as one process has it: {'yes' if same else 'NO'}")
+    print(f"  problems in shared memory: {problems}; left in /dev/shm: {len(left)} segments")
+    good = same and not problems and not left and killer.pid is not None
+    print("all matched" if good else "FAILED")
+    return 0 if good else 1

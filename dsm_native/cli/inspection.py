@@ -1,0 +1,129 @@
+"""`dsm ls`, `stat`, `check`, `verify` and `clean`: what there is, and whether it is whole."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from dsm_native import stale_segments
+from dsm_native.cli.output import tell
+from dsm_native.cli.top import lock_lines, region_lines
+from dsm_native.cluster.cluster import visit
+from dsm_native.exceptions import DSMError
+from dsm_native.health.failures import Failure
+from dsm_native.health.figures import lifetime_text, size
+
+FAILURES_SHOWN = 8
+
+
+def ls(arguments: argparse.Namespace) -> int:
+    """Running clusters, and what is left of others."""
+    found: list[dict[str, Any]] = []
+    lines = []
+    for name in stale_segments.running():
+        entry: dict[str, Any] = {"name": name}
+        try:
+            with visit(name) as cluster:
+                nodes = cluster.nodes
+            entry["nodes"] = len(nodes)
+            entry["alive"] = sum(node.state == "alive" for node in nodes)
+            entry["bytes"] = sum(node.bytes for node in nodes)
+            entry["detached"] = stale_segments.detached(name)
+            state = f"nodes {entry['alive']}/{entry['nodes']} alive  {size(entry['bytes'])} in use"
+            lines.append(f"{name}  {state}" + "  detached" * entry["detached"])
+        except DSMError as error:
+            entry["error"] = str(error)
+            lines.append(f"{name}  {error}")
+        found.append(entry)
+    left = stale_segments.left()
+    lines += [
+        f"{name}  nobody is attached; who opens it has its data, `dsm clean` deletes it"
+        for name in left
+    ]
+    dead = [
+        segment
+        for segment in stale_segments.ownerless()
+        if not stale_segments.belongs(segment, left)
+    ]
+    if dead:
+        lines.append(f"{len(dead)} segments belong to nobody; `dsm clean` removes them")
+    tell(arguments, {"clusters": found, "left": left, "dead_segments": dead}, lines)
+    return 0
+
+
+def stat(arguments: argparse.Namespace) -> int:
+    """Everything that a cluster tells of itself."""
+    with visit(arguments.name) as cluster:
+        stats, failures = cluster.stats(), cluster.failures()
+    tell(arguments, {**stats, "failures": failures}, _stat_lines(stats, failures))
+    return 0
+
+
+def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]:
+    yield (
+        f"cluster {stats['name']}: {stats['stripes']} stripes, replication factor "
+        f"{stats['replication_factor']}, {lifetime_text(stats)}"
+    )
+    for node, info in stats["nodes"].items():
+        yield (
+            f"  node {node}: {info['state']}, pid {info['pid'] or '-'}, heartbeat "
+            f"{info['heartbeat_age_s'] * 1000:.0f} ms ago, {info['objects']:,} objects, "
+            f"{size(info['used_bytes'])} in use, {size(info['free_bytes'])} free, "
+            f"{size(info['limbo_bytes'])} held by views"
+        )
+    for line in region_lines(stats):
+        yield f"  {line}"
+    for name, entry in stats["arrays"].items():
+        yield f"  array {name!r}: {entry['shape']} {entry['dtype']}, {size(entry['bytes'])}"
+    for line in lock_lines(stats):
+        yield f"  {line}"
+    for failure in failures[-FAILURES_SHOWN:]:
+        yield f"  {_told(failure)}"
+    for entry in stats["participants"]:
+        if entry["kind"] != "node":
+            yield f"  {entry['kind']}: pid {entry['pid']}, {entry['pins']} pins"
+
+
+def _told(failure: Failure) -> str:
+    when = time.strftime("%H:%M:%S", time.localtime(failure.when))
+    return f"failure at {when}: {failure}"
+
+
+def check(arguments: argparse.Namespace) -> int:
+    """Verifies a cluster's segments while it runs; 1 if something was wrong."""
+    with visit(arguments.name) as cluster:
+        report = cluster.check(repair=arguments.repair)
+    problems = [f"problem: {text}" for text in report.texts]
+    repairs = [f"repaired: {text}" for text in report.repairs]
+    summary = (
+        f"{report.stripes:,} stripes, {report.objects:,} objects, {size(report.value_bytes)}: "
+        f"{report.problems} problems, {report.repaired} repaired"
+    )
+    tell(arguments, report, [*problems, *repairs, summary])
+    return 0 if report.clean else 1
+
+
+def verify(arguments: argparse.Namespace) -> int:
+    """Reads a checkpoint; 1 if it is damaged."""
+    from dsm_native.cluster.restore import verify as verified
+
+    if not os.path.exists(arguments.path):
+        raise DSMError(f"{arguments.path}: there is no such file or directory")
+    report = verified(arguments.path)
+    summary = (
+        f"{report.files} files, {report.frames:,} frames, {size(report.bytes)}: "
+        f"{len(report.problems)} problems"
+    )
+    tell(arguments, report, [*(f"damaged: {text}" for text in report.problems), summary])
+    return 0 if report.sound else 1
+
+
+def clean(arguments: argparse.Namespace) -> int:
+    """Removes what killed clusters left."""
+    removed = stale_segments.clean()
+    lines = [*(f"removed {segment}" for segment in removed), f"{len(removed)} segments removed"]
+    tell(arguments, {"removed": removed}, lines)
+    return 0

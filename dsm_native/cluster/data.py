@@ -1,0 +1,229 @@
+"""What a cluster holds: regions of objects, shared arrays, and transactions over the objects.
+
+A part of `Cluster` in a file of its own. Item access on the cluster is item access on its region
+`default`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from dsm_native._native.handle import Handle
+from dsm_native.arrays.array import Array, array_names, open_array
+from dsm_native.cache.cache import Cache
+from dsm_native.cache.opening import expiring_regions, expiring_settings, open_cache
+from dsm_native.exceptions import (
+    CorruptError,
+    KeyNotFoundError,
+    NoReplicasAvailableError,
+    UsageError,
+)
+from dsm_native.health.links import Links
+from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.objects.clock import Clock
+from dsm_native.objects.kinds import open_region
+from dsm_native.objects.region import Region
+from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.objects.sessions import Session
+from dsm_native.objects.transaction import Result, Transaction
+from dsm_native.settings import OWN_REGIONS, check_count, check_region_name
+
+
+class Data:
+    """The methods of `Cluster` that open regions and arrays and reach the objects."""
+
+    _handle: Handle
+    _regions: dict[str, Region]
+    _visits: bool  # it only looks, and starts nothing
+    _caches: dict[str, Cache]
+    default: Region
+
+    @property
+    def name(self) -> str:
+        """The name by which other processes attach."""
+        return self._handle.name
+
+    def region(
+        self,
+        name: str,
+        *,
+        consistency: str | None = None,
+        replication_factor: int | None = None,
+        allow_pickle: bool | None = None,
+        conflict: str | Callable[..., Any] | None = None,
+        protocol: str | None = None,
+        ttl: float | None = None,
+        max_bytes: int | str | None = None,
+    ) -> Region:
+        """Opens the region of that name, or creates it.
+
+        consistency: "strong" (default), or "sequential", "causal", "eventual": then each of several
+        nodes has a copy, and a process reads and changes one of them (see `ReplicatedRegion`).
+        replication_factor: copies; at most the cluster's, which is the default, or 1 to 5 at the
+        weaker levels (default 3, or as many as there are nodes). allow_pickle: whether values of
+        other types than `None`, `bool`, `int`, `float`, `str`, `bytes` and arrays are accepted
+        (default True). conflict: what becomes of concurrent writes in an eventual region:
+        "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
+        that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft":
+        a majority of the members agrees on every change (see `AgreedRegion`). ttl, max_bytes:
+        objects expire after so many seconds, or make room for others; the region is then the
+        `cache` of its name, and takes none of the other settings.
+        Settings that differ from those of the existing region raise UsageError; left out, they are
+        taken from it.
+        """
+        settings = (consistency, replication_factor, allow_pickle, conflict, protocol)
+        handle = self._handle  # which joins the next cluster of the name, when one has ended
+        region = self._regions.get(name) if type(name) is str else None
+        if region is None:  # the package's own are opened by other ways, and known then
+            check_region_name(name)
+        expires = ttl is not None or max_bytes is not None
+        if region is None or any(given is not None for given in settings):
+            expires = expires or name in expiring_regions(handle)
+        if expires:
+            if consistency not in (None, "strong") or any(one is not None for one in settings[1:]):
+                raise UsageError(f"region {name!r}: ttl and max_bytes go with no other setting")
+            has = expiring_settings(handle, name, ttl, max_bytes)
+            region = self._regions[name] = self.cache(name, **has)
+        elif region is None or any(given is not None for given in settings) or handle.closed:
+            region = self._regions[name] = open_region(handle, name, *settings)
+            if isinstance(region, ReplicatedRegion) and not self._visits:
+                ensure_nodes(handle)  # it is their work that has the copies follow each other
+        return region
+
+    def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
+        """Calls on replicated regions that see what came before them; see `Session`.
+
+        home: the node whose copies the session reads and changes; default: this process's.
+        after: the token of another session: what is read is no older than what that one has seen.
+        """
+        return Session(self, home, after)  # type: ignore[arg-type]
+
+    @property
+    def clock(self) -> Clock:
+        """The clock by which replicated regions stamp their writes."""
+        return Clock(self._handle)
+
+    @property
+    def links(self) -> Links:
+        """Emulated links between nodes, to delay and to cut; see `Links`."""
+        return Links(self._handle)
+
+    def cache(self, name: str, **settings: Any) -> Cache:
+        """Opens the cache of that name, or creates it: a region whose values are loaded and expire.
+
+        max_bytes: what all values may take, as a number or a text like "256M"; beyond it the least
+        useful go. Each counts as its bytes and 256 more; copies are not counted. maxsize: or, how
+        many values there may be. ttl: seconds until a value expires; default: never. fresh: seconds
+        after which one who asks loads it anew, while the others go on with the old one. store: a
+        mapping that the cache stands in front of, for example `stores.SQLite(path, table)`; or
+        functions load(key), called by one process for all (KeyError(key) from it says that there is
+        no value, which is kept as well), save(key, value) and delete(key); for many keys at once
+        load_many(keys), which returns a dict of those that have a value, save_many(dict) and
+        delete_many(keys). Each may be a coroutine function.
+
+        write: "through" (default): a put returns when the storage has the value; "back": at once,
+        and the storage has it about `flush_delay` seconds (1) later. load_timeout: how long (30 s)
+        one waits for another's load before one loads for oneself. live: a value that was read is
+        kept at hand in this process, and handed out again, the very same object, until it changes:
+        do not change it. copies: "invalidate" (default): a changed value is decoded when it is read
+        next; "update": at once, by a thread, if this process has it at hand.
+
+        Settings are those of this process: pass the same everywhere. Called without any, it returns
+        what this process has opened under that name. The region "users" is not the cache "users",
+        unless it was made with `ttl` or `max_bytes`.
+        """
+        handle = self._handle  # as above
+        cache = self._caches.get(name)
+        if cache is None or settings:
+            cache = self._caches[name] = open_cache(handle, name, **settings)
+        return cache
+
+    def _end_caches(self) -> None:
+        while self._caches:
+            self._caches.popitem()[1].end()
+
+    def array(
+        self,
+        name: str,
+        shape: int | Iterable[int] | None = None,
+        dtype: Any = None,
+        *,
+        order: str | None = None,
+        tile_rows: int | None = None,
+        replication_factor: int | None = None,
+        undo: bool | None = None,
+    ) -> Array:
+        """Opens the shared array of that name, or creates it, zeroed, if a shape is given.
+
+        shape: an int or a tuple of ints, which may be empty or hold zeros. dtype: any numpy dtype
+        of fixed size, structured ones included (default "f8"). order: "C" (default) or "F".
+        tile_rows: rows of a tile, the unit of locking; default: as many as make about 256 KiB.
+        replication_factor: copies, at most the cluster's, which is the default. undo: whether a
+        kill of a writer restores (default) or leaves its tiles torn. Settings that differ from
+        those of the existing array raise UsageError; left out, they are taken from it. All memory
+        is taken at once: StoreFullError. Waits while another process makes or resizes it.
+        """
+        check_region_name(name, "an array")
+        if order not in (None, "C", "F"):
+            raise UsageError(f"order must be 'C' or 'F', not {order!r}")
+        if tile_rows is not None:
+            check_count("tile_rows", tile_rows, 1, 1 << 40)
+        replicas = self._handle.replicas
+        if replication_factor is not None:
+            check_count("replication_factor", replication_factor, 1, replicas)
+        settings = {
+            "order": order,
+            "tile_rows": tile_rows,
+            "replication_factor": replication_factor,
+            "undo": undo,
+        }
+        return open_array(self._handle, replicas, name, shape, dtype, settings)
+
+    @property
+    def arrays(self) -> list[str]:
+        """Names of the arrays, sorted."""
+        return array_names(self._handle)
+
+    def _each_array(self) -> Iterable[Array]:
+        for name in self.arrays:
+            # It was deleted meanwhile, or it is damaged, which is for check() to tell.
+            with contextlib.suppress(KeyNotFoundError, CorruptError, NoReplicasAvailableError):
+                yield self.array(name)
+
+    @property
+    def regions(self) -> list[str]:
+        """Names of the regions, in order of creation; those whose objects expire come last."""
+        names = self._handle.region_names() + expiring_regions(self._handle)
+        return [name for name in names if not name.startswith(OWN_REGIONS)]
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.default[key]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.default[key] = value
+
+    def __delitem__(self, key: Any) -> None:
+        del self.default[key]
+
+    def __contains__(self, key: Any) -> bool:
+        return key in self.default
+
+    __iter__ = None  # item access alone would make a cluster look iterable
+
+    def transaction(self, *, timeout: float | None = None) -> Transaction:
+        """One over `default` and, by its `region(other)`, over all. See Region.transaction."""
+        return self.default.transaction(timeout=timeout)
+
+    def transact(self, function: Callable[[Transaction], Result], **options: Any) -> Result:
+        """Runs function(transaction) and commits, again if it must. See Region.transact."""
+        return self.default.transact(function, **options)
+
+    def _all_regions(self) -> list[Region]:
+        return [self.region(name) for name in self.regions]
+
+    @staticmethod
+    def _count(region: Region) -> int:
+        """Of its objects, without unpickling any."""
+        return region.stored_count() if isinstance(region, Cache) else len(region)

@@ -1,0 +1,269 @@
+"""The page: a frame that is sent once, and its parts, of which those that changed are sent again.
+
+Whatever names a cluster's users have chosen is escaped here, by `_table` and its callers. The style
+and the few lines of script are in the page itself, so that it needs nothing else.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from html import escape
+from typing import Any
+
+from dsm_native.dashboard.history import History
+from dsm_native.dashboard.stream import Stream, line, outages_of
+from dsm_native.health.figures import lag_text, lifetime_text, pids_text, size
+
+ROWS_MAX = 12
+
+STYLE = """
+:root { color-scheme: light dark; --paper: #fbfbf9; --card: #fff; --ink: #23282d; --soft: #6d757d;
+  --line: #e3e5e3; --idle: #f3f4f2; --short: #a9b4bd; --red: #d65a4f; --good: #3a7d5b;
+  --c0: #4878a8; --c1: #6aa58c; --c2: #c9a24b; --c3: #8a75b0; --c4: #5fa3b8; --c5: #b07d62;
+  --c6: #8f9f4f; --c7: #b56f95 }
+@media (prefers-color-scheme: dark) { :root { --paper: #16191c; --card: #1e2226; --ink: #dfe3e6;
+  --soft: #8f989f; --line: #2e3439; --idle: #23282c; --short: #56616a; --red: #e5564c;
+  --good: #6cb892; --c0: #5d8fc2; --c1: #6fb096; --c2: #cfac5c; --c3: #9c88c4; --c4: #6cb1c6;
+  --c5: #c08e73; --c6: #a0b05f; --c7: #c581a7 } }
+* { box-sizing: border-box }
+body { margin: 0 auto; max-width: 1180px; padding: 20px 24px 40px; background: var(--paper);
+  color: var(--ink); font: 14px/1.45 system-ui, "DejaVu Sans", sans-serif }
+header { display: flex; align-items: baseline; gap: 12px; margin: 4px 0 16px }
+h1 { font-size: 20px; font-weight: 600; margin: 0 } h2 { font-size: 13px; font-weight: 600;
+  margin: 0 0 8px; color: var(--soft) }
+.soft, caption, .none { color: var(--soft) } .bad { color: var(--red) } .good { color: var(--good) }
+#tiles, #tables { display: grid; gap: 14px }
+#tiles { grid-template-columns: repeat(auto-fit, minmax(150px, 1fr)) }
+#tables { grid-template-columns: repeat(auto-fit, minmax(440px, 1fr)); align-items: start }
+section, .tile { background: var(--card); border: 1px solid var(--line); border-radius: 8px;
+  padding: 12px 16px; min-width: 0 } section { margin-top: 14px } #tables section { margin: 0 }
+#tables { margin-top: 14px }
+.tile b { display: block; font-size: 21px; font-weight: 600; font-variant-numeric: tabular-nums }
+.tile svg { display: block; width: 100%; height: 26px; margin-top: 4px }
+polyline { fill: none; stroke: var(--c0); stroke-width: 1.5; vector-effect: non-scaling-stroke }
+#stream > svg { display: block; width: 100% } svg text { fill: var(--soft); font-size: 11px }
+svg .lane { fill: var(--ink); font-size: 12px } .tick { stroke: var(--line) } text.tick {
+  stroke: none } .idle { fill: var(--idle) } .short { fill: var(--short) }
+.waits, .dead { fill: var(--red) } .dead { opacity: .85 } .running { fill: var(--short) }
+.failed { stroke: var(--red); stroke-width: 4 }
+.c0 { fill: var(--c0) } .c1 { fill: var(--c1) } .c2 { fill: var(--c2) } .c3 { fill: var(--c3) }
+.c4 { fill: var(--c4) } .c5 { fill: var(--c5) } .c6 { fill: var(--c6) } .c7 { fill: var(--c7) }
+.legend { display: flex; flex-wrap: wrap; gap: 4px 16px; margin-top: 8px; font-size: 12px;
+  color: var(--soft) } .legend svg { width: 10px; height: 10px; margin-right: 5px }
+table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums }
+th { text-align: left; font-weight: 500; color: var(--soft); font-size: 12px }
+th, td { padding: 3px 10px 3px 0; border-top: 1px solid var(--line); vertical-align: top;
+  overflow-wrap: anywhere } tr:first-child th { border: 0 }
+progress { width: 100%; height: 8px; accent-color: var(--c0) }
+body.lost #stream, body.lost #tiles, body.lost #tables { opacity: .45 }
+"""
+
+# Parts stand still while the pointer is on them, so that what a bar says can be read.
+SCRIPT = """
+const source = new EventSource("events" + location.search);
+const state = document.getElementById("state");
+source.onmessage = event => {
+  document.body.classList.remove("lost");
+  for (const [id, html] of Object.entries(JSON.parse(event.data))) {
+    const part = document.getElementById(id);
+    if (!part.matches("#stream:hover")) part.innerHTML = html;
+  }
+};
+source.addEventListener("end", () => {
+  source.close();
+  document.body.classList.add("lost");
+  state.textContent = "has ended";
+});
+source.onerror = () => {
+  document.body.classList.add("lost");
+  state.textContent = "no connection to the process that serves this page";
+};
+"""
+
+
+def frame(name: str, nonce: str, parts: dict[str, str]) -> str:
+    """The whole page, as it stands before the first event."""
+    title = escape(name)
+    return f"""<!doctype html>
+<html lang="en"><head><meta charset="utf-8"><title>{title} · dsm</title>
+<meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
+<style nonce="{nonce}">{STYLE}</style></head><body>
+<header><h1>{title}</h1><span id="state" class="soft">{parts["state"]}</span></header>
+<div id="tiles">{parts["tiles"]}</div>
+<section><h2>Tasks</h2><div id="stream">{parts["stream"]}</div></section>
+<div id="tables">{parts["tables"]}</div>
+<script nonce="{nonce}">{SCRIPT}</script></body></html>
+"""
+
+
+class Page:
+    """Draws the parts of what a history has seen."""
+
+    def __init__(self) -> None:
+        self._stream = Stream()
+
+    def parts(self, history: History) -> dict[str, str]:
+        """HTML by the id of the element that it is for."""
+        now, stats = history.now, history.stats
+        outages = outages_of(history.failures, time.time() - time.monotonic(), now)
+        return {
+            "state": _state(stats),
+            "tiles": _tiles(history),
+            "stream": self._stream.draw(history.lanes, now, outages) + self._legend(history),
+            "tables": "".join(
+                f"<section><h2>{title}</h2>{body}</section>"
+                for title, body in [
+                    ("Longest by function", self._functions(history)),
+                    ("Nodes", _nodes(stats)),
+                    ("Locks and who waits", _locks(stats)),
+                    ("Queues", _queues(stats)),
+                    ("Copies of replicated regions", _copies(stats)),
+                    ("Views and pins", _pins(stats)),
+                    ("Deaths and losses", _failures(history)),
+                ]
+            ),
+        }
+
+    def _legend(self, history: History) -> str:
+        names = list(
+            dict.fromkeys(bar.name for lane in history.lanes.values() for bar in lane.bars)
+        )
+        entries = [(f"c{self._stream.colour(name)}", name) for name in names[:ROWS_MAX]]
+        entries += [("short", "short tasks, or still running"), ("waits", "waiting, or no process")]
+        return (
+            '<div class="legend">'
+            + "".join(
+                f'<span><svg viewBox="0 0 1 1"><rect class="{kind}" width="1" height="1"/></svg>'
+                f"{escape(name)}</span>"
+                for kind, name in entries
+            )
+            + "</div>"
+        )
+
+    def _functions(self, history: History) -> str:
+        found: dict[str, list[Any]] = {}
+        for lane in history.lanes.values():
+            for bar in lane.bars:
+                found.setdefault(bar.name, []).append(bar)
+        rows = []
+        for name, bars in found.items():
+            total = sum(bar.end - bar.start for bar in bars)
+            waited = sum((bar.end - bar.start) * bar.waited for bar in bars) / (total or 1)
+            rows.append((total, name, len(bars), total / len(bars), waited))
+        return _table(
+            ("function", "tasks", "each", "waiting"),
+            [
+                (name, f"{number:,}", _seconds(each), f"{waited:.0%}")
+                for _, name, number, each, waited in sorted(rows, reverse=True)
+            ],
+            "no task of a millisecond or more in this half minute",
+        )
+
+
+def _state(stats: dict[str, Any]) -> str:
+    kind = lifetime_text(stats)
+    return f"{stats['replication_factor']} copies of each object · {kind}"
+
+
+def _tiles(history: History) -> str:
+    nodes = history.stats["nodes"].values()
+    alive = sum(node["state"] == "alive" for node in nodes)
+    running = sum(node["tasks_running"] for node in nodes)
+    queued = sum(node["tasks_queued"] for node in nodes)
+    rate = history.rates[-1][1] if history.rates else 0.0
+    used = sum(node["used_bytes"] for node in nodes)
+    tiles = [
+        (f"{alive} of {len(nodes)}", "nodes alive", ""),
+        (f"{rate:,.0f}", "tasks per second", line(history.rates, history.now, "rate")),
+        (f"{running} + {queued}", "tasks running + queued", ""),
+        (size(used), "memory in use", line(history.memory, history.now, "memory")),
+    ]
+    for pid, (done, items) in history.maps.items():
+        bar = f'<progress max="{items}" value="{done}"></progress>'
+        tiles.append((f"{done / items:.0%}", f"of {items:,} items mapped by pid {pid}", bar))
+    return "".join(
+        f'<div class="tile"><b>{value}</b><span class="soft">{label}</span>{more}</div>'
+        for value, label, more in tiles
+    )
+
+
+def _nodes(stats: dict[str, Any]) -> str:
+    rows = [
+        (node, entry["pid"] or "–", entry["state"], f"{entry['tasks_done']:,}",
+         f"{entry['objects']:,}", size(entry["used_bytes"]))
+        for node, entry in stats["nodes"].items()
+    ]  # fmt: skip
+    return _table(("node", "pid", "state", "tasks done", "objects", "memory"), rows, "none")
+
+
+def _locks(stats: dict[str, Any]) -> str:
+    rows = []
+    for lock in stats["locks"]:
+        name = f"{lock['kind']} {lock['name']}"
+        if lock["region"] is not None:
+            name += f" of region {lock['region']}"
+        holder = "–" if lock["holder"] is None else f"pid {lock['holder']}"
+        stopped = " (stopped)" if lock["state"] in ("T", "t") else ""
+        rows.append((name, holder + stopped, pids_text(lock["waiting"])))
+    return _table(("name", "held by", "waited for by"), rows, "nobody holds one, nobody waits")
+
+
+def _queues(stats: dict[str, Any]) -> str:
+    rows = [
+        (name, _number(entry["length"]), _number(entry["unfinished"]), pids_text(entry["waiting"]))
+        for name, entry in stats["queues"].items()
+    ]
+    return _table(("queue", "items", "not done", "waited for by"), rows, "there are none")
+
+
+def _copies(stats: dict[str, Any]) -> str:
+    rows = [
+        (name, entry["consistency"], f"node {lag.node}", lag_text(lag))
+        for name, entry in stats["replicated"].items()
+        for lag in entry["lag"]
+    ]
+    return _table(("region", "level", "copy", "lag"), rows, "no region has copies of its own")
+
+
+def _pins(stats: dict[str, Any]) -> str:
+    rows = [
+        (f"pid {entry['pid']}", entry["kind"], entry["pins"])
+        for entry in stats["participants"]
+        if entry["pins"]
+    ]
+    return _table(("process", "kind", "objects that its views keep"), rows, "no view is open")
+
+
+def _failures(history: History) -> str:
+    rows = []
+    for failure in reversed(history.failures[-ROWS_MAX:]):
+        who = failure.member if failure.node is None else f"node {failure.node}"
+        how = failure.signal or f"found by {failure.found}"
+        after = "–" if failure.recovery_ms is None else f"{failure.recovery_ms:,.0f} ms"
+        at = time.strftime("%H:%M:%S", time.localtime(failure.when))
+        rows.append((at, f"{who}, pid {failure.pid}" if failure.pid else who, how, after))
+    return _table(("at", "who", "how", "recovered in"), rows, "none so far")
+
+
+def _table(head: Iterable[str], rows: list[Any], nothing: str) -> str:
+    """Escapes every cell."""
+    if not rows:
+        return f'<span class="none">{nothing}</span>'
+    cells = "".join(f"<th>{escape(title)}</th>" for title in head)
+    body = "".join(
+        "<tr>" + "".join(f"<td>{escape(str(cell))}</td>" for cell in row) + "</tr>"
+        for row in rows[:ROWS_MAX]
+    )
+    more = (
+        f'<span class="soft">and {len(rows) - ROWS_MAX} more</span>' if len(rows) > ROWS_MAX else ""
+    )
+    return f"<table><tr>{cells}</tr>{body}</table>{more}"
+
+
+def _number(value: int | None) -> str:
+    return "–" if value is None else f"{value:,}"
+
+
+def _seconds(value: float) -> str:
+    return f"{value:.2f} s" if value >= 1 else f"{value * 1000:.1f} ms"

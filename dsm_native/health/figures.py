@@ -1,0 +1,116 @@
+"""The figures of a cluster as plain data: for `Cluster.stats`, `dsm`, the dashboard and metrics.
+
+Read from shared memory, as of about now, without taking a lock that anybody else needs.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, is_dataclass
+from typing import Any
+
+from dsm_native._native.waiting import named_objects
+from dsm_native.objects.key_lock import held_locks
+from dsm_native.objects.region import Region
+from dsm_native.objects.replicated import Lag
+from dsm_native.settings import OWN_REGIONS
+
+KEY_LOCKS_MAX = 100
+
+
+def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
+    """{"queues": {name: …}, "locks": [{"kind", "name", "region", "holder", "state", "waiting"}]}.
+
+    Locks are those that are held or waited for, locks of keys included (`name` is then the key's
+    repr and `region` its region's name; who waits for one is not known); of the other kinds, what
+    is waited for. holder: a pid; state: the kernel's letter for it, "T" being stopped. waiting:
+    pids, one for each thread that waits.
+    """
+    waiting: dict[int, list[int]] = {}
+    for entry in participants:
+        for index in entry["awaits"] if entry["alive"] else ():
+            waiting.setdefault(index, []).append(entry["pid"])
+    queues: dict[str, Any] = {}
+    locks: list[dict[str, Any]] = []
+    for index, (kind, name, state) in named_objects(region.handle).items():
+        if name.startswith(OWN_REGIONS):
+            continue
+        waits = waiting.get(index, [])
+        if kind == "queue":
+            length, unfinished, maxsize, acknowledges = state or (None, None, None, None)
+            queues[name] = {
+                "length": length,
+                "unfinished": unfinished,
+                "maxsize": maxsize,
+                "acknowledge": acknowledges,
+                "waiting": waits,
+            }
+        elif state or waits:
+            locks.append(_lock(kind, name, None, state, waits))
+    for region_name, key, holder in held_locks(region, KEY_LOCKS_MAX):
+        locks.append(_lock("key", repr(key), region_name, holder, []))
+    return {"queues": queues, "locks": locks}
+
+
+def _lock(
+    kind: str, name: str, region: str | None, holder: tuple[int, str] | None, waits: list[int]
+) -> dict[str, Any]:
+    pid, state = holder or (None, None)
+    return {
+        "kind": kind,
+        "name": name,
+        "region": region,
+        "holder": pid,
+        "state": state,
+        "waiting": waits,
+    }
+
+
+def plain(value: Any) -> Any:
+    """The value as JSON has it: records become objects, keys text."""
+    if is_dataclass(value) and not isinstance(value, type):
+        value = asdict(value)
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        value = value._asdict()
+    if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
+        value = value.tolist()  # its repr leaves elements out
+    if isinstance(value, float) and not math.isfinite(value):
+        return repr(value)  # JSON has no such number
+    if isinstance(value, dict):
+        return {str(key): plain(entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple | set):
+        return [plain(entry) for entry in value]
+    return value if value is None or isinstance(value, bool | int | float | str) else repr(value)
+
+
+# ---- as text -------------------------------------------------------------------------------------
+
+
+def size(count: float) -> str:
+    """Bytes, as people read them."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} TiB"
+
+
+def lifetime_text(stats: dict[str, Any]) -> str:
+    """When the cluster ends."""
+    if stats["linger_s"] is not None:
+        when = f"{stats['linger_s']:g} s after" if stats["linger_s"] else "when"
+        return f"ends {when} the last has left"
+    return "detached: it stays until it is stopped" if stats["detached"] else "ends with its owner"
+
+
+def lag_text(lag: Lag) -> str:
+    """What the copy of a replicated region lacks."""
+    if lag.lost:
+        return "is being made up"
+    return f"lacks {lag.records:,} ({lag.seconds * 1000:,.1f} ms)" if lag.records else "has all"
+
+
+def pids_text(waiting: list[int]) -> str:
+    """Who waits: each process once, with the number of its threads if there are several."""
+    times = [(pid, waiting.count(pid)) for pid in dict.fromkeys(waiting)]
+    return ", ".join(f"pid {pid}" + f" ({n} threads)" * (n > 1) for pid, n in times) or "–"

@@ -1,0 +1,1 @@
+"""What `multiprocessing.Manager()` and `multiprocessing.Pool()` offer, over a cluster."""

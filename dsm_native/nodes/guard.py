@@ -1,0 +1,81 @@
+"""Sees to the end of an opened cluster whose participants were all killed.
+
+A program of its own, run by its path and without the package: it imports next to nothing, and
+sleeps in the kernel until nobody keeps the cluster (csrc/node/lifetime.h). Then it gives the next
+to come some time, and has what is left removed. It has no part in the cluster's life: if it is
+killed, the next to open the cluster starts another one, and any start of a cluster removes what is
+over.
+
+Servers are stopped by a SIGTERM to all of their processes, of which some end by it at once, as if
+killed. It reaches this one, too, and means that nobody will come.
+
+Arguments: the descriptor of the control segment, seconds to linger, seconds to wait after kills,
+then the command that removes the cluster.
+"""
+
+import fcntl
+import os
+import signal
+import struct
+import sys
+import time
+
+CLAIMS = 1 << 48  # csrc/os/os_linux_claim.c; claim 0 is that of keeping
+ENDS_OFFSET = 240  # docs/segment-format.md
+SEALED_BITS = 44
+LOOK_S = 0.25
+
+
+def claim(descriptor: int, command: int, kind: int) -> int:
+    """Claim 0, by an open file description lock; for F_OFD_GETLK, what is in the way."""
+    asked = struct.pack("hhqqi4x", kind, os.SEEK_SET, CLAIMS, 1, 0)
+    return int(struct.unpack("hhqqi4x", fcntl.fcntl(descriptor, command, asked))[0])
+
+
+class Guard:
+    """Of the cluster whose control segment the descriptor is."""
+
+    def __init__(self, descriptor: int, linger: float, patience: float) -> None:
+        self.descriptor = descriptor
+        self.linger = linger
+        self.patience = max(linger, patience)
+
+    def terminate(self, *_: object) -> None:
+        """All are told to end."""
+        if self.linger:
+            sys.exit()
+        self.patience = 0.0
+
+    def gone(self) -> bool:
+        """Whether the cluster has ended."""
+        return os.fstat(self.descriptor).st_nlink == 0
+
+    def deserted(self) -> bool:
+        """Whether nobody comes in time: that which the last to leave has noted, or our own."""
+        began = time.monotonic()
+        while (
+            claim(self.descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
+            and not self.gone()
+        ):
+            noted = int.from_bytes(os.pread(self.descriptor, 8, ENDS_OFFSET), "little")
+            ends = (noted & (1 << SEALED_BITS) - 1) / 1000
+            if time.monotonic() >= (ends if ends and self.patience else began + self.patience):
+                return True
+            time.sleep(LOOK_S)
+        return False
+
+    def watch(self, remove: list[str]) -> None:
+        """Until the cluster has ended."""
+        while not self.gone():
+            claim(self.descriptor, fcntl.F_OFD_SETLKW, fcntl.F_WRLCK)
+            claim(self.descriptor, fcntl.F_OFD_SETLK, fcntl.F_UNLCK)
+            if self.deserted():
+                os.spawnv(os.P_WAIT, remove[0], remove)
+            time.sleep(LOOK_S)
+
+
+if __name__ == "__main__":
+    os.chdir("/")
+    guard = Guard(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]))
+    signal.signal(signal.SIGTERM, guard.terminate)
+    guard.watch(sys.argv[4:])

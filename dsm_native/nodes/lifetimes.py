@@ -1,0 +1,170 @@
+"""The nodes of a cluster that nobody owns: who starts the first one, and by which command.
+
+Nodes replace each other (csrc/node/spawner.h): the living one with the lowest id starts whoever is
+missing. Where none lives, nobody does; then whoever needs a node starts the first, as nobody's
+child, so that it outlives him and he reaps nothing.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import threading
+import time
+import weakref
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from dsm_native import attached
+from dsm_native._native.handle import Handle
+from dsm_native._native.members import (
+    ABANDONED_S,
+    CLAIM_DESCRIPTOR,
+    begin_nodes,
+    nodes_due,
+    set_spawner,
+    sizes,
+    start_guard,
+)
+from dsm_native._native.nodes import node_table
+from dsm_native._native.segments import user_number
+from dsm_native.exceptions import NodeLostError
+from dsm_native.nodes.guard import claim
+from dsm_native.nodes.preparation import command, environment, interpreter
+from dsm_native.stale_segments import FOLDER
+
+if TYPE_CHECKING:
+    import subprocess
+
+VAIN_MAX = 8  # starts in a row that came to nothing
+PROMPT_TRIES = 3
+BACK_OFF_S = 0.05
+LINGER_MAX_S = 1e9  # beyond thirty years it is for ever
+
+
+class _Starts:
+    """What came of this process's starts for one cluster."""
+
+    vain = 0
+    next_at = 0.0
+
+
+_starting = threading.RLock()  # a signal's handler may need a node, too
+_starts: weakref.WeakKeyDictionary[Handle, _Starts] = weakref.WeakKeyDictionary()
+
+
+def _encoded(variables: Mapping[str, str]) -> list[bytes]:
+    return [os.fsencode(f"{name}={value}") for name, value in variables.items()]
+
+
+def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
+    """Notes how this process starts a node, should it be the one to; returns it for messages."""
+    words = [*command(), handle.name]
+    set_spawner(handle, [os.fsencode(word) for word in words], _encoded(variables))
+    return " ".join(words)
+
+
+def ensure_nodes(handle: Handle) -> None:
+    """Sees to it that a cluster without an owner gets its nodes; returns before they serve.
+
+    For whoever finds no node that serves: to be called again while that is so, which costs some
+    microseconds. Safe from any number of processes at once. Nothing if an owner lives. After
+    several starts in vain NodeLostError; the next call begins anew. SystemCallError.
+    """
+    with _starting:
+        _ensure_nodes(handle)
+
+
+def _ensure_nodes(handle: Handle) -> None:
+    starts = _starts.setdefault(handle, _Starts())
+    if not nodes_due(handle):
+        starts.vain = 0
+        return
+    if time.monotonic() < starts.next_at:
+        return
+    words = note_command(handle, environment(handle.name, len(node_table(handle))))
+    if starts.vain >= VAIN_MAX:
+        starts.vain = 0
+        raise NodeLostError(
+            f"{VAIN_MAX} node processes of cluster {handle.name!r} in a row ended before they "
+            f"served; to see why, run: {words} 0 -1"
+        )
+    if begin_nodes(handle):
+        starts.vain += 1
+    late = max(0, starts.vain - PROMPT_TRIES)
+    starts.next_at = time.monotonic() + BACK_OFF_S * 2**late
+
+
+def note_surroundings(directory: str, variables: Mapping[str, str]) -> None:
+    """A task: whom this node starts from now on, is started there and with these."""
+    os.chdir(directory)
+    note_command(attached.current()._handle, variables)
+
+
+def leave_soon() -> None:
+    """On a node: its process ends when its tasks are done, and another takes its place."""
+    subtasks = attached.current()._subtasks
+    assert subtasks is not None
+    subtasks.leaving = True
+
+
+def revive(handle: Handle) -> None:
+    """Brings back the nodes of a cluster without an owner that had some, if all were killed."""
+    if nodes_due(handle) and any(entry["kind"] == "node" for entry in handle.participants()):
+        ensure_nodes(handle)
+
+
+def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
+    """Has a small process see to the end of an opened cluster, should all who keep it be killed.
+
+    patience: seconds that it gives the next to come. Nothing if the cluster has one, or needs none.
+    """
+    linger = sizes(handle)["linger"] / 1000
+    if linger > LINGER_MAX_S:
+        return
+    remove = f"from dsm_native._native.segments import clear; clear({handle.name!r})"
+    program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
+    words = [
+        *(interpreter(), "-I", "-S", program, str(CLAIM_DESCRIPTOR), str(linger), str(patience)),
+        *(interpreter(), "-P", "-c", remove),
+    ]
+    start_guard(
+        handle,
+        [os.fsencode(word) for word in words],
+        _encoded(environment(handle.name, len(node_table(handle)))),
+    )
+
+
+def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subprocess.Popen[bytes]:
+    """Starts a Python file that keeps the cluster from this instant on, without having attached.
+
+    Its arguments: descriptors of that claim, of this process and of a file that holds `data`; the
+    cluster's name; the words.
+    """
+    import subprocess  # here, so that a node starts without it
+
+    with (
+        open(f"{FOLDER}/dsm-{user_number()}-{handle.name}", "rb") as control,
+        open(os.pidfd_open(os.getpid()), "rb") as process,
+        open(os.memfd_create("dsm"), "r+b") as file,
+    ):
+        claim(control.fileno(), fcntl.F_OFD_SETLKW, fcntl.F_RDLCK)
+        file.write(data)
+        file.flush()
+        file.seek(0)
+        passed = [control.fileno(), process.fileno(), file.fileno()]
+        return subprocess.Popen(
+            [interpreter(), "-P", program, *map(str, passed), handle.name, *words],
+            env=environment(handle.name, 1),
+            stdin=subprocess.DEVNULL,
+            pass_fds=passed,
+            start_new_session=True,
+        )
+
+
+def _after_fork() -> None:
+    global _starting
+    _starting = threading.RLock()  # another thread of the parent may have been starting one
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,55 @@
+"""What the submitter of a task is told when its workers were lost. Messages name both sides."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dsm_native._native.worker_channel import DISOWNED, Function, Task
+from dsm_native.exceptions import WorkerLostError
+
+NOT_REPLACED = "is not replaced, as the cluster was made with recovery='none'"
+
+
+@dataclass(frozen=True)
+class Ended:
+    """A node's process that has ended."""
+
+    node: int
+    pid: int  # 0: there was none
+    ending: str  # how, if it is known
+    why: str = ""  # there is no other
+
+    def __str__(self) -> str:
+        return f"node {self.node} (pid {self.pid}; {self.ending or 'it has ended'})"
+
+
+def described(index: int, function: Function) -> str:
+    """For messages: the task as its submitter knows it."""
+    return f"task {index} of {function.name}()"
+
+
+def interrupted(index: int, function: Function) -> KeyboardInterrupt:
+    """The end of a task that nobody wanted any more."""
+    return KeyboardInterrupt(f"{described(index, function)} was interrupted by who waited for it")
+
+
+def lost(task: Task, last: Ended, late: object) -> BaseException:
+    """The end of a task whose processes were lost too often."""
+    if task.retries == DISOWNED:
+        return interrupted(task.index, task.function)
+    why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task is late else ""
+    return WorkerLostError(
+        f"{described(task.index, task.function)} was lost {task.tries} times, last on {last}{why}; "
+        f"retries={task.retries}",
+        pid=last.pid,
+        ending=last.ending,
+    )
+
+
+def given_up(last: Ended) -> WorkerLostError:
+    """The end of tasks that have no node to run on."""
+    return WorkerLostError(
+        f"no node process is left to run the task: {last} {last.why}",
+        pid=last.pid,
+        ending=last.ending,
+    )

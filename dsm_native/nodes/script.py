@@ -1,0 +1,64 @@
+"""Whose `__main__` this is: on a node, that of the process that has asked for the task."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, NamedTuple
+
+
+class Script(NamedTuple):
+    """A process with what it runs as `__main__`."""
+
+    name: str  # file or module; "" for notebooks, `python -c` and standard input
+    process: int
+
+
+renewed = 0  # how often something was defined again here that nodes knew
+_served: Script | None = None
+
+
+def served() -> Script:
+    """The one for which this process works: its own, unless it is a node."""
+    if _served is not None:
+        return _served
+    main: Any = sys.modules["__main__"]
+    spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    return Script(spec.name if spec else os.path.realpath(file) if file else "", os.getpid())
+
+
+def serve(script: Script, changes: int) -> None:
+    """On a node: its tasks are from now on that script's, as it is after so many changes."""
+    global _served, renewed
+    _served, renewed = script, changes
+    main = sys.modules["__main__"]
+    if isinstance(main, MainModule):
+        main.forget()
+
+
+class MainModule(ModuleType):
+    """A node's `__main__`: empty; `find(name)` has, or brings, what its script has by that name."""
+
+    def __init__(self, node: ModuleType, find: Callable[[str], Any]) -> None:
+        super().__init__("__main__")
+        special = {name: value for name, value in vars(node).items() if name.startswith("__")}
+        self.__dict__.update(special, __node__=node, __find__=find)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        found = self.__find__(name)
+        if isinstance(found, type):  # functions may hold on to much, and are not kept
+            self.__dict__[name] = found
+        return found
+
+    def forget(self, *names: str) -> None:
+        """Looks anew for these, or for all."""
+        for name in names or list(self.__dict__):
+            if not name.startswith("__"):
+                self.__dict__.pop(name, None)
+
+    def __repr__(self) -> str:
+        return f"<module '__main__' of {served().name or 'an interactive session'}>"

@@ -1,0 +1,1 @@
+"""Regions of objects, transactions over them, and locks and waits by key."""

@@ -1,0 +1,258 @@
+"""Sessions: calls that see what came before them, from whichever copy they read.
+
+What a session has seen of a region is a stamp for each of the region's logs. A copy has applied up
+to some stamp of each log too, so it is told at once whether the copy has what the session has seen.
+Threads of a process share their home and what they were handed.
+
+    a token             what was seen of all regions, to be taken elsewhere by whatever way
+    handed(), give()    the same, along with tasks, results, items, locks and their like
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+from dsm_native._native.groups import any_stamps
+from dsm_native._native.handle import Handle, handles
+from dsm_native._native.mailbox import SEEN
+from dsm_native._native.members import sizes
+from dsm_native._native.nodes import node_table
+from dsm_native._native.sync import on_handover
+from dsm_native.exceptions import UsageError, VersionConflictError
+from dsm_native.objects.hidden import kept_region
+from dsm_native.objects.region import Region
+from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.settings import OWN_REGIONS
+
+if TYPE_CHECKING:
+    from dsm_native.cluster.cluster import Cluster
+
+Stamps = dict[int, tuple[int, ...]]  # by the number of the region
+
+REGION = OWN_REGIONS + "handovers"
+_ENTRY = struct.Struct("<HB")  # number of the region, count of stamps
+_OWNER = struct.Struct("<Q")
+
+
+class Copy(Protocol):
+    """What is followed from elsewhere: a `ReplicatedRegion`, or an application in etcd."""
+
+    @property
+    def number(self) -> int: ...
+    @property
+    def consistency(self) -> str: ...
+    def seen(self) -> tuple[int, ...]: ...
+    def ends(self) -> tuple[int, ...]: ...
+    def owe(self, stamps: tuple[int, ...]) -> None: ...
+
+
+class Seen:
+    """What calls through some handles of regions have seen, or were handed."""
+
+    def __init__(self) -> None:
+        self._regions: dict[int, Copy] = {}
+        self._waiting: Stamps = {}  # handed for regions that are not open here
+        self._all = False  # … and whatever is in their logs
+        self.sessions: list[Seen] = []  # with homes of their own, which give and take with us
+
+    def only(self, region: ReplicatedRegion) -> ReplicatedRegion:
+        """The first handle of that region: what is owed is kept there, so there is no second."""
+        first = cast(ReplicatedRegion, self._regions.setdefault(region.number, region))
+        if first is region:
+            self.add(region)
+        return first
+
+    def add(self, region: Copy) -> None:
+        """A region was opened."""
+        self._regions[region.number] = region
+        stamps = self._waiting.pop(region.number, None)
+        if stamps is not None:
+            region.owe(stamps)
+        if self._all and region.consistency != "eventual":
+            region.owe(region.ends())
+
+    def stamps(self, eventual: bool) -> Stamps:
+        """All of it. eventual: regions of that level too, where a hand-over promises nothing."""
+        found = dict(self._waiting)
+        for number, region in list(self._regions.items()):
+            if eventual or region.consistency != "eventual":
+                stamps = region.seen()
+                if any(stamps):
+                    found[number] = stamps
+        for session in list(self.sessions):
+            for number, stamps in session.stamps(eventual).items():
+                found[number] = _later(found.get(number, ()), stamps)
+        return found
+
+    def take(self, stamps: Stamps) -> None:
+        """The next call on each region waits until its home has this as well."""
+        for number, theirs in stamps.items():
+            region = self._regions.get(number)
+            if region is None:
+                self._waiting[number] = _later(self._waiting.get(number, ()), theirs)
+            else:
+                region.owe(theirs)
+        for session in list(self.sessions):
+            session.take(stamps)
+
+    def take_all(self) -> None:
+        """Whatever is in the logs by now, and not behind a cut link."""
+        self._all = True
+        for region in list(self._regions.values()):
+            region.owe(region.ends())
+        for session in list(self.sessions):
+            session.take_all()
+
+
+def _later(ours: tuple[int, ...], theirs: tuple[int, ...]) -> tuple[int, ...]:
+    if not ours:
+        return theirs
+    return tuple(max(pair) for pair in zip(ours, theirs, strict=True))
+
+
+def seen_by(handle: Handle) -> Seen:
+    """What this process has seen, through the regions that it has opened without a session."""
+    found: Seen | None = handle.kept.get(SEEN)
+    if found is None:
+        found = handle.kept.setdefault(SEEN, Seen())
+    return found
+
+
+def _packed(handle: Handle, stamps: Stamps) -> bytes:
+    parts = [_OWNER.pack(sizes(handle)["identity"])]
+    for number, row in stamps.items():
+        parts += [_ENTRY.pack(number, len(row)), struct.pack(f"<{len(row)}Q", *row)]
+    return b"".join(parts)
+
+
+def _unpacked(handle: Handle, token: bytes) -> Stamps:
+    stamps: Stamps = {}
+    try:
+        (identity,) = _OWNER.unpack_from(token)
+        at = _OWNER.size
+        while at < len(token):
+            number, count = _ENTRY.unpack_from(token, at)
+            at += _ENTRY.size
+            stamps[number] = struct.unpack_from(f"<{count}Q", token, at)
+            at += 8 * count
+    except (struct.error, TypeError) as error:
+        raise UsageError(f"after must be what token() returned, not {token!r}") from error
+    if identity != sizes(handle)["identity"]:
+        raise UsageError(
+            f"the token is of another cluster than {handle.name!r}, or of an earlier one"
+        )
+    return stamps
+
+
+class Session:
+    """Calls that see what came before them. Made by `Cluster.session`.
+
+        with cluster.session(home=2) as session:
+            feed = session.region("feed")   # reads and changes the copy at node 2
+            token = session.token()
+        with cluster.session(after=token):
+            ...                             # whatever is read here is no older
+
+    Within one session every read shows at least what the session wrote, read, or was handed.
+    One with a home takes part in its process's hand-overs for the time of its `with` block.
+    """
+
+    def __init__(self, cluster: Cluster, home: int | None, after: bytes | None) -> None:
+        if home is not None and home not in (known := node_table(cluster._handle)):
+            raise UsageError(f"home must be one of {sorted(known)}, not {home!r}")
+        self._cluster, self._home = cluster, home  # if that node goes, others do what it did
+        self._process = seen_by(cluster._handle)
+        self._seen = self._process if home is None else Seen()
+        if after is not None:
+            self._seen.take(_unpacked(cluster._handle, after))
+
+    def region(self, name: str) -> Region:
+        """The region of that name, which exists, as this session sees it.
+
+        A strong region is the same everywhere.
+        """
+        region = self._cluster.region(name)
+        if self._home is None or not isinstance(region, ReplicatedRegion):
+            return region
+        return self._seen.only(region.from_node(self._home))
+
+    def token(self) -> bytes:
+        """What the session has seen of all replicated regions, for `session(after=)` anywhere."""
+        return _packed(self._cluster._handle, self._seen.stamps(eventual=True))
+
+    def __enter__(self) -> Session:
+        if self._home is not None:
+            self._process.sessions.append(self._seen)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        if self._home is not None:
+            self._process.sessions.remove(self._seen)
+
+
+# ---- along with what processes hand to each other ----
+
+
+class _Handed:
+    """A value and what its sender has seen: whoever unpickles it gets the value, and owes the
+    rest."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, *parts: Any) -> None:
+        self.parts = parts
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _arrive, self.parts
+
+
+def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
+    for handle in list(handles):
+        if handle.name == cluster and not handle.closed:
+            seen_by(handle).take(stamps)
+    return value
+
+
+def handed(handle: Handle, value: Any) -> Any:
+    """What to pickle in the value's place, for a process of the same cluster."""
+    seen: Seen | None = handle.kept.get(SEEN)
+    stamps = seen.stamps(eventual=False) if seen is not None and any_stamps(handle) else None
+    return _Handed(handle.name, stamps, value) if stamps else value
+
+
+def give(handle: Handle, *by: Any) -> None:
+    """Before others go on by what `by` names (a lock that is released, an event that is set, …)."""
+    seen: Seen | None = handle.kept.get(SEEN)
+    mine = seen.stamps(eventual=False) if seen is not None else None
+    if not mine:
+        return
+    region = kept_region(handle, REGION)
+    while True:
+        stamps, version = dict(mine), 0
+        found = region.get(by)
+        if found is not None:
+            found, version = region.get_versioned(by)
+            for number, row in _unpacked(handle, found).items():
+                stamps[number] = _later(stamps.get(number, ()), row)
+        packed = _packed(handle, stamps)
+        if packed == found:
+            return
+        try:
+            region.put(by, packed, if_version=version)
+            return
+        except VersionConflictError:
+            continue
+
+
+def take(handle: Handle, died: bool, *by: Any) -> None:
+    """After one could go on by it. died: who had it was killed, and gave nothing; then whatever is
+    in the logs and can be reached counts as seen."""
+    found = kept_region(handle, REGION).get(by)
+    if found is not None:
+        seen_by(handle).take(_unpacked(handle, found))
+    if died:
+        seen_by(handle).take_all()
+
+
+on_handover(give, take, handed)

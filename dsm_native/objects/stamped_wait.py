@@ -1,0 +1,108 @@
+"""Waiting for a change where the version of an object is not that of the copy which one reads.
+
+Copies follow others by ordinary puts, which wake who waits for the key (key_wait.py); but the
+version that counts is the one that comes with the value.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+from dsm_native._native.waiting import version_of, wait_version
+from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
+from dsm_native.objects.region import Region
+from dsm_native.objects.shared_wait import SLICE_S, wait_version_async
+from dsm_native.settings import check_lock_timeout
+
+LOOK_S = 1.0  # in a loop, where the key is there: what changes it wakes us
+# Where writes are merged, an older one that comes late changes a value and not its version. So each
+# thread or task notes what it was shown last: (region's copy, key, version), and `_merged` of that.
+_shown: ContextVar[tuple[Any, Any]] = ContextVar("shown", default=(None, None))
+Found = tuple[Any, int, Any]
+
+
+class StampedWait(Region):
+    """The waits of regions whose values end with their version."""
+
+    __slots__ = ()
+
+    # Brought by each kind: whether the copy has the write with that version; where the copy is.
+    if TYPE_CHECKING:
+
+        def has_applied(self, stamp: int) -> bool: ...
+        @property
+        def _place(self) -> str: ...
+
+    def _merged(self, key: Any) -> Found:
+        """Value, version, and what tells the value from others of that version."""
+        value, version = self.get_versioned(key)
+        return value, version, value if type(value) is int else None
+
+    def _look(self, key: Any, base: int) -> tuple[int, Found | None]:
+        """The copy's own version of the object, then what there is; None if it has not come yet."""
+        local = version_of(self, key)
+        applied = base > 0 and self.has_applied(base)  # first: it may come after the read
+        try:
+            return local, self._merged(key)
+        except KeyNotFoundError:
+            return local, (None, 0, None) if applied else None
+
+    def _is_news(self, key: Any, base: int, found: Found) -> bool:
+        _, version, parts = found
+        shown, parts_shown = _shown.get()
+        _shown.set(((self.name, self.index, key, version), parts))
+        return not 0 < version <= base or (
+            shown == (self.name, self.index, key, base) and parts != parts_shown
+        )
+
+    def _base(self, key: Any, newer_than: int | None) -> int:
+        if newer_than is None:
+            _, version, parts = self._look(key, 0)[1] or (None, 0, None)
+            _shown.set(((self.name, self.index, key, version), parts))
+            return version
+        if type(newer_than) is not int or not 0 <= newer_than < 1 << 64:
+            raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")
+        return newer_than
+
+    def _late(self, key: Any, base: int, timeout: float | None) -> WaitTimeoutError:
+        return WaitTimeoutError(
+            f"{key!r} of region {self.name!r} had no version above {base} {self._place} within "
+            f"{timeout} s"
+        )
+
+    def wait(
+        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+    ) -> tuple[Any, int]:
+        """As in a strong region: until the home's copy has a version above `newer_than`."""
+        if timeout is not None:
+            check_lock_timeout(timeout, "timeout")
+        base = self._base(key, newer_than)
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while True:
+            local, found = self._look(key, base)
+            if found is not None and self._is_news(key, base, found):
+                return found[:2]
+            left = end - time.monotonic()
+            if left <= 0:
+                raise self._late(key, base, timeout)
+            wait_version(self, key, local, min(SLICE_S, left), True)
+
+    async def wait_async(
+        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+    ) -> tuple[Any, int]:
+        """wait() for asyncio. A thread of the loop's executor looks, and none sleeps there."""
+        import asyncio  # here, so that whoever never awaits does not pay for it
+
+        base = self._base(key, newer_than)
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while True:
+            local, found = await asyncio.to_thread(self._look, key, base)
+            if found is not None and self._is_news(key, base, found):
+                return found[:2]
+            left = end - time.monotonic()
+            if left <= 0:
+                raise self._late(key, base, timeout)
+            await wait_version_async(self, key, local, min(LOOK_S if local else SLICE_S, left))

@@ -1,0 +1,7 @@
+"""Functions on the nodes of many hosts: `HostsExecutor`, over Dask or Ray."""
+
+from __future__ import annotations
+
+from dsm_native.scale.executor import HostsExecutor
+
+__all__ = ["HostsExecutor"]

@@ -1,0 +1,119 @@
+"""What happens on a host: an engine's worker gets a chunk of calls, which the host's nodes run.
+
+Functions, arguments and results are bytes to the worker: only nodes, and who asked, need to know
+their classes. A worker opens the host's cluster once, and all workers of a host open the same.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+from typing import Any, NamedTuple
+
+from dsm_native.backends.application import revisions, see_all
+from dsm_native.cluster.opening import open as open_cluster
+from dsm_native.exceptions import UsageError
+from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.maps import each_of, start_map
+from dsm_native.tasks.outcomes import failure, failure_of
+from dsm_native.tasks.pickling import pickled
+
+NAME = "DSM_HOST"  # variable that names the host's cluster; for several "hosts" on one machine
+LINGER_S = 60  # a cluster outlives the workers that engines end between two chunks
+
+
+class Settings(NamedTuple):
+    """Of the host's cluster and its executor. initializer: pickled, with its arguments."""
+
+    cluster: str
+    options: dict[str, Any]
+    retries: int
+    task_timeout: float | None
+    initializer: bytes | None
+
+
+class Call:
+    """A function as bytes, which a node unpickles when it calls it first.
+
+    What its caller has seen in etcd comes with it, and what it has seen goes with its outcome.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._function: Any = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Call, (self._data,)
+
+    def __call__(self, arguments: bytes) -> bytes:
+        try:
+            if self._function is None:
+                self._function = pickle.loads(self._data)
+            args, kwargs, seen = pickle.loads(arguments)
+            see_all(seen)
+            return pickled((True, self._function(*args, **kwargs), revisions()))
+        except BaseException as error:  # sys.exit() would end the engine's worker
+            return pickle.dumps((False, failure(error), revisions()))
+
+
+def initialize(data: bytes) -> None:
+    """Runs an initializer on a node."""
+    function, arguments = pickle.loads(data)
+    function(*arguments)
+
+
+_pools: dict[bytes, ClusterExecutor] = {}
+_opening = threading.Lock()
+
+
+def _pool(settings: bytes) -> ClusterExecutor:
+    with _opening:
+        found = _pools.get(settings)
+        if found is None or found._broken or found._backend.foreign or found._backend.gave_up:
+            found = _pools[settings] = _opened(*pickle.loads(settings))
+        return found
+
+
+def _opened(
+    name: str,
+    options: dict[str, Any],
+    retries: int,
+    task_timeout: float | None,
+    initializer: bytes | None,
+) -> ClusterExecutor:
+    name = os.environ.get(NAME, name)
+    try:
+        cluster = open_cluster(name, **{"linger": LINGER_S, **options})
+    except UsageError:  # it is there, and was made with other settings
+        if options:
+            raise
+        cluster = open_cluster(name)
+    return cluster.executor(
+        retries=retries,
+        task_timeout=task_timeout,
+        initializer=None if initializer is None else initialize,
+        initargs=() if initializer is None else (initializer,),
+    )
+
+
+def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
+    """Runs a function with each of the pickled arguments on the host's nodes; the outcomes."""
+    pool = _pool(settings)
+    outcomes = each_of(pool, start_map(pool, Call(function), pickle.loads(calls)))
+    return pickle.dumps(
+        [
+            # Of a call that never ended, as its node was killed, the host's cluster tells.
+            pickle.dumps((False, failure(each), [])) if isinstance(each, BaseException) else each
+            for each in outcomes
+        ]
+    )
+
+
+def value_of(outcome: bytes) -> Any:
+    """What a call returned; raises what it has raised."""
+    good, value, seen = pickle.loads(outcome)
+    see_all(seen)
+    if good:
+        return value
+    raise failure_of(*value)

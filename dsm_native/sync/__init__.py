@@ -1,0 +1,1 @@
+"""Locks, barriers, queues and their like, which processes share by name."""

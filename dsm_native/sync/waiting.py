@@ -1,0 +1,55 @@
+"""Waiting in an event loop for what changes in shared memory, without a thread per waiter.
+
+Whoever awaits tries, and if it is not yet its turn waits for the object's word to change. That
+sleep is done by a few threads (objects/shared_wait.py), in slices; all tasks of a process that wait
+for the same change share one sleep. The trying is done in the loop's own thread, so that what a
+cancelled task was waiting for is never taken in its name.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import os
+import time
+from collections.abc import Callable
+
+from dsm_native._native.sync import SyncCore
+from dsm_native.objects.shared_wait import SLICE_S, sleep
+
+_sleeps: dict[tuple[str, int, int, int], concurrent.futures.Future[None]] = {}
+os.register_at_fork(after_in_child=_sleeps.clear)
+
+
+def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Future[None]:
+    key = (core.handle.name, core.index, which, prepared)
+    known = _sleeps.get(key)
+    if known is None or known.done():
+        for old in [old for old, under_way in list(_sleeps.items()) if under_way.done()]:
+            _sleeps.pop(old, None)
+        known = _sleeps[key] = sleep(core.slumber, which, prepared, SLICE_S)
+    return known
+
+
+async def until(
+    core: SyncCore, which: int, attempt: Callable[[], bool], timeout: float | None
+) -> bool:
+    """Tries until `attempt` succeeds; False after `timeout` seconds (None: never)."""
+    import asyncio  # here: a node that starts again has no time for what few tasks need
+
+    deadline = None if timeout is None else time.monotonic() + timeout
+    while True:
+        prepared = core.prepare(which)
+        if attempt():
+            return True
+        left = None if deadline is None else deadline - time.monotonic()
+        if left is not None and left <= 0:
+            return False
+        told = asyncio.wrap_future(_sleep(core, which, prepared))
+        try:
+            # Others may share the sleep: leaving does not end it.
+            await asyncio.wait({asyncio.shield(told)}, timeout=left)
+        except asyncio.CancelledError:
+            core.pass_on(which)
+            raise
+        if told.done() and not told.cancelled():
+            told.result()

@@ -1,0 +1,90 @@
+"""Threads for calls that whoever hands out results must not make, since they may take long.
+
+Each executor has one for the calls of `add_done_callback`, started when the first one is added. So
+such a call may wait for other tasks, and keeps nobody waiting but the next one of its executor.
+"""
+
+from __future__ import annotations
+
+import _queue
+import contextlib
+import os
+import queue
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from dsm_native.threads import Thread, green
+
+
+class Calls:
+    """A queue of calls, and the thread that makes them in order, from `begin` on.
+
+    ours: they run no code of users, and any thread may begin.
+    """
+
+    def __init__(self, ours: bool = False) -> None:
+        # Others than the caller's thread put into it, which the queue of gevent does not bear.
+        kinds: Any = queue
+        make = _queue.SimpleQueue if ours or not green() else kinds._PySimpleQueue
+        self.calls: queue.SimpleQueue[Callable[[], None] | None] = make()
+        self._ours = ours
+        self._thread: threading.Thread | None = None
+
+    def begin(self) -> None:
+        """Starts the thread. Any thread may ask, and at once: two of them would do no harm."""
+        if self._thread is None:
+            kind = Thread if self._ours else partial(threading.Thread, daemon=True)
+            thread = kind(target=_make, args=(self.calls,))
+            thread.start()
+            self._thread = thread
+
+    def close(self) -> None:
+        """Returns when all calls were made; at once if it is one of them that asks."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self.calls.put(None)
+            if thread is not threading.current_thread():
+                thread.join()
+
+    def __del__(self, _ending: Callable[[], bool] = sys.is_finalizing) -> None:
+        if self._thread is not None and not _ending():
+            self.calls.put(None)
+
+
+def _make(calls: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    while (call := calls.get()) is not None:
+        guarded(call)
+        del call
+    calls.put(None)  # for another such thread
+
+
+def guarded(call: Callable[..., object], *arguments: object) -> None:
+    """Calls what is somebody else's: whatever it raises is told, and concerns nobody else."""
+    try:
+        call(*arguments)
+    except BaseException as error:  # sys.exit() too
+        with contextlib.suppress(BaseException):
+            sys.unraisablehook(
+                SimpleNamespace(
+                    exc_type=type(error),
+                    exc_value=error,
+                    exc_traceback=error.__traceback__,
+                    err_msg="Exception ignored in a callback",
+                    object=call,
+                )
+            )
+
+
+tellings = Calls(ours=True)  # of those who wait by `concurrent.futures.wait`: no code of users
+
+
+def _begin_again() -> None:
+    global tellings
+    tellings.__init__(ours=True)  # type: ignore[misc]  # its thread is the parent's
+
+
+os.register_at_fork(after_in_child=_begin_again)

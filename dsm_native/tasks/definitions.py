@@ -1,0 +1,260 @@
+"""Classes and functions of a script or notebook, where nodes find them.
+
+Objects in regions, queues and caches are pickles that name their class: `__main__.Order`. Whoever
+stores one for the first time also puts the class itself, by value, into a region of our own. On a
+node `__main__` is that of the process that has asked for the task (nodes/script.py), and has there
+what this process has under that name now. So no script runs twice, and none needs a file.
+
+What came with a task's function is known by its name as well: there is one class of each name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from dsm_native import attached
+from dsm_native._native.handle import Handle
+from dsm_native._native.region import RegionCore
+from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
+from dsm_native.nodes import script
+from dsm_native.nodes.script import MainModule, Script, served
+from dsm_native.objects.hidden import hidden_region
+from dsm_native.tasks import pickling
+
+if TYPE_CHECKING:
+    from dsm_native.cluster.cluster import Cluster
+
+REGION = "\0definitions"  # by name, process and script: its pickle, or why there is none
+BYTES_MAX = 16 << 20  # of one definition, with the globals that it takes along
+TAKEN_MAX = 256  # definitions that a node keeps although no task needs them now
+
+_GLOBALS = (type, FunctionType, *pickling.MADE_OF_FUNCTIONS)
+
+
+class _Shared:
+    """What this process has put into a cluster, or taken from it."""
+
+    any_here = False  # whether this process has ever shared one: each task asks
+
+    def __init__(self, handle: Handle) -> None:
+        self.handle = handle
+        self.here: dict[tuple[int, str], Any] = {}  # by process, since it may fork, and name
+        self.taken: dict[str, tuple[int, Any]] = {}  # what came from there, with its version
+        self.known = 0  # how many there were when we looked last
+        self._region: RegionCore | None = None
+
+    def region(self, make: bool = False) -> RegionCore | None:
+        if self._region is None and (make or REGION in self.handle.region_names()):
+            self._region = hidden_region(self.handle, REGION)
+        return self._region
+
+
+_clusters: WeakKeyDictionary[Cluster, _Shared] = WeakKeyDictionary()
+# On a node. Weak, since functions hold on to what they take along.
+_arrived: WeakValueDictionary[tuple[Script, str], Any] = WeakValueDictionary()
+
+
+def _shared(cluster: Cluster) -> _Shared:
+    shared = _clusters.get(cluster)
+    if shared is None or shared.handle is not cluster._handle:  # it was stopped and made anew
+        shared = _clusters[cluster] = _Shared(cluster._handle)
+    return shared
+
+
+def _key(name: str, whose: Script) -> str:
+    return f"{name}\0{whose.process}\0{whose.name}"
+
+
+# ---- where they are defined ------------------------------------------------------------------
+
+
+class _Pickler(pickle.Pickler):
+    """As the plain one; notes what it names of `__main__`."""
+
+    def __init__(self, file: io.BytesIO, keep: Callable[[pickle.PickleBuffer], Any]) -> None:
+        super().__init__(file, 5, buffer_callback=keep)
+        self.named: set[str] = set()
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, _GLOBALS) and getattr(value, "__module__", "") in pickling.MAIN:
+            name: str = getattr(value, "__qualname__", "")
+            self.named.add(name.partition(".")[0])
+        return NotImplemented
+
+
+def pickled(value: Any, keep: Callable[[pickle.PickleBuffer], Any], reducers: Any) -> bytes:
+    """The value's pickle. The nodes of all open clusters know what it names of `__main__`."""
+    with io.BytesIO() as file:
+        pickler = _Pickler(file, keep)
+        if reducers is not None:
+            pickler.dispatch_table = reducers
+        pickler.dump(value)
+        if pickler.named:
+            tell(pickler.named)
+        return file.getvalue()
+
+
+_known: dict[str, Any] = {}  # to all clusters that are open here
+_known_of = (0, 0)
+
+
+def tell(names: set[str]) -> None:
+    """The nodes of all open clusters are to know what `__main__` has by these names."""
+    global _known_of
+    main, now = sys.modules["__main__"], (attached.opened, os.getpid())
+    if now != _known_of:
+        _known.clear()
+        _known_of = now
+    found = {name: getattr(main, name, None) for name in names}
+    if all(_known.get(name) is value for name, value in found.items()):
+        return
+    with contextlib.suppress(DSMError):  # what has no room for it has none for the value either
+        for cluster in attached.clusters():
+            _share(_shared(cluster), names)
+        _known.update(found)
+
+
+def _share(shared: _Shared, names: set[str]) -> None:
+    main, process = sys.modules["__main__"], os.getpid()
+    for name in names:
+        found, before = getattr(main, name, None), shared.here.get((process, name))
+        if found is None or before is found:
+            continue
+        region = shared.region(make=True)
+        assert region is not None
+        whose = served()
+        region.put(_key(name, whose), _definition(found))
+        shared.here[process, name] = found
+        _Shared.any_here = True
+        script.renewed += before is not None
+        for key in _of_others(region, name, whose):
+            if not os.path.exists(f"/proc/{key.split(chr(0))[1]}"):
+                with contextlib.suppress(KeyNotFoundError):
+                    region.delete(key)
+
+
+def _of_others(region: RegionCore, name: str, whose: Script) -> Iterator[str]:
+    """Keys of what processes of the same script have by that name."""
+    for key in region:
+        other, _, rest = key.partition("\0")
+        if other == name and rest.partition("\0")[2] == whose.name:
+            yield key
+
+
+def _definition(found: Any) -> bytes | str:
+    taken = 0
+
+    def keep(buffer: pickle.PickleBuffer) -> bool:
+        nonlocal taken
+        taken += buffer.raw().nbytes
+        if taken > BYTES_MAX:
+            raise UsageError(f"it takes globals of more than {BYTES_MAX:,} bytes along")
+        return True
+
+    try:
+        data = pickling.pickled(found, keep)
+        if len(data) > BYTES_MAX:
+            raise UsageError(f"it takes globals of {len(data):,} bytes along")
+    except Exception as error:
+        return "; ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
+    return data
+
+
+def renew(name: str, others: bool) -> None:
+    """Before a task: it finds what is defined here now. others: also what others have named."""
+    cluster = attached.find(name) if others or _Shared.any_here else None
+    if cluster is None:
+        return
+    shared = _shared(cluster)
+    names = {name for _, name in shared.here}
+    if others:
+        region = shared.region()
+        if region is not None and len(region) != shared.known:
+            names |= {key.partition("\0")[0] for key in region}
+            shared.known = len(region)
+    if names:
+        _share(shared, names)
+
+
+# ---- on a node -------------------------------------------------------------------------------
+
+
+_loading = threading.local()
+
+
+def arrive(name: str, made: Any, number: int) -> None:
+    """Something of the script's has come: from now on that is what its name means.
+
+    Unless it came with a definition: then what a task's function refers to is left in its place.
+    """
+    now = _arrived.get((served(), name))
+    least = 0 if now is None else pickling.number_of(now) + getattr(_loading, "depth", 0)
+    if number >= least:
+        _arrived[served(), name] = made
+        _main().forget(name)
+
+
+def _load(data: bytes | str, name: str) -> Any:
+    if isinstance(data, str):
+        whose = served().name or "the session"
+        raise UsageError(
+            f"{name!r} of {whose} cannot come to the nodes: {data}; put it into a module"
+        )
+    _loading.depth = 1
+    try:
+        loaded = pickle.loads(data)
+    finally:
+        _loading.depth = 0
+    if not pickling.number_of(loaded):  # others than classes and functions do not tell themselves
+        _arrived[served(), name] = loaded
+    return loaded
+
+
+def _find(name: str) -> Any:
+    cluster, whose = attached.own(), served()
+    assert cluster is not None
+    shared = _shared(cluster)
+    region, place = shared.region(), (whose, name)
+    if region is not None:
+        key = _key(name, whose)
+        data, version = _look(region, key)
+        if version == 0 and place not in _arrived:  # another process of the script may have it
+            key = next(_of_others(region, name, whose), key)
+            data, version = _look(region, key)
+        if version and (place not in _arrived or shared.taken.get(key, (0,))[0] != version):
+            if len(shared.taken) >= TAKEN_MAX:
+                shared.taken.clear()
+            shared.taken[key] = version, _load(data, name)
+    found = _arrived.get(place)
+    if found is None:
+        raise AttributeError(f"{sys.modules['__main__']!r} has no attribute {name!r}")
+    return found
+
+
+def _look(region: RegionCore, key: str) -> tuple[Any, int]:
+    try:
+        return region.get_versioned(key)
+    except KeyNotFoundError:
+        return None, 0
+
+
+def _main() -> MainModule:
+    main = sys.modules["__main__"]
+    assert isinstance(main, MainModule)
+    return main
+
+
+def begin() -> None:
+    """This process is a node."""
+    main = MainModule(sys.modules["__main__"], _find)
+    sys.modules.update(dict.fromkeys(pickling.MAIN, main))
+    pickling.serve(arrive)

@@ -1,0 +1,160 @@
+"""What the script's globals and classes hold on a node, for the task that runs.
+
+A function that comes by value has a copy of its globals to itself, so no task would find what an
+initializer has left in its own. Here they share one namespace, as in a child of `multiprocessing`.
+Globals and classes that the initializer uses or sets are the worker's from then on; the others are
+as they were when the task was submitted.
+
+A class exists once in a process, while functions are kept that have brought it along in different
+states: each has its own restored when it is called. A thread is within one `Namespaces` at most.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+ORIGIN = "__dsm_origin__"  # among copied globals: which ones they are a copy of
+SENT = "__dsm_sent__"  # among shared globals: the values that came last, whatever became of them
+
+Globals = dict[str, Any]
+
+
+class _Here(threading.local):
+    loading: Namespaces | None = None
+    running: Namespaces | None = None
+    brought: list[Callable[[], None]]  # each restores a part of what is being loaded
+
+
+_here = _Here()
+_in_force: weakref.WeakKeyDictionary[type, weakref.ref[_Attributes]] = weakref.WeakKeyDictionary()
+
+
+class _Attributes:
+    """Those that a class has now, with what is done to them until others take their place."""
+
+    def __init__(self, kind: type, names: Iterable[str]) -> None:
+        self.kind = kind
+        self.save(names)
+        _in_force[kind] = weakref.ref(self)
+
+    def save(self, names: Iterable[str]) -> None:
+        now = vars(self.kind)
+        self.values = {name: now[name] for name in names if name in now}
+
+    def restore(self) -> None:
+        if _in_force.get(self.kind) is not weakref.ref(self):
+            _put_aside(self.kind)
+            for name, value in self.values.items():
+                if vars(self.kind).get(name, self) is not value:
+                    setattr(self.kind, name, value)
+            _in_force[self.kind] = weakref.ref(self)
+
+
+def _put_aside(kind: type) -> None:
+    former = _in_force.pop(kind, lambda: None)()
+    if former is not None:
+        former.save(former.values)
+
+
+class Namespaces:
+    """Those that one initializer shares with the tasks after it, or those of one function."""
+
+    def __init__(self) -> None:
+        self.shared: dict[int, Globals] = {}  # by origin
+        self.classes: weakref.WeakSet[type] = weakref.WeakSet()
+        self.own_names: set[tuple[int, str]] = set()
+        self.own_classes: dict[type, _Attributes] = {}
+        self.initialized = True
+
+    def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
+        """What is decoded; its functions live here."""
+        try:
+            _here.loading, _here.brought = self, []
+            return decode(*encoded)
+        finally:
+            _here.loading, _here.brought = None, []
+
+    def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
+        """The same for what is kept, and called again when others have brought other values."""
+        function, brought = self.load(lambda: (decode(*encoded), _here.brought))
+        brought += [attributes.restore for attributes in self.own_classes.values()]
+        if not brought:
+            return function
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for restore in brought:
+                restore()
+            try:
+                _here.running = self
+                return function(*args, **kwargs)
+            finally:
+                _here.running = None
+
+        call.__qualname__ = str(getattr(function, "__qualname__", type(function).__qualname__))
+        return call
+
+    def initialize(self, decode: Callable[..., Any], *encoded: Any) -> None:
+        """Runs the initializer."""
+        self.initialized = False
+        initializer, arguments = self.load(decode, *encoded)
+        initializer(*arguments)
+        self.own_names = {(at, name) for at, names in self.shared.items() for name in [*names]}
+        self.initialized = True
+
+    def update(self, namespace: Globals, values: Globals) -> None:
+        """Takes over what the script has changed, unless it is the worker's."""
+        sent = namespace[SENT]
+        for name, value in values.items():
+            if name not in sent or sent[name] is not value:
+                if (namespace[ORIGIN], name) not in self.own_names:
+                    namespace[name] = value
+                sent[name] = value
+
+
+def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:
+    """Makes a function that is being unpickled, among the globals that it is to have."""
+    within = _here.loading
+    if within is None:
+        return make(code, copied, *more)
+    if not within.initialized:
+        within.shared.setdefault(copied[ORIGIN], {**copied, SENT: {}})
+    return make(code, within.shared.get(copied[ORIGIN], copied), *more)
+
+
+def take_globals(namespace: Globals, values: Globals) -> Globals:
+    """Takes what such a function has brought, if it shares its globals; returns what is left."""
+    if _here.loading is None or SENT not in namespace:
+        return values
+    _here.loading.update(namespace, values)
+    _here.brought.append(partial(_here.loading.update, namespace, values))
+    return {}
+
+
+def globals_to_send(namespace: Globals, values: Globals) -> Globals:
+    """What a function takes along from here: not the initializer's connections and models."""
+    sent = namespace.get(SENT)
+    return values if sent is None else {name: sent[name] for name in values if name in sent}
+
+
+def set_up_class(kind: type, names: Iterable[str], set_up: Callable[[], None]) -> None:
+    """Has these attributes of a class that is being unpickled set, unless they are to stay."""
+    within = _here.loading
+    if within is None and _here.running is not None and kind in _here.running.classes:
+        return  # a stored object's, or a result's: the task has brought its own
+    if within is not None and kind in within.own_classes:
+        attributes = within.own_classes[kind]
+        attributes.restore()
+    else:
+        _put_aside(kind)
+        set_up()
+        if within is None:
+            return
+        attributes = _Attributes(kind, names)
+        within.classes.add(kind)
+        if not within.initialized:
+            within.own_classes[kind] = attributes
+    _here.brought.append(attributes.restore)

@@ -1,0 +1,324 @@
+"""Values as pickles: what goes by name, and what by value because nodes cannot import it.
+
+By value (cloudpickle) go `__main__`, whatever a child of `multiprocessing` calls it, and modules
+that had tasks run while they were imported: a node that imported them would run these in its turn.
+Everything else goes by name, by the C pickler.
+
+Safe from any thread: what is noted of a module is never taken back.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import io
+import itertools
+import pickle
+import sys
+from collections import ChainMap
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, FunctionType
+from typing import Any, NewType
+from weakref import WeakKeyDictionary
+
+import cloudpickle  # type: ignore[import-untyped]
+
+from dsm_native.exceptions import UsageError
+from dsm_native.nodes.import_guard import being_imported
+from dsm_native.tasks import namespaces
+
+MAIN = ("__main__", "__mp_main__")
+_unimportable: set[str] = set()
+_marks: list[bytes] = []  # their names, as pickles have them
+_on_node = False
+_arrive: Callable[[str, Any, int], None]
+_numbers: WeakKeyDictionary[Any, int] = (
+    WeakKeyDictionary()
+)  # of what `__main__` defines: as it came
+_next = itertools.count(1)
+_is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()  # of classes that went or came
+
+
+def pickled(
+    value: Any,
+    keep: Callable[[pickle.PickleBuffer], Any] | None = None,
+    begin_again: Callable[[], None] = lambda: None,
+) -> bytes:
+    """The value's pickle; `keep` is asked for each buffer whether it stays in (true) or not.
+
+    `begin_again` is called when what was kept so far is void.
+    """
+    if cloudpickle.list_registry_pickle_by_value() <= _unimportable:
+        try:
+            data = pickle.dumps(value, 5, buffer_callback=keep)
+            special = b"main__" in data or b"multiprocessing" in data
+            if not special and not (_marks and any(mark in data for mark in _marks)):
+                return data
+        except (pickle.PicklingError, AttributeError, TypeError, ImportError):
+            pass  # of those that cloudpickle cannot pickle either, it tells
+    begin_again()
+    # In a spawned child; elsewhere that is another name for __main__.
+    if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
+        _send_by_value(MAIN[1])
+    with io.BytesIO() as file:
+        try:
+            _Pickler(file, 5, buffer_callback=keep).dump(value)
+        except Exception as error:
+            _name_global(value, error)
+            if _marks:
+                error.add_note(
+                    f"{', '.join(sorted(_unimportable))} had tasks run while it was imported, so "
+                    f"what is in it travels by value; nodes import it once those are under "
+                    f'`if __name__ == "__main__":` or in a function'
+                )
+            raise
+        return file.getvalue()
+
+
+def _name_global(function: Any, error: Exception) -> None:
+    """Notes which global of a function that goes by value, or of a method, cannot go along."""
+    if isinstance(function, type):
+        for method in vars(function).values():
+            _name_global(method, error)
+    if not isinstance(function, FunctionType):
+        return
+    for name in function.__code__.co_names:
+        try:
+            cloudpickle.dumps(function.__globals__.get(name))
+        except Exception:
+            error.add_note(
+                f"{function.__qualname__}() takes the global {name!r} along to the nodes, which "
+                f"cannot be pickled: make it inside the function; a lock is Cluster.lock(name)"
+            )
+
+
+# What `functools` and `typing` make of a function or class goes by value where that does.
+
+
+def _cached(function: Any, maxsize: int | None, typed: bool) -> Any:
+    return functools.lru_cache(maxsize, typed)(function)
+
+
+def _reduce_cached(value: Any) -> Any:
+    if is_importable(value):
+        return value.__reduce__()
+    return _cached, (value.__wrapped__, *value.cache_parameters().values())
+
+
+def _property(function: Any, name: str) -> Any:
+    made = functools.cached_property(function)
+    made.__set_name__(object, name)
+    return made
+
+
+def _reduce_property(value: Any) -> Any:  # Python 3.11 has a lock in it
+    return _property, (value.func, value.attrname)
+
+
+def _reduce_new_type(value: Any) -> Any:
+    if is_importable(value):
+        return value.__reduce__()
+    return NewType, (value.__name__, value.__supertype__)
+
+
+def _dispatching(registry: dict[type, Any]) -> Any:
+    made = functools.singledispatch(registry[object])
+    for kind, function in registry.items():
+        made.register(kind, function)
+    return made
+
+
+_DISPATCH = _dispatching({object: _dispatching}).__code__
+
+
+def _reduce_code(code: CodeType) -> Any:
+    """With the name of its file, which newer versions of cloudpickle leave out: for tracebacks."""
+    make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
+    return make, tuple(code.co_filename if one == "<dynamic-code>" else one for one in arguments)
+
+
+MADE_OF_FUNCTIONS: dict[type, Callable[[Any], Any]] = {
+    functools._lru_cache_wrapper: _reduce_cached,
+    functools.cached_property: _reduce_property,
+    NewType: _reduce_new_type,
+}
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """As cloudpickle's, and as that of `multiprocessing` for connections, sockets and the like.
+
+    A manager's proxy takes its key along: whoever gets it may use it.
+    """
+
+    dispatch_table = ChainMap(
+        {**MADE_OF_FUNCTIONS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
+    )
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is FunctionType and value.__code__ is _DISPATCH and not is_importable(value):
+            return _dispatching, (dict(vars(value)["registry"]),)
+        reduction: Any = sys.modules.get("multiprocessing.reduction")
+        if reduction is not None:
+            reducer = reduction.ForkingPickler._extra_reducers.get(type(value))
+            if reducer is not None:
+                return reducer(value)
+        managers: Any = sys.modules.get("multiprocessing.managers")
+        if managers is None or not isinstance(value, managers.BaseProxy):
+            return _known_by_name(value, super().reducer_override(value))
+        rebuild, (function, token, serializer, settings) = value.__reduce__()
+        key = {"authkey": bytes(value._authkey)}
+        return rebuild, (function, token, serializer, {**settings, **key})
+
+
+# What goes by value out of `__main__` is known on a node by its name, too: see definitions.py.
+
+
+def _known_by_name(value: Any, reduction: Any) -> Any:
+    if type(reduction) is not tuple or len(reduction) != 6:
+        return reduction
+    make, arguments, state, _, _, set_up = reduction
+    if isinstance(value, type):
+        _is_original.setdefault(value, True)
+        if issubclass(value, enum.Enum):
+            members = {name: _given_to(value[name]) for name in arguments[3]}
+            set_up, state = _set_up_enum, (*state, set_up, members)
+        elif vars(value).get("__slots__"):
+            # Set afterwards they are none, and the copy's objects would not fit the original.
+            arguments[3]["__slots__"] = vars(value)["__slots__"]
+    else:
+        among, slots = value.__globals__, state[1]
+        arguments[1][namespaces.ORIGIN] = among.get(namespaces.ORIGIN, id(among))
+        slots["__globals__"] = namespaces.globals_to_send(among, slots["__globals__"])
+        make, arguments = namespaces.function_among, (make, *arguments)
+    name = value.__qualname__
+    number = 0
+    if value.__module__ in MAIN and getattr(sys.modules[MAIN[0]], name, None) is value:
+        number = _numbers.get(value) or _numbers.setdefault(value, next(_next))
+    return make, arguments, (set_up, state, name, number), None, None, _set_up
+
+
+def _given_to(member: enum.Enum) -> dict[str, Any]:
+    """What its `__init__` has set, without which cloudpickle makes it again."""
+    return {name: value for name, value in vars(member).items() if not name[0] == name[-1] == "_"}
+
+
+def _set_up_enum(made: Any, state: Any) -> None:
+    *state, set_up, members = state
+    set_up(made, state)
+    for name, attributes in members.items():
+        vars(made[name]).update(attributes)
+
+
+def number_of(made: Any) -> int:
+    """What `serve` tells of: 0 for what is neither a class nor a function of a script."""
+    return _numbers.get(made, 0) if isinstance(made, type | FunctionType) else 0
+
+
+def _set_up(made: Any, state: Any) -> None:
+    set_up, state, name, number = state
+    if not isinstance(made, type):
+        slots = state[1]
+        slots["__globals__"] = namespaces.take_globals(made.__globals__, slots["__globals__"])
+        set_up(made, state)
+    elif not _is_original.setdefault(made, False):  # which is not to get its copy's attributes
+        namespaces.set_up_class(made, state[0], functools.partial(set_up, made, state))
+    made.__qualname__ = name  # that of classes in classes is not in their state
+    if number and _on_node:
+        _numbers[made] = number
+        _arrive(name, made, number)
+
+
+def goes_by_value(module: str) -> bool:
+    """Whether what is in the module travels by value."""
+    if module in MAIN:
+        return True
+    return bool(_unimportable) and any(
+        module == name or module.startswith(name + ".") for name in _unimportable
+    )
+
+
+def is_importable(function: Any) -> bool:
+    """Whether the name under which the function is known leads to it in another process too."""
+    module = getattr(function, "__module__", None)
+    if module is None or goes_by_value(module):
+        return False
+    found: Any = sys.modules.get(module)
+    for part in getattr(function, "__qualname__", "").split("."):
+        found = getattr(found, part, None)
+    return found is function
+
+
+def _send_by_value(module: str) -> None:
+    cloudpickle.register_pickle_by_value(sys.modules[module])
+    _unimportable.add(module)
+    _marks.append(module.encode())
+
+
+def tasks_are_submitted() -> None:
+    """Notes modules that have tasks run while they are imported; UsageError if a node does that."""
+    for module in being_imported():
+        if _on_node:
+            raise UsageError(
+                f"module {module!r} is imported on a node for a task, and must not have tasks run "
+                f'by that; put it under `if __name__ == "__main__":` or into a function'
+            )
+        if not goes_by_value(module):
+            _send_by_value(module)
+
+
+class _Finder:
+    """Stands before Python's own finders on a node, and leaves nearly everything to them."""
+
+    @staticmethod
+    def find_spec(name: str, path: Any = None, _target: Any = None) -> ModuleSpec | None:
+        """Nothing is imported while it is pickled: what is not imported here came by value."""
+        frame = sys._getframe(1)
+        while frame.f_back and frame.f_globals.get("__name__") == "importlib._bootstrap":
+            frame = frame.f_back
+        if frame.f_code is pickled.__code__:
+            raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
+        if name != "multiprocessing.reduction":
+            return None
+        spec = PathFinder.find_spec(name, path)
+        loader: Any = spec and spec.loader
+        load = loader.exec_module
+
+        def load_and_amend(module: Any) -> None:
+            load(module)
+            _amend(module)
+
+        loader.exec_module = load_and_amend
+        return spec
+
+
+# A pool or process that a task starts would look in the node's __main__ for what is the script's.
+
+
+def _amend(reduction: Any) -> None:
+    reduction.ForkingPickler.reducer_override = _reduce_for_children
+
+
+def _reduce_for_children(_pickler: Any, value: Any) -> Any:
+    if isinstance(value, (type, FunctionType, *MADE_OF_FUNCTIONS)) and value.__module__ == MAIN[0]:
+        return _arrive_in_child, (pickled(value), id(value), number_of(value))
+    return NotImplemented
+
+
+def _arrive_in_child(data: bytes, address: int, number: int) -> Any:
+    _amend(sys.modules["multiprocessing.reduction"])  # it may be sent on, or back
+    for known in _numbers.keyrefs():  # a forked child has it, among its initializer's globals
+        if id(made := known()) == address and number_of(made) == number:
+            return made
+    return cloudpickle.loads(data)
+
+
+def serve(arrive: Callable[[str, Any, int], None]) -> None:
+    """This process is a node: it imports modules for tasks, and never for their results.
+
+    arrive: told of each class and function of a script's top level that has come by value, with a
+    number that is greater for what was defined later.
+    """
+    global _on_node, _arrive
+    _on_node, _arrive = True, arrive
+    sys.meta_path.insert(0, _Finder)

@@ -1,0 +1,158 @@
+"""A function of yours, killed before each of its calls of the engine in turn.
+
+What one call does is whole or not at all, whoever is killed; what several do together is up to the
+program. `every_kill` shows whether it is right in between: the child that runs the function ends by
+SIGKILL before its first call, the next one before its second, and so on, until one comes through.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import signal
+import sys
+import traceback
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from dsm_native.testing.invariants import InvariantError
+
+_PACKAGE = __name__.partition(".")[0]
+_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_OPERATORS = {
+    *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__len__", "__iter__"),
+    *("__enter__", "__exit__", "__aenter__", "__aexit__", "__next__"),
+}
+_TOLD_MAX = 60  # characters of a call's arguments
+
+
+def every_kill(
+    function: Callable[[], object],
+    invariant: Callable[[], object],
+    *,
+    setup: Callable[[], object] | None = None,
+) -> int:
+    """Kills function() before each call of the engine in turn; how many calls it makes.
+
+    invariant: called here after each kill, and after the run that comes through. It is broken if it
+    raises, or returns something false other than None; then InvariantError says before which call,
+    with its arguments and line.
+    setup: called here before each run, to begin from the same state; without it, each begins
+    with what the one before has left. Calls count that the function's own process makes, also
+    within others: `update` is several. The function runs in a forked child and must come to an end
+    by itself. Blocks.
+    """
+    name = getattr(function, "__qualname__", repr(function))
+    step = 0
+    while True:
+        step += 1
+        if setup is not None:
+            setup()
+        killed, told = _run(function, step)
+        where = f"killed before call {step} of {name}(), {told}" if killed else f"after {name}()"
+        if told and not killed:
+            raise InvariantError(f"{name}() raised in run {step}, which no kill ended:\n{told}")
+        try:
+            holds = invariant()
+        except Exception as error:
+            raise InvariantError(f"{where}, the invariant is broken: {error!r}") from error
+        if holds is not None and not holds:
+            raise InvariantError(f"{where}, the invariant is broken")
+        if not killed:
+            return step - 1
+
+
+def _run(function: Callable[[], object], step: int) -> tuple[bool, str]:
+    """Whether the child was killed before that call, and which it was, or what it has raised."""
+    ours, theirs = os.pipe()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # threads of ours bear it
+        child = os.fork()
+    if child == 0:
+        _in_child(function, step, theirs)
+    os.close(theirs)
+    with open(ours, "rb") as pipe:
+        told = pipe.read().decode()
+    _, status = os.waitpid(child, 0)
+    if status and not told:  # each further run would end so, too
+        return False, f"its process ended with status {os.waitstatus_to_exitcode(status)}"
+    return os.WIFSIGNALED(status), told
+
+
+def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
+    status = 1
+    try:
+        _count_calls(step, pipe)
+        function()
+        status = 0
+    except BaseException:
+        os.write(pipe, traceback.format_exc().encode()[-4096:])
+    finally:
+        sys.stdout.flush()
+        os._exit(status)
+
+
+def _count_calls(last: int, pipe: int) -> None:
+    """From now on this process is killed before that call of any method of the public classes."""
+    count, pid = 0, os.getpid()
+
+    def counted(method: Any, label: str) -> Any:
+        @functools.wraps(method)
+        def call(*arguments: Any, **named: Any) -> Any:
+            nonlocal count
+            count += 1
+            if count == last and os.getpid() == pid:
+                os.write(pipe, f"{label}{_told(arguments[1:], named)}{_line()}".encode())
+                os.kill(os.getpid(), signal.SIGKILL)
+            return method(*arguments, **named)
+
+        return call
+
+    for kind, name, methods in [(*entry, _methods(entry[0])) for entry in _classes()]:
+        for label, method in methods:
+            setattr(kind, label, counted(method, f"{name}.{label}"))
+
+
+def _classes() -> list[tuple[type, str]]:
+    """The public classes and what is made of them, each with its public name."""
+    package = sys.modules[_PACKAGE]  # which this module, standing below it, does not import
+    known: dict[type, str] = {}
+    for name in package.__all__:
+        found = vars(package).get(name)
+        if inspect.isclass(found) and not issubclass(found, BaseException):
+            left = [found]
+            while left:
+                kind = left.pop()
+                known.setdefault(kind, name)
+                left += type.__subclasses__(kind)
+    return list(known.items())
+
+
+def _methods(kind: type) -> list[tuple[str, Any]]:
+    """What objects of the class can do, but for what every object can."""
+    ours = [base for base in kind.__mro__ if base.__module__.startswith(_PACKAGE)]
+    names = {name for base in ours for name in vars(base)}
+    found = [(name, inspect.getattr_static(kind, name)) for name in sorted(names)]
+    return [
+        (name, method)
+        for name, method in found
+        if (not name.startswith("_") or name in _OPERATORS)
+        and callable(method)
+        and not isinstance(method, (type, staticmethod, classmethod))
+    ]
+
+
+def _told(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
+    parts = [repr(value) for value in arguments]
+    text = ", ".join([*parts, *(f"{name}={value!r}" for name, value in named.items())])
+    return f"({text if len(text) <= _TOLD_MAX else text[:_TOLD_MAX] + '…'})"
+
+
+def _line() -> str:
+    """Where the user's program is."""
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_code.co_filename.startswith(_FOLDER):
+        frame = frame.f_back
+    return f" at {frame.f_code.co_filename}:{frame.f_lineno}"

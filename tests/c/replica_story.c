@@ -1,0 +1,73 @@
+/* What is done to a replicated region, and what must come of it. */
+#include "replica_story.h"
+
+#include "../../csrc/replica/graves.h"
+#include "../../csrc/replica/seat.h"
+
+#define SEATS 3u
+
+enum { COUNTER, SMALL, LARGE, GONE, KEYS };
+
+const replica_kind replica_kinds[] = {
+    {"sequential", DSM_LEVEL_SEQUENTIAL, 0, false}, {"causal", DSM_LEVEL_CAUSAL, 0, false},
+    {"eventual", DSM_LEVEL_EVENTUAL, 0, false},     {"siblings", DSM_LEVEL_EVENTUAL, 1, false},
+    {"agreed", DSM_LEVEL_SEQUENTIAL, 0, true},
+};
+
+static void collect(replica_fixture *feed) {
+  dsm_graves graves = {0};
+  for (int step = 0; step < 2; step++)
+    fixture_require(dsm_graves_step(&feed->by->call, &feed->group, &graves, true) == DSM_OK,
+                    "deletions are collected");
+}
+
+replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
+  return kind->agreed ? replica_open_agreed(by) : replica_open(by, kind->level, kind->conflict);
+}
+
+void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from) {
+  replica_fixture feed = replica_story_open(by, kind);
+  uint64_t result;
+  for (unsigned i = 0; i < SEATS; i++) {
+    unsigned seat = (from + i) % SEATS;
+    if (!kind->conflict) {
+      self->begun++;
+      fixture_require(replica_add(&feed, seat, COUNTER, 1, &result) == DSM_OK, "add");
+      self->added++;
+    }
+    self->pending = self->large + 1;
+    fixture_require(replica_put(&feed, seat, LARGE, self->pending, 9000, &result) == DSM_OK,
+                    "put large");
+    self->large = self->pending;
+    fixture_require(replica_put(&feed, seat, SMALL, 7, 64, &result) == DSM_OK, "put small");
+    fixture_require(replica_put(&feed, seat, GONE, 7, 64, &result) == DSM_OK, "put");
+    fixture_require(replica_delete(&feed, seat, GONE) == DSM_OK, "delete");
+    if (i == 0) dsm_seat_lose(by->call.space, &feed.group, (seat + 1) % SEATS, 0);
+    for (int round = 0; replica_follow(&feed); round++)
+      fixture_require(round < 10, "all copies catch up");
+  }
+  collect(&feed);
+}
+
+void replica_story_judge(const replica_kind *kind, const replica_tally *self, fixture *by) {
+  fixture_retire_dead(by);
+  replica_fixture feed = replica_story_open(by, kind);
+  replica_require_equal(&feed, KEYS);
+  if (!kind->conflict) {
+    uint64_t sum = replica_get(&feed, 0, COUNTER).seed;
+    fixture_require(self->added <= sum && sum <= self->begun, "each addition counts once");
+    uint64_t large = replica_get(&feed, 1, LARGE).seed;
+    fixture_require(large == self->large || large == self->pending, "the latest put is there");
+    for (unsigned seat = 0; sum && seat < SEATS; seat++)
+      fixture_require(dsm_group_ordered(&feed.group) ||
+                          dsm_load_relaxed_u32(&feed.group.seats[seat].state->counted),
+                      "a put at any seat would replace the additions");
+  }
+  for (uint64_t key = 0; key < KEYS; key++) {
+    dsm_status status = replica_delete(&feed, 0, key);
+    fixture_require(status == DSM_OK || status == DSM_NOT_FOUND, "delete at the end");
+  }
+  replica_require_equal(&feed, KEYS);
+  collect(&feed);
+  fixture_check_clean(by);
+}

@@ -1,0 +1,134 @@
+/* Queues in the simulated system: when memory ends, after a death with many items, beside a process
+ * that is stopped. Kills at every planned point: test_sim_sync.c. */
+#include <string.h>
+#include <time.h>
+
+#include "../../csrc/mem/lock.h"
+#include "../../csrc/sync/sync_queue.h"
+#include "check_main.h"
+#include "crash_story.h"
+#include "leaks_ignored.h"
+#include "os_sim.h"
+#include "sync_story.h"
+
+#define CLUSTER "ctest-queue"
+
+static fixture owner, victim, first;
+static uint32_t owner_pid, victim_pid, first_pid;
+
+static void begin(uint64_t seed) {
+  fixture_shape shape = {CLUSTER, 1, 1, 1, 4ull << 20};
+  dsm_sim_start(seed);
+  owner_pid = dsm_sim_process_pid();
+  owner = fixture_create(&shape);
+  victim = crash_attach(CLUSTER, &victim_pid);
+  first = crash_attach(CLUSTER, &first_pid);
+}
+
+static void end(void) {
+  dsm_sim_process_run(owner_pid);
+  fixture_close(&owner, true);
+  fixture_abandon(&victim);
+  fixture_abandon(&first);
+  dsm_sim_stop();
+}
+
+static const sync_story unbounded = {
+    .name = "unbounded", .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
+
+/* Whenever the memory ends: what was put can be taken and acknowledged. */
+static void test_memory_ends(void) {
+  for (uint32_t calls = 0; calls < 10; calls++) {
+    begin(14);
+    dsm_sim_process_run(owner_pid);
+    fixture *by = &owner;
+    dsm_sync sync = sync_story_open(&unbounded, by);
+    dsm_sync_item item;
+    bool more;
+    uint32_t put = 0;
+    dsm_status status;
+    dsm_sim_refuse_after(calls);
+    while ((status = dsm_sync_queue_put(&by->call, &sync, 6, &put, 4, &more)) == DSM_OK) put++;
+    CHECK_EQUAL(status, DSM_STORE_FULL);
+    CHECK(calls < 6 || put > 64);
+    for (uint32_t i = 0; i < put; i++) {
+      CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_OK);
+      CHECK_EQUAL(memcmp(item.bytes, &i, 4), 0);
+      CHECK_EQUAL(dsm_sync_queue_acknowledge(&by->call, &sync, item.place, item.receipt), DSM_OK);
+    }
+    CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_RETRY);
+    dsm_sim_refuse_after(UINT64_MAX);
+    end();
+  }
+}
+
+/* Takes and acknowledges `count` items, which come in order; the time that it took. */
+static clock_t take_in_order(fixture *by, const dsm_sync *sync, uint32_t count, uint32_t times) {
+  clock_t start = clock();
+  for (uint32_t i = 0; i < count; i++) {
+    dsm_sync_item item;
+    fixture_require(dsm_sync_queue_get(&by->call, sync, &item) == DSM_OK, "there is an item");
+    fixture_require(memcmp(item.bytes, &i, 4) == 0 && item.times == times, "and it is the next");
+    fixture_require(dsm_sync_queue_acknowledge(&by->call, sync, item.place, item.receipt) == DSM_OK,
+                    "acknowledged");
+  }
+  return clock() - start;
+}
+
+/* What a killed consumer had taken comes again in order, at about the cost of new items. */
+static void test_many_are_delivered_again(void) {
+  enum { MANY = 30000 };
+  begin(15);
+  dsm_sim_process_run(victim_pid);
+  dsm_sync sync = sync_story_open(&unbounded, &victim);
+  clock_t fresh = 0;
+  for (int again = 0; again < 2; again++) {
+    bool more;
+    dsm_sim_process_run(victim_pid);
+    for (uint32_t i = 0; i < MANY; i++)
+      CHECK_EQUAL(dsm_sync_queue_put(&victim.call, &sync, 6, &i, 4, &more), DSM_OK);
+    if (!again) fresh = take_in_order(&victim, &sync, MANY, 1);
+  }
+  for (uint32_t i = 0; i < MANY; i++) {
+    dsm_sync_item item;
+    dsm_call *call = &victim.call;
+    CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_OK);
+  }
+  dsm_sim_process_kill(victim_pid);
+  dsm_sim_process_run(first_pid);
+  fixture_retire_dead(&first);
+  clock_t again = take_in_order(&first, &sync, MANY, 2);
+  CHECK(again < 30 * fresh);
+  end();
+}
+
+/* Whoever leaves and holds nothing in a record does not ask for its lock. */
+static void test_leaving_beside_a_stopped_one(void) {
+  begin(16);
+  bool more;
+  dsm_sync_item item;
+  dsm_sim_process_run(owner_pid);
+  dsm_sync sync = sync_story_open(&unbounded, &owner);
+  CHECK_EQUAL(dsm_sync_queue_put(&owner.call, &sync, 6, "x", 1, &more), DSM_OK);
+  CHECK_EQUAL(dsm_sync_queue_get(&owner.call, &sync, &item), DSM_OK);
+  dsm_sim_process_run(victim_pid);
+  CHECK_EQUAL(dsm_sync_take(&victim.call, &sync), DSM_OK);
+  dsm_sim_process_freeze(victim_pid, true);
+  dsm_sim_process_run(first_pid);
+  dsm_call *call = &first.call;
+  call->wait_ms = 50;
+  CHECK_EQUAL(dsm_sync_reap_all(call, call->space->participant, 1, false), DSM_OK);
+  uint32_t taker = owner.call.space->participant;
+  CHECK_EQUAL(dsm_sync_reap_all(call, taker, 1, true), DSM_LOCK_TIMEOUT);
+  dsm_sim_process_freeze(victim_pid, false);
+  dsm_sim_process_run(victim_pid);
+  dsm_lock_drop(&sync.record->lock);
+  end();
+}
+
+int main(void) {
+  test_memory_ends();
+  test_many_are_delivered_again();
+  test_leaving_beside_a_stopped_one();
+  return check_result("sim_queue");
+}

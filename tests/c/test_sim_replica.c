@@ -1,0 +1,273 @@
+/* Replicated regions in the simulated system: levels, links, sums, deletions, making up. */
+#include "os_sim.h"
+#include "../../csrc/replica/clock.h"
+#include "../../csrc/replica/graves.h"
+#include "../../csrc/replica/link.h"
+#include "../../csrc/replica/request.h"
+#include "../../csrc/replica/seat.h"
+#include "check_main.h"
+#include "replica_fixture.h"
+
+#define CLUSTER "ctest-replica"
+
+static const dsm_link cut = {.cut = true};
+
+static fixture world(void) {
+  fixture_shape shape = {CLUSTER, 3, 2, 4, 4u << 20};
+  return fixture_create(&shape);
+}
+
+static void end(fixture *owner) {
+  fixture_check_clean(owner);
+  fixture_close(owner, true);
+  CHECK_EQUAL(dsm_sim_named_segments(), 0);
+  CHECK_EQUAL(dsm_sim_backed_bytes(), 0);
+  dsm_sim_stop();
+}
+
+static void cut_off(fixture *by, unsigned node) {
+  for (unsigned other = 0; other < 3; other++) {
+    if (other == node) continue;
+    CHECK_EQUAL(dsm_link_set(&by->call, node, other, &cut), DSM_OK);
+    CHECK_EQUAL(dsm_link_set(&by->call, other, node, &cut), DSM_OK);
+  }
+}
+
+/* Whatever the machine's clock says, and however many stamps a microsecond sees. */
+static void stamps_only_rise(void) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  const dsm_space *space = owner.call.space;
+  uint64_t last = dsm_clock_draw(space), ahead = last + (UINT64_C(9000000) << 12);
+  CHECK_EQUAL(last >> 12, dsm_os_realtime_ns() / 1000);
+  for (int i = 0; i < 5000; i++) {
+    uint64_t next = dsm_clock_draw(space);
+    CHECK(next > last && next % DSM_CLOCK_STEP == 0);
+    last = next;
+  }
+  dsm_clock_reach(space, ahead + 3); /* now the machine's clock is nine seconds behind */
+  CHECK_EQUAL(dsm_clock_now(space), ahead);
+  CHECK_EQUAL(dsm_clock_draw(space), ahead + DSM_CLOCK_STEP);
+  dsm_clock_reach(space, last);
+  CHECK_EQUAL(dsm_clock_draw(space), ahead + 2 * DSM_CLOCK_STEP);
+  dsm_sim_clock_advance(UINT64_C(10000000000));
+  CHECK(dsm_clock_draw(space) >> 12 > (ahead >> 12) + 900000);
+  end(&owner);
+}
+
+/* What a level's home has at once, and the others once they follow. */
+static void changes_arrive(dsm_level level) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  replica_fixture feed = level ? replica_open(&owner, level, 0) : replica_open_agreed(&owner);
+  uint64_t version, later, sum;
+  CHECK_EQUAL(replica_put(&feed, 1, 0, 7, 64, &version), DSM_OK);
+  CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 7);
+  CHECK_EQUAL(replica_get(&feed, 2, 0).kind, ITEM_ABSENT);
+  CHECK_EQUAL(replica_put(&feed, 1, 1, 8, 40000, &later), DSM_OK);
+  CHECK(later > version);
+  CHECK_EQUAL(replica_add(&feed, 0, 2, 5, &sum), DSM_OK);
+  CHECK_EQUAL(replica_add(&feed, 0, 2, -7, &sum), DSM_OK);
+  CHECK_EQUAL((int64_t)sum + 2, 0);
+  replica_require_equal(&feed, 4);
+  CHECK_EQUAL(replica_get(&feed, 2, 1).bytes, 40000);
+  CHECK_EQUAL(replica_delete(&feed, 2, 0), DSM_OK);
+  CHECK_EQUAL(replica_delete(&feed, 2, 0), DSM_NOT_FOUND);
+  CHECK_EQUAL(replica_get(&feed, 2, 0).kind, ITEM_ABSENT);
+  replica_require_equal(&feed, 4);
+  CHECK_EQUAL(replica_get(&feed, 0, 0).kind, ITEM_ABSENT);
+  for (uint64_t i = 0; i < 3000; i++)
+    CHECK_EQUAL(replica_put(&feed, i % 3, 3, i, 64, &sum), DSM_OK);
+  replica_require_equal(&feed, 4);
+  CHECK_EQUAL(replica_get(&feed, 0, 3).seed, 2999);
+  end(&owner);
+}
+
+static void conditions_are_judged_in_order(void) {
+  dsm_sim_start(2);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
+  uint64_t version, result;
+  CHECK_EQUAL(replica_put_if(&feed, 0, 0, 1, 0, &version), DSM_OK);
+  CHECK_EQUAL(replica_put_if(&feed, 1, 0, 2, 0, &result), DSM_VERSION_CONFLICT);
+  CHECK_EQUAL(result, version);
+  CHECK_EQUAL(replica_put_if(&feed, 2, 0, 3, version, &result), DSM_OK);
+  CHECK_EQUAL(replica_put_if(&feed, 0, 0, 4, version, &version), DSM_VERSION_CONFLICT);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 3);
+  end(&owner);
+}
+
+/* Both sides of a partition write more than a log keeps; then each makes the other up. */
+static void partitions_heal(dsm_level level, uint8_t conflict) {
+  dsm_sim_start(3);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, level, conflict);
+  uint64_t result;
+  for (uint64_t i = 0; i < 10; i++) CHECK_EQUAL(replica_put(&feed, 0, i, i, 64, &result), DSM_OK);
+  replica_require_equal(&feed, 10);
+  cut_off(&owner, 2);
+  CHECK_EQUAL(replica_delete(&feed, 0, 9), DSM_OK);
+  for (uint64_t i = 0; i < 2500; i++) {
+    CHECK_EQUAL(replica_put(&feed, i % 2, i % 5, 10000 + i, 64, &result), DSM_OK);
+    if (level == DSM_LEVEL_SEQUENTIAL) continue;
+    CHECK_EQUAL(replica_put(&feed, 2, 3 + i % 5, 20000 + i, 64, &result), DSM_OK);
+    if (!conflict) CHECK_EQUAL(replica_add(&feed, i % 3, 20, 1, &result), DSM_OK);
+  }
+  if (level == DSM_LEVEL_SEQUENTIAL)
+    CHECK_EQUAL(replica_put(&feed, 2, 3, 1, 64, &result), DSM_UNREACHABLE);
+  CHECK(replica_follow(&feed));
+  CHECK_EQUAL(replica_get(&feed, 2, 0).seed, conflict ? replica_get(&feed, 2, 0).seed : 0);
+  dsm_link_heal(&owner.cluster->space);
+  replica_require_equal(&feed, 21);
+  CHECK_EQUAL(replica_get(&feed, 2, 9).kind, ITEM_ABSENT);
+  if (level != DSM_LEVEL_SEQUENTIAL && !conflict) CHECK_EQUAL(replica_get(&feed, 2, 20).seed, 2500);
+  end(&owner);
+}
+
+/* A put keeps the additions that it has not seen, and no others. */
+static void sums_survive_puts(void) {
+  dsm_sim_start(4);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_CAUSAL, 0);
+  uint64_t sum;
+  CHECK_EQUAL(replica_add(&feed, 0, 0, 10, &sum), DSM_OK);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_add(&feed, 1, 0, 5, &sum), DSM_OK); /* the delete has not seen it */
+  CHECK_EQUAL(sum, 15);
+  CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_get(&feed, 2, 0).seed, 5);
+  CHECK_EQUAL(replica_delete(&feed, 2, 0), DSM_OK);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_get(&feed, 0, 0).kind, ITEM_ABSENT);
+  CHECK_EQUAL(replica_add(&feed, 0, 0, 1, &sum), DSM_OK); /* both begin anew */
+  CHECK_EQUAL(sum, 1);
+  CHECK_EQUAL(replica_add(&feed, 1, 0, 1, &sum), DSM_OK);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_get(&feed, 2, 0).seed, 2);
+  end(&owner);
+}
+
+static void graves_go(void) {
+  dsm_sim_start(5);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_CAUSAL, 0);
+  uint64_t result;
+  dsm_graves graves = {0};
+  uint64_t empty = fixture_used_pages(&owner);
+  for (uint64_t i = 0; i < 200; i++) CHECK_EQUAL(replica_put(&feed, 0, i, i, 64, &result), DSM_OK);
+  for (uint64_t i = 0; i < 200; i++) {
+    replica_follow(&feed);
+    CHECK_EQUAL(replica_delete(&feed, i % 3, i), DSM_OK);
+  }
+  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
+  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
+  CHECK(fixture_used_pages(&owner) > empty); /* not everybody has applied everything */
+  replica_require_equal(&feed, 200);
+  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
+  CHECK_EQUAL(fixture_used_pages(&owner), empty);
+  end(&owner);
+}
+
+/* Causal: an answer never comes before its question; eventual: it may. */
+static void answers_wait(dsm_level level, bool wait) {
+  dsm_sim_start(6);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, level, 0);
+  uint64_t result;
+  CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);
+  CHECK_EQUAL(replica_put(&feed, 0, 0, 1, 64, &result), DSM_OK);
+  replica_follow(&feed);
+  CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 1);
+  CHECK_EQUAL(replica_put(&feed, 1, 1, 2, 64, &result), DSM_OK);
+  replica_follow(&feed);
+  CHECK_EQUAL(replica_get(&feed, 2, 0).kind, ITEM_ABSENT);
+  CHECK_EQUAL(replica_get(&feed, 2, 1).kind, wait ? ITEM_ABSENT : ITEM_VALUE);
+  dsm_link_heal(&owner.cluster->space);
+  replica_require_equal(&feed, 2);
+  CHECK_EQUAL(replica_get(&feed, 2, 1).seed, 2);
+  end(&owner);
+}
+
+/* A request that was withdrawn is never moved; one that was moved is not withdrawn. */
+static void requests_are_withdrawn(void) {
+  dsm_sim_start(7);
+  fixture owner = world();
+  replica_fixture feed = replica_open_agreed(&owner);
+  fixture home = owner;
+  fixture_key key;
+  uint64_t result;
+  dsm_call brief = dsm_call_make(&owner.cluster->space, 0);
+  home.region = feed.group.seats[1].copy;
+  fixture_key_make(&home, &key, 0);
+  dsm_op record = {.operation = DSM_OP_ADD, .argument = 1, .key = key.key};
+  CHECK_EQUAL(dsm_request(&owner.call, &feed.group, 1, &record), DSM_OK);
+  CHECK_EQUAL(dsm_request_wait(&brief, &feed.group, &record), DSM_RETRY);
+  CHECK_EQUAL(dsm_request_withdraw(&owner.call, &feed.group, &record), DSM_OK);
+  CHECK_EQUAL(dsm_request_wait(&brief, &feed.group, &record), DSM_UNREACHABLE);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(replica_get(&feed, 0, 0).kind, ITEM_ABSENT);
+  record = (dsm_op){.operation = DSM_OP_ADD, .argument = 1, .key = key.key};
+  CHECK_EQUAL(dsm_request(&owner.call, &feed.group, 1, &record), DSM_OK);
+  replica_require_equal(&feed, 1);
+  CHECK_EQUAL(dsm_request_withdraw(&owner.call, &feed.group, &record), DSM_RETRY);
+  CHECK_EQUAL(dsm_submit_done(&owner.call, &feed.group, 1, &record, &result), DSM_OK);
+  CHECK_EQUAL(result, 1);
+  end(&owner);
+}
+
+/* Seat 1 has chosen seat 0, which has since taken its place from seat 2, and no objects yet. */
+static void a_source_is_being_made_up(void) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
+  uint64_t stamp;
+  CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 64, &stamp), DSM_OK);
+  dsm_seat_lose(owner.call.space, &feed.group, 1, 2);
+  dsm_store_release_u32(&feed.group.seats[1].state->closed, 1u << 0);
+  dsm_store_release_u32(&feed.group.seats[0].state->closed, 1u << 2);
+  dsm_seat_move(owner.call.space, &feed.group, 0, 2, stamp, 1);
+  CHECK_EQUAL(replica_put(&feed, 1, 1, 8, 64, &stamp), DSM_OK);
+  CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 7);
+  end(&owner);
+}
+
+/* Both have lost the log of seat 2, which is cut off: seat 0 after a question, seat 1 before. */
+static void a_source_has_lost_a_log_too(void) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_CAUSAL, 0);
+  uint64_t stamp;
+  CHECK_EQUAL(dsm_link_set(&owner.call, 2, 1, &cut), DSM_OK);
+  CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 64, &stamp), DSM_OK);
+  replica_follow(&feed);
+  CHECK_EQUAL(dsm_link_set(&owner.call, 2, 0, &cut), DSM_OK);
+  dsm_seat_lose(owner.call.space, &feed.group, 0, 2);
+  dsm_seat_lose(owner.call.space, &feed.group, 1, 2);
+  dsm_seat_lose(owner.call.space, &feed.group, 1, 0);
+  replica_follow(&feed);
+  CHECK_EQUAL(replica_put(&feed, 0, 1, 8, 64, &stamp), DSM_OK);
+  replica_follow(&feed);
+  CHECK_EQUAL(replica_get(&feed, 1, 1).seed, 8);
+  end(&owner);
+}
+
+int main(void) {
+  a_source_is_being_made_up();
+  a_source_has_lost_a_log_too();
+  stamps_only_rise();
+  changes_arrive(DSM_LEVEL_STRONG); /* agreed */
+  requests_are_withdrawn();
+  for (dsm_level level = DSM_LEVEL_SEQUENTIAL; level <= DSM_LEVEL_EVENTUAL; level++) {
+    changes_arrive(level);
+    partitions_heal(level, 0);
+  }
+  partitions_heal(DSM_LEVEL_EVENTUAL, 1);
+  conditions_are_judged_in_order();
+  sums_survive_puts();
+  graves_go();
+  answers_wait(DSM_LEVEL_CAUSAL, true);
+  answers_wait(DSM_LEVEL_EVENTUAL, false);
+  return check_result("test_sim_replica");
+}

@@ -1,0 +1,77 @@
+/* A process killed at every planned crash point of a replicated region's life, in the simulated
+ * system (replica_story.h). A survivor goes on from what it left, and dies at points of its own.
+ */
+#include <stdio.h>
+
+#include "os_sim.h"
+#include "check_main.h"
+#include "crash_story.h"
+#include "leaks_ignored.h"
+#include "replica_story.h"
+
+#define CLUSTER "ctest-replicas"
+
+/* The tally goes back with the world to where the victim died, as often as somebody goes on there.
+ */
+typedef struct trial {
+  const replica_kind *kind;
+  replica_tally now, at_death;
+  bool died;
+} trial;
+
+static void act(crash_story *story, fixture *victim) {
+  trial *self = story->context;
+  self->now = (replica_tally){0};
+  self->died = false;
+  replica_story_work(self->kind, &self->now, victim, 0);
+}
+
+static void go_back(trial *self) {
+  if (!self->died) self->at_death = self->now;
+  self->died = true;
+  self->now = self->at_death;
+}
+
+static void recover(crash_story *story, fixture *by) {
+  trial *self = story->context;
+  go_back(self);
+  replica_story_work(self->kind, &self->now, by, 1);
+}
+
+static void judge(crash_story *story, fixture *by, bool rescued) {
+  trial *trial = story->context;
+  if (!rescued) go_back(trial);
+  replica_story_judge(trial->kind, &trial->now, by);
+}
+
+static void try_kind(const replica_kind *kind) {
+  trial self;
+  crash_story story = {
+      .cluster = CLUSTER,
+      .name = kind->name,
+      .replicas = 2,
+      .context = &self,
+      .stride = rounds_all() ? 1 : 5,
+      .second_stride = rounds_all() ? 23 : 97,
+      .second_every = rounds_all() ? 1 : 7,
+      .act = act,
+      .recover = recover,
+      .judge = judge,
+  };
+  fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
+  self = (trial){.kind = kind};
+  dsm_sim_start(2);
+  fixture owner = fixture_create(&shape);
+  replica_story_open(&owner, kind);
+  crash_story_tell(&story, owner);
+  dsm_sim_stop();
+}
+
+int main(int argc, char **argv) {
+  for (unsigned i = 0; i < REPLICA_KINDS; i++)
+    if (argc < 2 || strcmp(argv[1], replica_kinds[i].name) == 0) try_kind(&replica_kinds[i]);
+  CHECK(crash_deaths > 20);
+  CHECK(crash_second_deaths > 5);
+  printf("%u deaths, %u second deaths\n", crash_deaths, crash_second_deaths);
+  return check_result("sim_replica_crash");
+}

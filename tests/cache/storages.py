@@ -1,0 +1,44 @@
+"""Storages for tests: seen by all processes, and slow or failing on demand."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, MutableMapping
+from typing import Any
+
+import dsm_native as dsm
+
+
+class Slow(MutableMapping[Any, Any]):
+    """A region as a storage; `trouble` says by key what is to go wrong: a text, or seconds."""
+
+    def __init__(self, cluster: dsm.Cluster, label: str) -> None:
+        self.kept = cluster.region(f"{label} kept")
+        self.trouble = cluster.region(f"{label} trouble")
+        self.writes = cluster.region(f"{label} writes")
+
+    def _go_wrong(self, key: Any) -> None:
+        trouble = self.trouble.get(key) or self.trouble.get("all")
+        if isinstance(trouble, str):
+            raise OSError(trouble)
+        time.sleep(trouble or 0)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.kept[key]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._go_wrong(key)
+        self.kept[key] = value
+        self.writes.add(key)
+        self._go_wrong(key)  # it answers late, too
+
+    def __delitem__(self, key: Any) -> None:
+        self._go_wrong(key)
+        del self.kept[key]
+        self._go_wrong(key)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.kept)
+
+    def __len__(self) -> int:
+        return len(self.kept)

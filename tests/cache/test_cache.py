@@ -1,0 +1,393 @@
+"""Caches: one load for all, and nothing stale is kept, whoever is killed or overtaken."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import pickle
+import threading
+import time
+from functools import partial
+
+import pytest
+from children import Child
+from processes import eventually
+
+import dsm_native as dsm
+from dsm_native.objects import holders
+
+ASKING = 16
+
+
+@pytest.fixture
+def label(request):
+    return f"c{abs(hash(request.node.name)) % 10**12}"
+
+
+def counted(cluster, label, seconds=0.0):
+    """A loader that counts its calls in all processes."""
+    calls = cluster.region("calls")
+
+    def load(key):
+        calls.add(label)
+        time.sleep(seconds)
+        return [key, calls[label]]
+
+    return load
+
+
+def test_processes_that_ask_for_a_cold_key_load_it_once(shared, label):
+    cache = shared.cache(label, load=counted(shared, label, 0.2))
+    children = [Child(lambda say: say(cache["key"])) for _ in range(ASKING)]
+    for child in children:
+        with child:
+            assert child.hears() == ["key", 1]
+    assert shared.region("calls")[label] == 1
+
+
+def test_threads_that_ask_for_a_cold_key_load_it_once(shared, label):
+    cache = shared.cache(label, load=counted(shared, label, 0.1))
+    found = []
+    threads = [threading.Thread(target=lambda: found.append(cache["key"])) for _ in range(ASKING)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert found == [["key", 1]] * ASKING
+
+
+def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
+    """Best of several, since the machine may be busy: far below the slice in which waits look."""
+    cache = shared.cache(label)
+    delays = []
+
+    def hang(key, say):
+        cache.get_or_load(key, lambda _: say("loading") or time.sleep(60))
+
+    def next_one(key, say):
+        say("asks")
+        say(cache.get_or_load(key, lambda _: time.monotonic()))
+
+    for key in range(8):
+        with Child(partial(hang, key)) as loader:
+            assert loader.hears() == "loading"
+            with Child(partial(next_one, key)) as other:
+                assert other.hears() == "asks"
+                assert other.silent(0.03)
+                killed = time.monotonic()
+                loader.kill()
+                delays.append(other.hears() - killed)
+    assert min(delays) < 0.04, delays
+
+
+@pytest.mark.parametrize(
+    ("change", "after"),
+    [
+        (lambda cache: cache.put(1, "new"), "new"),
+        (lambda cache: cache.invalidate(1), None),
+        (lambda cache: (cache.put(1, "new"), cache.delete(1)), None),
+        (lambda cache: cache.clear(), None),
+        (lambda cache: cache.changing(1).__enter__(), None),
+    ],
+)
+def test_what_was_loaded_before_a_change_is_not_kept(shared, label, change, after):
+    cache = shared.cache(label)
+    began, changed = threading.Event(), threading.Event()
+    found = []
+
+    def load(_):
+        began.set()
+        assert changed.wait(20)
+        return "old"
+
+    loader = threading.Thread(target=lambda: found.append(cache.get_or_load(1, load)))
+    loader.start()
+    assert began.wait(20)
+    change(cache)
+    changed.set()
+    loader.join()
+    assert found == ["old"]  # who asked before the change gets it, and nobody else
+    assert cache.get(1) == after
+
+
+def test_values_expire(shared, label):
+    cache = shared.cache(label, ttl=0.05)
+    cache.put("short", (1, 2))
+    cache.put("long", (1, 2), ttl=60)
+    cache.put("ever", (1, 2), ttl=math.inf)
+    assert cache["short"] == (1, 2)
+    assert cache.touch("long")
+    time.sleep(0.06)
+    assert cache.get("short") is None
+    assert cache.get("long") is None  # touched: it had the cache's ttl from then on
+    assert list(cache) == ["ever"]
+    assert not cache.touch("short")
+    assert cache.setdefault("short", 3) == 3  # absent, though something still lies there
+    with pytest.raises(dsm.VersionConflictError):
+        cache.put("short", 4, if_version=0)
+
+
+def test_one_refreshes_while_the_others_have_the_old_value(shared, label):
+    cache = shared.cache(label, fresh=0.05, ttl=60, load=counted(shared, label, 0.3))
+    assert cache["key"] == ["key", 1]
+    time.sleep(0.06)
+    with Child(lambda say: say(cache["key"])) as one:
+        eventually(lambda: shared.region("calls")[label] == 2, "one loads anew")
+        start = time.monotonic()
+        assert cache["key"] == ["key", 1]
+        assert time.monotonic() - start < 0.25
+        assert one.hears() == ["key", 2]
+    assert cache["key"][1] >= 2  # by now it may have been loaded once more
+
+
+def test_a_refresh_that_fails_leaves_the_old_value(shared, label):
+    values = iter(["old"])
+    cache = shared.cache(label, fresh=0.01, ttl=0.5, load=lambda _: next(values, None) or 1 / 0)
+    assert cache["key"] == "old"
+    time.sleep(0.02)
+    with pytest.warns(RuntimeWarning, match="division by zero"):
+        assert cache["key"] == "old"
+    time.sleep(0.5)
+    with pytest.raises(ZeroDivisionError):  # it has expired
+        cache["key"]
+
+
+def test_that_there_is_nothing_is_kept_too(shared, label):
+    asked = []
+
+    def load(key):
+        asked.append(key)
+        return {"there": None}[key]
+
+    cache = shared.cache(label, load=load)
+    for _ in range(3):
+        assert cache.get("there", 5) is None
+        assert cache.get("gone", 5) == 5
+        with pytest.raises(dsm.KeyNotFoundError):
+            cache["gone"]
+    assert asked == ["there", "gone"]
+    assert "there" in cache
+    assert "gone" not in cache
+    assert list(cache) == ["there"]
+
+
+def test_an_error_of_the_loader_is_raised_and_not_kept(shared, label):
+    asked = []
+
+    def load(key):
+        asked.append(key)
+        return {}["another key"]
+
+    cache = shared.cache(label, load=load)
+    for count in (1, 2):
+        with pytest.raises(KeyError, match="another key"):
+            cache["key"]
+        assert len(asked) == count
+    assert cache.stored_count() == 0
+
+
+def test_a_loader_that_asks_for_its_own_key_ends(shared, label):
+    cache = shared.cache(label)
+    inner = []
+
+    def load(key):
+        inner.append(key)
+        return cache.get_or_load(key, load) + 1 if len(inner) < 3 else 0
+
+    assert cache.get_or_load("key", load) == 2
+    assert cache["key"] == 2
+
+
+def test_who_has_waited_too_long_loads_for_himself(shared, label):
+    slow = shared.cache(label)
+    with Child(
+        lambda say: slow.get_or_load(1, lambda _: say("loading") or time.sleep(60))
+    ) as loader:
+        assert loader.hears() == "loading"
+        hasty = shared.cache(label, load=lambda _: "mine", load_timeout=0.1)
+        assert hasty[1] == "mine"
+        assert hasty.get_or_load(1, lambda _: "mine again") == "mine again"  # nothing was kept
+
+
+def test_a_change_of_the_storage_closes_the_key(shared, label):
+    storage = {1: "old"}
+    cache = shared.cache(label, load=storage.__getitem__)
+    other = shared.cache(label, load=lambda key: f"{storage[key]}, read meanwhile")
+    with cache.changing(1, 2):
+        assert other[1] == "old, read meanwhile"
+        assert other[1] == "old, read meanwhile"  # not kept: read before the change
+        with other.changing(1):
+            storage[1] = "new"
+        assert list(cache.stored_keys()) in ([1, 2], [2, 1])
+    assert cache.stored_count() == 0
+    assert cache[1] == "new"
+    with cache.changing(1):
+        assert other[1] == "new"  # what is there stays until the block ends
+
+
+def test_who_is_killed_while_he_changes_the_storage_leaves_nothing_stale(shared, label):
+    cache = shared.cache(label, load=lambda _: "new")
+    cache[1] = "old"
+
+    def change(say):
+        with cache.changing(1):
+            say("changing")
+            time.sleep(60)
+
+    with Child(change) as child:
+        assert child.hears() == "changing"
+        assert cache[1] == "old"
+        child.kill()
+        child.ends()
+    eventually(lambda: cache[1] == "new", "the value in doubt is loaded anew")
+
+
+def test_counters_expire_as_they_began(shared, label):
+    limits = shared.cache(label, ttl=60)
+    assert limits.add("visitor", ttl=0.2) == 1
+    assert limits.add("visitor", ttl=60) == 2
+    time.sleep(0.2)
+    assert limits.add("visitor") == 1
+    limits["text"] = "x"
+    with pytest.raises(dsm.ValueTypeError):
+        limits.add("text")
+
+
+def test_it_is_a_mapping(shared, label):
+    cache = shared.cache(label)
+    cache.update({1: "a", "two": (2, 2), b"3": None, (4, "four"): {"d": 4}})
+    assert dict(cache) == {1: "a", "two": (2, 2), b"3": None, (4, "four"): {"d": 4}}
+    assert cache.get_many([1, "two", "no"], "-") == ["a", (2, 2), "-"]
+    assert cache.pop("two") == (2, 2)
+    assert cache.apply(1, str.upper)[0] == "A"
+    del cache[1]
+    with pytest.raises(dsm.KeyNotFoundError):
+        del cache[1]
+    cache.clear()
+    assert cache.stored_count() == 0
+    assert label not in shared.regions
+    with pytest.raises(dsm.UsageError, match="no transactions"):
+        cache.transaction()
+
+
+def test_a_handle_travels_with_its_settings(shared, label):
+    cache = shared.cache(label, ttl=60, load=os.path.basename)
+    again = pickle.loads(pickle.dumps(cache))
+    assert again["/a/b"] == "b"
+    assert again.ttl == 60
+    assert shared.cache(label) is again
+    with pytest.raises(dsm.UsageError, match="ttl must be"):
+        shared.cache(label, ttl=0)
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_live_values_are_the_same_object_until_they_change(shared, label, ttl):
+    cache = shared.cache(label, live=True, ttl=ttl)
+    cache[1] = {"a": [1]}
+    first = cache[1]
+    assert cache[1] is first is cache.get_or_load(1, None)
+    with Child(lambda say: say(cache.put(1, {"a": [2]}))) as child:
+        child.hears()
+    assert cache[1] == {"a": [2]}
+    assert cache[1] is cache[1]
+    del cache[1]
+    assert cache.get(1) is None
+
+
+def test_copies_at_hand_expire_and_are_never_older_than_what_others_read(shared, label):
+    """Plain values with a time are at hand, too: they are read while another process writes."""
+    cache = shared.cache(label, ttl=60)
+    cache.put("short", "x", ttl=0.2)
+    assert [cache["short"], cache["short"]] == ["x", "x"]
+
+    def count(say):
+        for number in range(20_000):
+            cache["count"] = number
+        say("done")
+
+    with Child(count) as child:
+        last = 0
+        while child.silent(0):
+            seen = cache.get("count", 0)
+            assert seen >= last
+            assert cache.get_versioned("count")[0] >= seen if seen else True
+            last = cache.get("count", 0)
+    assert cache["count"] == 19_999
+    time.sleep(0.2)
+    assert cache.get("short") is None
+
+
+def test_copies_at_hand_are_bounded(shared, label):
+    cache = shared.cache(label, live=True)
+    for number in range(10):
+        cache[number] = ["x" * (10 << 20)]
+        assert cache[number] is cache[number]
+    assert cache[9] is cache[9]
+    assert sum(cache.has_copy(number) for number in range(10)) == 6  # of 64 MiB
+
+
+class Decoded:
+    """Knows the thread that decoded it."""
+
+    def __init__(self, number):
+        self.number = number
+
+    def __setstate__(self, state):
+        self.number = state["number"]
+        self.thread = threading.current_thread().name
+        Decoded.latest = self.number, self.thread
+
+
+def test_new_values_are_decoded_before_they_are_asked_for(shared, label):
+    cache = shared.cache(label, live=True, copies="update")
+    cache[1] = Decoded(0)
+    assert cache[1].thread == "MainThread"
+
+    def write(say):
+        mine = shared.cache(label, live=False)  # it need not know that somebody listens
+        for number in range(1, 1000):  # more messages than are kept
+            mine[2] = mine[1] = Decoded(number)
+        say("done")
+
+    with Child(write) as child:
+        assert child.hears() == "done"
+    eventually(lambda: Decoded.latest == (999, "dsm-news"), "it is decoded ahead")
+    assert cache[1].number == 999
+    assert not cache.has_copy(2)
+    with pytest.raises(dsm.UsageError, match="with live=True"):
+        shared.cache(label, copies="update")
+
+
+def test_coroutines_load_too(shared, label):
+    cache = shared.cache(label)
+    calls = []
+
+    async def load(key):
+        calls.append(key)
+        await asyncio.sleep(0.05)
+        return [key]
+
+    async def ask():
+        return await asyncio.gather(*(cache.get_or_load_async(1, load) for _ in range(5)))
+
+    assert asyncio.run(ask()) == [[1]] * 5
+    assert calls == [1]
+
+
+def test_a_loaders_death_is_heard_of_in_a_cluster_without_nodes(name, monkeypatch):
+    woken = []
+    monkeypatch.setattr(holders, "WATCH_MS", 20_000)
+    monkeypatch.setattr(holders, "wake_all", woken.append)
+    with dsm.open(name) as cluster:
+        cache = cluster.cache("slow")
+        with Child(lambda say: cache.get_or_load(1, lambda _: (say(1), time.sleep(60)))) as loader:
+            loader.hears()
+            waiter = threading.Thread(target=cache.get_or_load, args=(1, str))
+            waiter.start()
+            eventually(lambda: (cache.handle, loader.pid) in holders._watched, "it waits")
+            assert not woken
+            loader.kill()
+            eventually(lambda: woken, "it is woken")
+            waiter.join()
+        assert cache[1] == "1"

@@ -1,0 +1,132 @@
+"""Storages that take many keys at once, those that are coroutines, and Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import shutil
+import subprocess
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from processes import eventually
+
+import dsm_native as dsm
+
+
+def test_missing_keys_are_loaded_at_once(shared, label):
+    asked = []
+
+    def load_many(keys):
+        asked.append(keys)
+        return {key: 10 // key for key in keys if key < 5}
+
+    cache = shared.cache(label, load_many=load_many, load_timeout=600)
+    assert cache[2] == 5
+    with pytest.raises(ZeroDivisionError):
+        cache.get_many([1, 0, 3])
+    assert cache.get_many([1, 2, 9, 3, 1], "none") == [10, 5, "none", 3, 10]
+    assert cache.get_many([9, 3]) == [None, 3]
+    assert asked == [[2], [1, 0, 3], [1, 9, 3]]
+
+
+def test_batches_that_overlap_load_each_key_once(shared, label):
+    asked = []
+
+    def load_many(keys):
+        asked.extend(keys)
+        time.sleep(0.05)
+        return {key: key for key in keys}
+
+    batches = [list(range(200)), list(range(299, 99, -1)), list(range(0, 300, 7))]
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(shared.cache(label, load_many=load_many).get_many, batches)) == batches
+    assert sorted(asked) == list(range(300))
+
+
+def test_changes_are_saved_at_once(shared, label):
+    calls = []
+    cache = shared.cache(
+        label, save_many=calls.append, delete_many=calls.append, write="back", flush_delay=600
+    )
+    cache.update(a=1, b=2, c=3)
+    del cache["c"]
+    assert (cache.flush(), calls) == ({}, [{"a": 1, "b": 2}, ["c"]])
+
+
+def test_a_delete_that_the_storage_could_never_do_is_refused(shared, label):
+    cache = shared.cache(label, save={}.__setitem__, write="back")
+    cache["key"] = 1
+    with pytest.raises(dsm.UsageError, match="no delete="):
+        del cache["key"]
+    assert (cache["key"], cache.flush()) == (1, {})
+
+
+def awaiting(storage, loops):
+    """A dict's methods as coroutine functions, which note their event loops."""
+
+    def later(method):
+        async def call(*arguments):
+            loops.add(asyncio.get_running_loop())
+            return await asyncio.to_thread(method, *arguments)
+
+        return call
+
+    methods = {"load": storage.__getitem__, "save": storage.__setitem__, "delete": storage.pop}
+    return {name: later(method) for name, method in methods.items()}
+
+
+@pytest.mark.parametrize("write", ["through", "back"])
+def test_calls_that_block_have_coroutines_run_in_one_loop(shared, label, write):
+    storage, loops = {"old": 1}, set()
+    cache = shared.cache(label, write=write, **awaiting(storage, loops))
+    cache.update(new=cache.pop("old") + cache.get("absent", 1), brief=0)
+    del cache["brief"]
+    assert (cache.flush(), storage, len(loops)) == ({}, {"new": 2}, 1)
+
+
+def test_calls_that_are_awaited_have_them_run_in_the_callers_loop(shared, label):
+    storage, loops = {"old": 1}, set()
+    cache = shared.cache(label, **awaiting(storage, loops))
+
+    async def work():
+        assert (await cache.get_async("old"), await cache.get_async("absent", 0)) == (1, 0)
+        await asyncio.gather(*(cache.put_async(key % 50, 0) for key in range(100)))
+        await cache.delete_async("old")
+        assert loops == {asyncio.get_running_loop()}
+
+    asyncio.run(work())
+    assert storage == dict.fromkeys(range(50), 0)
+
+
+@pytest.fixture
+def url():
+    if shutil.which("redis-server") is None:
+        pytest.skip("there is no redis-server on the PATH")
+    with tempfile.TemporaryDirectory() as folder:
+        socket = Path(folder, "socket")
+        words = ["redis-server", "--port", "0", "--save", "", "--unixsocket", socket]
+        with subprocess.Popen(words, cwd=folder, stdout=subprocess.PIPE) as server:
+            try:
+                assert any(b"ready to accept" in line.lower() for line in server.stdout)
+                yield f"unix://{socket}"
+            finally:
+                server.kill()
+
+
+def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
+    client = pytest.importorskip("redis").from_url(url)
+    items = {"7": 7, 7: "7", (7, b"7"): [7], None: None, "\0": b""}
+    store = dsm.stores.Redis(url, "[a]*")
+    cache = shared.cache(label, store=store, write="back", flush_delay=0.01)
+    shared.cache(f"{label} bare", store=client)["another's"] = {"a": 1}
+    cache.update(items, gone=0)
+    del cache["gone"]
+    eventually(lambda: not len(cache.marks), "all is saved")
+    assert dict(pickle.loads(pickle.dumps(store))) == items
+    cache.clear()
+    assert cache.get_many([*items, "gone"], "none") == [*items.values(), "none"]
+    assert pickle.loads(client.get("another's")) == {"a": 1}

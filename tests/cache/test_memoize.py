@@ -1,0 +1,198 @@
+"""memoize: one call for all processes, for functions that were there before the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from contextlib import ExitStack
+from fractions import Fraction
+
+import pytest
+from children import Child
+from processes import run, said, started
+
+import dsm_native as dsm
+
+calls = []
+
+
+@dsm.memoize("results")
+def double(number, *, plus=0):
+    """Twice the number."""
+    calls.append(number)
+    if number is None:
+        raise ValueError("nothing")
+    return [number * 2 + plus]
+
+
+@dsm.memoize("results", ttl=60)
+async def later(number):
+    calls.append(number)
+    await asyncio.sleep(0.05)
+    return number
+
+
+@dsm.memoize("results")
+def kind(value):
+    calls.append(value)
+    return type(value).__name__
+
+
+@pytest.fixture(autouse=True)
+def _afresh(shared):
+    calls.clear()
+    shared.cache("results").clear()
+
+
+def test_a_result_is_computed_once():
+    assert [double(2), double(2), double(2, plus=1), double(number=2)] == [[4], [4], [5], [4]]
+    assert calls == [2, 2, 2]  # by position, with plus, by name
+    double(2).append("mine")
+    assert double(2) == [4]
+    assert double.__wrapped__(2) == [4]
+    assert double.__doc__ == "Twice the number."
+    before = double.cache_info()
+    double(2), double(3)
+    after = double.cache_info()
+    assert (after.hits - before.hits, after.misses - before.misses) == (1, 1)
+    assert after.currsize == 4
+
+
+def test_other_processes_have_it_too():
+    double(2)
+    with Child(lambda say: say((double(2), len(calls)))) as child:
+        assert child.hears() == ([4], 1)
+
+
+def test_arguments_are_told_apart_by_value():
+    given = [1, True, 1.0, "1", b"1", (1,), [1], {1: 2}, None]
+    assert [kind(one) for one in given * 2] == [type(one).__name__ for one in given * 2]
+    assert len(calls) == len(given)
+
+
+def test_errors_are_not_kept():
+    for _ in range(2):
+        with pytest.raises(ValueError, match="nothing"):
+            double(None)
+    assert len(calls) == 2
+
+
+def test_clearing_is_for_one_function():
+    double(2)
+    asyncio.run(later(3))
+    double.cache_clear()
+    double(2)
+    asyncio.run(later(3))
+    assert calls == [2, 3, 2]
+
+
+def test_coroutines_that_ask_at_once():
+    async def all_of_them():
+        return await asyncio.gather(*(later(1) for _ in range(5)))
+
+    start = time.monotonic()
+    assert asyncio.run(all_of_them()) == [1] * 5
+    assert calls == [1]
+    assert time.monotonic() - start < 5
+
+
+def test_it_goes_on_in_the_next_cluster():
+    """The first one was stopped by its owner, another process."""
+    source = """
+import dsm_native as dsm, sys
+@dsm.memoize("results")
+def double(number): return 2 * number
+first = dsm.attach(sys.argv[1])
+print(double(1), double(1), flush=True)
+input()
+with dsm.Cluster(1, stripes=64): print(double(1), double(1), flush=True)
+"""
+    with ExitStack() as stack:
+        with dsm.Cluster(1, stripes=64) as first:
+            child = stack.enter_context(started(source, first.name))
+            said(child, "2 2")
+        child.stdin.write("go on\n")
+        child.stdin.flush()
+        said(child, "2 2")
+
+
+SCRIPT = """
+import dsm_native as dsm
+
+
+@dsm.memoize("squares")
+def square(number):
+    print(number, flush=True)
+    return number**2
+
+
+with dsm.Cluster(1) as cluster:
+    square(2)
+    print(cluster.map(square, [2, 3, 3]), square(3))
+"""
+
+
+def test_a_scripts_function_runs_in_tasks():
+    """It travels by value, and has the same results there."""
+    ran = run(SCRIPT)
+    assert ran.stdout.splitlines() == ["2", "3", "[4, 9, 9] 9"], ran.stderr
+
+
+def test_without_a_cluster_it_says_what_to_do():
+    ran = run(
+        "import dsm_native as dsm\n"
+        "@dsm.memoize('results')\n"
+        "def f(): pass\n"
+        "try: f()\n"
+        "except dsm.UsageError as error: print(error)"
+    )
+    assert "call dsm.open(...) before it is used" in ran.stdout, ran.stderr
+
+
+@pytest.mark.parametrize("function", [lambda: 1, functools.partial(print, 1)])
+def test_functions_without_a_name_are_refused(function):
+    with pytest.raises(dsm.UsageError, match="define one by `def`"):
+        dsm.memoize("results")(function)
+
+
+def test_equal_arguments_are_one_call_however_they_were_made():
+    word, circle = "a word", []
+    circle.append(circle)
+    for one, other in [
+        ([word, word], [word, " ".join(word.split())]),
+        ({0, 8}, {8, 0}),
+        ("x" * 100_000, "x" * 100_000),
+        (circle, circle),
+    ]:
+        calls.clear()
+        assert kind(one) == kind(other)
+        assert len(calls) == 1
+
+
+def test_functions_of_one_definition_have_results_of_their_own():
+    def times(factor):
+        @dsm.memoize("results")
+        def multiplied(number):
+            return factor * number
+
+        return multiplied
+
+    assert [times(2)(7), times(3)(7)] == [14, 21]
+    rounded = [dsm.memoize("results")(Fraction(n).limit_denominator)(1) for n in (2, 3)]
+    assert rounded == [2, 3]
+
+
+def test_the_number_of_results_can_be_bounded():
+    few = dsm.memoize("few", maxsize=5)(double.__wrapped__)
+    assert [few(number) for number in range(20)][-1] == few(19) == [38]
+    assert few.cache_info() == (1, 20, 5, 5)
+
+
+def test_several_arguments_keep_their_types():
+    @dsm.memoize("results")
+    def written(*given):
+        return repr(given)
+
+    for given in [(), (None,), (1, 2), ((1, 2),), (True, 2), (1.0, 2), (1, None), ("1", 2)] * 3:
+        assert written(*given) == repr(given)

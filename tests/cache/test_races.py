@@ -1,0 +1,60 @@
+"""Reads, changes of the storage, and kills at random: nothing stale is ever kept."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import time
+
+import pytest
+from killer import kill_in_turn
+from storages import Slow
+
+SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
+KEYS = 100  # few changes of each, so that no later one hides what went wrong
+
+
+@pytest.fixture
+def label(request):
+    return f"r{abs(hash(request.node.name)) % 10**12}"
+
+
+def by_other_means(cache, storage, key, value):
+    """As an application does that writes its database itself."""
+    with cache.changing(key):
+        if value is None:
+            with contextlib.suppress(KeyError):
+                del storage[key]
+        else:
+            storage[key] = value
+
+
+def through(cache, _storage, key, value):
+    if value is None:
+        cache.pop(key, None)
+    else:
+        cache[key] = value
+
+
+@pytest.mark.parametrize("change", [by_other_means, through])
+@pytest.mark.parametrize("live", [False, True])
+def test_in_the_end_the_cache_has_what_the_storage_has(shared, label, change, live):
+    storage = Slow(shared, label)
+    storage.trouble["all"] = 0.001
+    cache = shared.cache(label, store=storage, live=live)  # nothing expires
+
+    def work(seed, end):
+        draw = random.Random(seed)
+        while time.monotonic() < end:
+            key, choice = draw.randrange(KEYS), draw.random()
+            if choice < 0.4:
+                change(cache, storage, key, draw.choice([None, [seed, choice], choice]))
+            elif choice < 0.42:
+                cache.invalidate(key)
+            else:
+                cache.get(key)
+
+    assert kill_in_turn(work, 3, SEED) > 2
+    for key in range(KEYS):
+        assert cache.get(key) == storage.get(key), f"DSM_KILL_SEED={SEED}, key {key}"

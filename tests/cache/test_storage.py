@@ -1,0 +1,357 @@
+"""Caches in front of a storage: what it has, when, and whoever is killed meanwhile."""
+
+from __future__ import annotations
+
+import os
+import random
+import threading
+import time
+
+import pytest
+from children import Child
+from killer import kill_in_turn
+from processes import eventually, run
+from storages import Slow
+
+import dsm_native as dsm
+from dsm_native import stores
+from dsm_native.cache import write_back
+from dsm_native.cache.opening import BOOTS
+from dsm_native.objects import transaction
+from dsm_native.objects.hidden import hidden_region
+
+SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
+
+
+@pytest.fixture
+def label(request):
+    return f"s{abs(hash(request.node.name)) % 10**12}"
+
+
+@pytest.fixture
+def storage(shared, label):
+    return Slow(shared, label)
+
+
+@pytest.fixture(params=["through", "back"])
+def both(request, shared, label, storage):
+    cache = shared.cache(label, store=storage, write=request.param, flush_delay=0.02)
+    yield cache
+    assert isinstance(cache, dsm.Cache)
+
+
+def saved(cache):
+    return cache.flush() == {}
+
+
+def test_values_come_from_the_storage_and_go_there(both, storage):
+    storage.kept["there"] = [1]
+    assert both["there"] == [1]
+    both["new"] = (2, 3)
+    del both["there"]
+    assert (both.get("there"), both["new"]) == (None, (2, 3))
+    assert both.add("count", 2) == 2
+    assert both.pop("new") == (2, 3)
+    assert saved(both)
+    assert dict(storage.kept) == {"count": 2}
+    storage.kept["unknown"] = 5
+    del both["unknown"]  # which the cache did not have
+    assert saved(both)
+    assert "unknown" not in storage.kept
+    with pytest.raises(dsm.KeyNotFoundError):
+        del both["unknown"]
+
+
+def test_only_if_nothing_has_changed(both):
+    version = both.put(1, "a")
+    assert both.put(1, "b", if_version=version) > version
+    with pytest.raises(dsm.VersionConflictError):
+        both.put(1, "c", if_version=version)
+    with pytest.raises(dsm.VersionConflictError):
+        both.put(1, "c", if_version=0)
+    assert both[1] == "b"
+    assert saved(both)
+
+
+# ---- through ----------------------------------------------------------------------------------
+
+
+def test_through_nobody_reads_what_the_storage_has_not(shared, label, storage):
+    cache = shared.cache(label, store=storage)
+    cache[1] = "old"
+    storage.trouble[1] = 0.2
+    with Child(lambda say: say("writes") or say(cache.put(1, "new"))) as writer:
+        assert writer.hears() == "writes"
+        while writer.silent(0):
+            assert (cache[1], storage.kept[1]) != ("new", "old")
+        assert cache[1] == "new"
+
+
+def test_through_what_the_storage_refuses_is_raised(shared, label, storage):
+    cache = shared.cache(label, store=storage)
+    cache[1] = "old"
+    storage.trouble[1] = "the disk is full"
+    with pytest.raises(OSError, match="the disk is full"):
+        cache[1] = "new"
+    assert cache[1] == "old"
+
+
+@pytest.mark.parametrize("there", [True, False])
+def test_through_a_writer_killed_after_the_storage_has_it(shared, label, storage, there):
+    cache = shared.cache(label, store=storage)
+    if there:
+        cache[1] = "old"
+
+    def write(say):
+        def save(key, value):
+            storage[key] = value
+            say("saved")
+            time.sleep(60)
+
+        shared.cache(label, load=storage.__getitem__, save=save).put(1, "new")
+
+    with Child(write) as writer:
+        assert writer.hears() == "saved"
+        writer.kill()
+        writer.ends()
+    assert cache[1] == "new"
+
+
+def test_through_the_last_write_is_the_last_in_both(shared, label, storage):
+    cache = shared.cache(label, store=storage)
+    draw = random.Random(SEED)
+    storage.trouble["all"] = 0.001
+
+    def write(say):
+        for number in range(30):
+            cache[1] = (os.getpid(), number)
+            time.sleep(draw.random() * 0.002)
+        say("done")
+
+    children = [Child(write) for _ in range(4)]
+    for child in children:
+        with child:
+            assert child.hears() == "done"
+    assert cache[1] == storage.kept[1]
+
+
+# ---- back -------------------------------------------------------------------------------------
+
+
+def test_the_storage_gets_what_was_put_last(shared, label, storage, monkeypatch):
+    """A put has marked the key as unsaved, and not yet changed the value."""
+    cache = shared.cache(label, store=storage, write="back", flush_delay=60)
+    cache[1] = "old"
+    assert saved(cache)
+    passing, look = [write_back.look(cache, 1)], write_back.look
+    cache[1] = "new"
+
+    def awaited(region, key):
+        transaction.await_commit(region, key)
+        passing.clear()
+
+    monkeypatch.setattr(write_back, "look", lambda *key: passing[0] if passing else look(*key))
+    monkeypatch.setattr(write_back, "await_commit", awaited)
+    assert saved(cache)
+    assert dict(storage.kept) == {1: "new"}
+
+
+def test_back_the_storage_hears_later_and_once(shared, label, storage):
+    cache = shared.cache(label, store=storage, write="back", flush_delay=0.3, ttl=0.01)
+    for number in range(50):
+        cache[1] = number
+    assert 1 not in storage.kept
+    time.sleep(0.02)
+    assert cache[1] == 49  # it expires when the storage has it, and not before
+    cache.invalidate(1)
+    assert cache[1] == 49
+    eventually(lambda: storage.kept.get(1) == 49, "it is saved")
+    assert storage.writes[1] == 1
+    eventually(lambda: not cache.unsaved(1), "its mark goes")
+    storage.kept[1] = "changed there"
+    assert cache[1] == "changed there"
+
+
+def test_back_one_refused_value_keeps_nobody_back(shared, label, storage):
+    cache = shared.cache(label, store=storage, write="back", flush_delay=0.001)
+    storage.trouble["bad"] = "no such column"
+    cache.put_many({"good": 1, "bad": 2, "better": 3})
+    eventually(lambda: cache.parked() == {"bad": "OSError: no such column"}, "it is set aside")
+    assert dict(storage.kept) == {"good": 1, "better": 3}
+    assert cache["bad"] == 2
+    assert cache.flush() == {"bad": "OSError: no such column"}
+    del storage.trouble["bad"]
+    assert cache.flush(timeout=5) == {}
+    assert storage.kept["bad"] == 2
+
+
+def test_back_what_a_killed_writer_has_put_is_saved_by_others(shared, label, storage):
+    cache = shared.cache(label, store=storage, write="back", flush_delay=0.2)
+    assert cache.get(2) is None  # who uses the cache saves for the others
+    with Child(lambda say: (cache.put(1, "new"), say("put"), time.sleep(60))) as writer:
+        assert writer.hears() == "put"
+        writer.kill()
+    eventually(lambda: storage.kept.get(1) == "new", "it is saved")
+
+
+@pytest.mark.timeout(400)
+def test_back_random_writes_with_everybody_killed(shared, label, storage):
+    """Writers, who save as well, die all the time; the storage fails and is slow."""
+    cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
+    storage.trouble["all"] = 0.0002
+    tally = shared.region(f"{label} tally")
+
+    def work(seed, end):
+        draw = random.Random(seed)
+        while time.monotonic() < end:
+            tally.add("begun")
+            cache.add(f"sum {draw.randrange(4)}")
+            tally.add("acknowledged")
+            cache.invalidate(f"sum {draw.randrange(4)}")  # if saved, the next begins from there
+            key = draw.randrange(40)
+            if draw.random() < 0.1:
+                cache.pop(key, None)
+            else:
+                cache[key] = [seed, draw.random()]
+            if draw.random() < 0.02:
+                storage.trouble[draw.randrange(40)] = draw.choice(["away", 0.001, None])
+
+    kills = 0
+    while 2 * tally.get("acknowledged", 0) < 100_000 or kills < 5:
+        kills += kill_in_turn(work, 4, SEED + kills)
+    storage.trouble.clear()
+    assert cache.flush() == {}
+    assert tally["acknowledged"] <= sum(cache[f"sum {n}"] for n in range(4)) <= tally["begun"]
+    assert dict(cache) == dict(storage.kept), f"DSM_KILL_SEED={SEED}"
+    assert len(cache) > 20
+
+
+def test_back_who_only_inherits_the_cache_leaves_its_storage_alone(shared, label, storage):
+    cache = shared.cache(label, store=storage, write="back", flush_delay=60)
+    assert cache.idle
+    cache[1] = "new"
+    with Child(lambda say: (shared.close(), say(cache.idle))) as child:
+        assert child.hears() is True
+        child.ends()
+    assert 1 not in storage.kept
+    assert cache.flush() == {}
+
+
+def test_back_nobody_forks_while_the_storage_is_written(shared, label):
+    connection, writing = threading.Lock(), threading.Event()
+
+    def save(_key, _value):
+        with connection:
+            writing.set()
+            time.sleep(0.1)
+
+    cache = shared.cache(label, load=str, save=save, write="back", flush_delay=0.001)
+    cache[1] = "new"
+    assert writing.wait(20)
+    with Child(lambda say: say(connection.acquire(blocking=False))) as child:
+        assert child.hears() is True
+
+
+PROGRAM = """
+import os, signal, sys
+import dsm_native as dsm
+cluster = dsm.open(sys.argv[1])
+users = cluster.cache("users", store=dsm.stores.SQLite(sys.argv[2], "users"), write="back",
+                      flush_delay=60)
+if sys.argv[3] == "look":
+    print(users.flush())
+else:
+    users[7] = {"name": "Ada"}
+    if sys.argv[3] == "killed":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_back_the_last_to_leave_saves(name, tmp_path):
+    assert run(PROGRAM, name, str(tmp_path / "app.db"), "ends").stderr == ""
+    assert dict(stores.SQLite(tmp_path / "app.db", "users")) == {7: {"name": "Ada"}}
+
+
+def test_back_after_everybody_was_killed_the_next_one_saves(name, tmp_path):
+    run(PROGRAM, name, str(tmp_path / "app.db"), "killed")
+    assert 7 not in stores.SQLite(tmp_path / "app.db", "users")
+    assert run(PROGRAM, name, str(tmp_path / "app.db"), "look").stdout == "{}\n"
+    assert dict(stores.SQLite(tmp_path / "app.db", "users")) == {7: {"name": "Ada"}}
+
+
+# ---- settings, SQLite ---------------------------------------------------------------------------
+
+
+def test_settings_that_make_no_sense(shared, label):
+    for settings in (
+        {"write": "back"},
+        {"write": "around", "store": {}},
+        {"store": {}, "load": len},
+        {"load": 5},
+        {"store": 5},
+    ):
+        with pytest.raises(dsm.UsageError):
+            shared.cache(label, **settings)
+    shared.cache(label, store={}, write="back")
+    with pytest.raises(dsm.UsageError, match="exists with write='back'"):
+        shared.cache(label, store={})
+    with pytest.raises(dsm.UsageError, match="writes back"):
+        shared.cache(label).changing(1)
+
+
+def test_sqlite_is_a_mapping_for_processes_and_threads(tmp_path):
+    store = stores.SQLite(tmp_path / "app.db", 'odd "name"')
+    items = {1: 1.5, "1": "text", b"1": b"bytes", (1, "a"): [1, 2], 1 << 80: 1 << 80, b"\0x": None}
+    store.update(items)
+    assert dict(store) == items
+    store["nan"] = float("nan")
+    assert store.pop("nan") != 0
+    assert len(store) == len(items)
+    with pytest.raises(KeyError):
+        del store["nan"]
+    children = [Child(lambda say, n=n: say(store.update({n: n}))) for n in range(100, 108)]
+    for child in children:
+        with child:
+            child.hears()
+    assert len(store) == len(items) + 8
+
+
+def test_times_of_before_the_machine_started_anew_count_for_nothing(shared, label, storage):
+    """As after `restore`: the clock is another one. What the storage does not have stays."""
+    settings = {"store": storage, "write": "back", "flush_delay": 60}
+    cache = shared.cache(label, **settings)
+    cache["saved"] = 1
+    assert cache.flush() == {}
+    cache["unsaved"] = 2
+    hidden_region(shared._handle, BOOTS)[label] = "another"
+    again = shared.cache(label, **settings)
+    assert list(again) == ["unsaved"]
+    assert dict.fromkeys(shared.cache(label, **settings)) == {"unsaved": None}
+    assert again.flush() == {}
+
+
+def test_back_counts_of_who_only_counts_are_saved(shared, label, storage):
+    def count(say):  # this process has not opened the cache, and saves nothing
+        cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
+        hits = cache.add("hits")
+        eventually(lambda: storage.kept.get("hits") == hits, "it is saved")
+        say(hits)
+
+    for expected in (1, 2):
+        with Child(count) as child:
+            assert child.hears() == expected
+
+
+OWNER = """
+import dsm_native as dsm, os, sys
+table = dsm.stores.SQLite(sys.argv[2])
+def save(key, value): table[key] = value
+cluster = dsm.Cluster(1, name=sys.argv[1], stripes=64)
+cluster.cache("late", save=save, write="back", flush_delay=600).update(a=1, b=[2])
+"""
+
+
+@pytest.mark.parametrize("end", ["os.kill(os.getpid(), 9)", "cluster.close()", ""])
+def test_back_an_owner_that_is_alone_loses_nothing_however_it_ends(name, tmp_path, end):
+    assert run(OWNER + end, name, str(tmp_path / "db")).stderr == ""
+    assert dict(stores.SQLite(tmp_path / "db")) == {"a": 1, "b": [2]}

@@ -1,0 +1,99 @@
+"""gunicorn's workers with one cache, killed under load: one computation per expiry, and a limit on
+visits that counts for all of them."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from http.client import HTTPConnection, HTTPException
+
+import pytest
+from processes import environment, eventually, gone
+
+import dsm_native as dsm
+
+APP = """
+import os, time
+import dsm_native as dsm
+
+cluster = dsm.open({name!r}, stripes=64)
+limits = cluster.cache("limits")
+
+
+@dsm.memoize("pages", ttl=1)
+def page():
+    time.sleep(0.1)
+    return cluster.default.add("computed")
+
+
+def app(environ, start_response):
+    allowed = limits.add("a visitor", ttl=600) <= 100
+    start_response("200 OK" if allowed else "429 Too Many Requests", [])
+    return [b"%d %d" % (os.getpid(), page())]
+"""
+CLIENTS, REQUESTS, KILLS = 4, 200, 3
+
+
+class Clients:
+    """They ask until enough was answered: (status, pid, page) each."""
+
+    def __init__(self, address: str) -> None:
+        self.address, self.failed = address, 0
+        self.answers: list[tuple[int, int, int]] = []
+        self.threads = [threading.Thread(target=self._ask) for _ in range(CLIENTS)]
+
+    def ask_once(self) -> bool:
+        connection = HTTPConnection(self.address, timeout=30)
+        try:
+            connection.request("GET", "/")
+            response = connection.getresponse()
+            pid, number = response.read().split()
+        except (OSError, HTTPException, ValueError):
+            return False
+        finally:
+            connection.close()
+        self.answers.append((response.status, int(pid), int(number)))
+        return True
+
+    def _ask(self) -> None:
+        while len(self.answers) < REQUESTS:
+            if not self.ask_once():
+                self.failed += 1  # no sooner: others count too
+
+
+def test_workers_compute_once_and_count_together(name, tmp_path):
+    pytest.importorskip("gunicorn")
+    (tmp_path / "app.py").write_text(APP.format(name=name))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    command = [sys.executable, "-m", "gunicorn", "-w", "4", "--log-level", "error", "app:app"]
+    began = time.monotonic()
+    with subprocess.Popen([*command, "-b", address], env=environment(), cwd=tmp_path) as served:
+        try:
+            clients = Clients(address)
+            eventually(clients.ask_once, "it answers", 60)
+            for thread in clients.threads:
+                thread.start()
+            for share in range(1, KILLS + 1):
+                enough = REQUESTS * share // (KILLS + 1)
+                eventually(lambda enough=enough: len(clients.answers) > enough, "it goes on", 60)
+                os.kill(clients.answers[-1][1], signal.SIGKILL)
+            for thread in clients.threads:
+                thread.join()
+            with dsm.open(name) as cluster:
+                computed = cluster["computed"]
+        finally:
+            served.terminate()
+        served.wait(60)
+    gone(name)
+    # A killed worker may have computed a page that nobody got.
+    assert computed <= time.monotonic() - began + 1 + KILLS
+    assert {number for _, _, number in clients.answers} <= set(range(1, computed + 1))
+    allowed = sum(status == 200 for status, _, _ in clients.answers)
+    assert 100 - clients.failed <= allowed <= 100
+    assert len({pid for _, pid, _ in clients.answers}) > 1

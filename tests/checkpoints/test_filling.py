@@ -1,0 +1,219 @@
+"""Lost objects that come back, as older copies, from a checkpoint."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+
+import pytest
+from processes import eventually
+from segments import KEYS, Segment, filled, needle, value_of
+
+import dsm_native as dsm
+
+
+def flip(cluster: dsm.Cluster, indices) -> list[str]:
+    """Damages the values of these keys, wherever they lie, and has the loss found."""
+    segments = [Segment(cluster.name, node) for node in (0, 1)]
+    for index in indices:
+        hits = [segment.flip_all(needle(index)) for segment in segments]
+        assert any(hits)
+    return [f"key {index}" for index in indices]
+
+
+def outcome(cluster: dsm.Cluster, key: str):
+    try:
+        return cluster.default.get(key)
+    except dsm.NoReplicasAvailableError:
+        return "lost"
+
+
+def outcomes(cluster: dsm.Cluster) -> list:
+    return [outcome(cluster, f"key {index}") for index in range(KEYS)]
+
+
+def test_lost_values_come_back(tmp_path):
+    with filled(2, 1) as cluster:
+        before = {key: cluster.default.get_versioned(key)[1] for key in cluster.default}
+        taken = cluster.checkpoint(tmp_path)
+        cluster["later"] = "never saved"
+        lost = flip(cluster, range(0, KEYS, 5))
+        assert outcomes(cluster).count("lost") == len(lost)  # reading finds the damage
+        assert cluster.recover_from(tmp_path).objects == len(lost)
+        assert outcomes(cluster) == [value_of(index) for index in range(KEYS)]
+        assert cluster["later"] == "never saved"
+        for key in lost:  # an older value is no version that was given before
+            assert cluster.default.get_versioned(key)[1] > before[key]
+        assert not cluster.lost()
+        (event,) = [event for event in cluster.events() if event.kind == "filled"]
+        assert (event.amount, event.checkpoint) == (len(lost), taken.number)
+        assert 0 < event.stripes <= 32
+        assert abs(event.checkpoint_at - time.time()) < 60
+        failures = [failure for failure in cluster.failures() if failure.member == "objects"]
+        assert sum(failure.lost for failure in failures) == len(lost)
+        assert sum(failure.filled for failure in failures) == len(lost)
+        assert {failure.checkpoint for failure in failures} == {taken.number}
+        assert all(failure.recovery_ms > 0 for failure in failures)
+        assert cluster.stats()["recovery"]["objects_filled"] == len(lost)
+        cluster.check(repair=True)
+        assert cluster.check().clean
+
+
+def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
+    with filled(2, 1) as cluster:
+        cluster.checkpoint(tmp_path)
+        cluster.subscribe(
+            lambda event: event.kind == "damage_found" and cluster.recover_from(tmp_path)
+        )
+        flip(cluster, [1, 2])
+        assert outcome(cluster, "key 1") == "lost"
+        eventually(lambda: outcome(cluster, "key 1") == value_of(1), "it is back")
+
+
+def test_a_zeroed_segment_is_replaced_and_filled(tmp_path):
+    with filled(2, 1, checkpoint_path=tmp_path, checkpoint_interval=3600) as cluster:
+        del cluster["key 7"]
+        cluster.checkpoint(tmp_path)
+        Segment(cluster.name, 0).zero()
+        assert "lost" in outcomes(cluster)
+        eventually(lambda: cluster.stats()["nodes"][0]["rebuilds"] == 1, "the segment is replaced")
+        cluster.recover_from(tmp_path)
+        assert not cluster.lost()
+        expected = [value_of(index) if index != 7 else None for index in range(KEYS)]
+        assert outcomes(cluster) == expected
+        assert len(cluster.default) == KEYS - 1
+        assert cluster.check(repair=True) is not None
+        assert cluster.check().clean
+    with dsm.restore(tmp_path) as again:  # close() has taken one more, of the filled cluster
+        assert outcomes(again) == expected
+
+
+def test_by_default_what_is_lost_stays_lost_and_is_named(tmp_path):
+    with filled(2, 1) as cluster:
+        cluster.checkpoint(tmp_path)
+        lost = flip(cluster, [1, 2, 3])
+        assert outcomes(cluster).count("lost") == 3
+        time.sleep(0.5)
+        assert sorted(key for _, key in cluster.lost().keys) == lost
+        cluster["key 2"] = "put since"
+        with pytest.raises(dsm.NoReplicasAvailableError, match="'key 1'"):
+            cluster["key 1"]
+        report = cluster.recover_from(tmp_path)
+        assert (report.objects, report.unfilled, report.checkpoints) == (2, 0, (1,))
+        assert report.value_bytes == len(value_of(1)) + len(value_of(3))
+        assert cluster["key 2"] == "put since"
+        assert (cluster["key 1"], cluster["key 3"]) == (value_of(1), value_of(3))
+        assert cluster.recover_from(tmp_path).stripes == 0
+        assert not cluster.lost()
+
+
+def test_what_is_in_no_checkpoint_stays_lost(tmp_path):
+    with filled(2, 1) as cluster:
+        cluster.checkpoint(tmp_path)
+        cluster["key new"] = b"saved900000"
+        segments = [Segment(cluster.name, node) for node in (0, 1)]
+        assert any(segment.flip(b"saved900000") for segment in segments)
+        flip(cluster, [4])
+        assert outcome(cluster, "key new") == outcome(cluster, "key 4") == "lost"
+        assert cluster.recover_from(tmp_path).unfilled == 1
+        assert outcome(cluster, "key 4") == value_of(4)
+        assert [key for _, key in cluster.lost().keys] == ["key new"]
+        with pytest.raises(dsm.NoReplicasAvailableError, match="'key new'"):
+            cluster["key new"]
+
+
+def test_a_checkpoint_that_was_taken_after_the_loss_is_followed_by_the_one_before(tmp_path):
+    with filled(2, 1) as cluster:
+        cluster.checkpoint(tmp_path)
+        cluster["key 3"] = "changed since"
+        lost = flip(cluster, [1])
+        assert outcome(cluster, "key 1") == "lost"
+        cluster.checkpoint(tmp_path)  # which knows of the loss
+        cluster.default.put("key 3", value_of(3))
+        flip(cluster, [3])
+        assert outcome(cluster, "key 3") == "lost"
+        report = cluster.recover_from(tmp_path)
+        assert report.checkpoints == (2, 1)
+        assert cluster[lost[0]] == value_of(1)
+        assert cluster["key 3"] == "changed since"  # the newest that there is
+
+
+def damage_file(path, name: str) -> None:
+    (file,) = path.glob(name)
+    data = bytearray(file.read_bytes())
+    for at in range(0, len(data), 50):
+        data[at] ^= 1
+    file.write_bytes(data)
+
+
+def test_a_damaged_checkpoint_is_told_and_the_one_before_is_taken(tmp_path):
+    with filled(2, 1) as cluster:
+        cluster.checkpoint(tmp_path, full=True)
+        cluster["key 1"] = "as of the second"
+        cluster.checkpoint(tmp_path, full=True)
+        cluster["key 1"] = value_of(1)
+        flip(cluster, [1])
+        assert outcome(cluster, "key 1") == "lost"
+        damage_file(tmp_path, "*2.full")
+        assert cluster.recover_from(tmp_path).checkpoints == (1,)
+        assert cluster["key 1"] == value_of(1)
+        flip(cluster, [2])
+        assert outcome(cluster, "key 2") == "lost"
+        damage_file(tmp_path, "*1.full")
+        with pytest.raises(dsm.CorruptError, match="2.full"):
+            cluster.recover_from(tmp_path)
+        assert outcome(cluster, "key 2") == "lost"
+
+
+def test_checkpoints_of_others_are_refused(tmp_path):
+    with filled(2, 1) as cluster, dsm.Cluster(1, stripes=32) as stranger:
+        stranger.checkpoint(tmp_path)
+        flip(cluster, [1])
+        assert outcome(cluster, "key 1") == "lost"
+        with pytest.raises(dsm.UsageError, match="neither the one that was saved"):
+            cluster.recover_from(tmp_path)
+
+
+FILL = """
+import sys, dsm_native as dsm
+with dsm.attach(sys.argv[1]) as cluster:
+    print("begins", flush=True)
+    cluster.recover_from(sys.argv[2])
+"""
+
+
+def test_whoever_is_killed_while_filling_is_followed(tmp_path):
+    with filled(2, 1, stripes=256) as cluster:
+        cluster.default.put_many({f"more {index}": b"x" * 3000 for index in range(2000)})
+        cluster.checkpoint(tmp_path)
+        cluster["key 1"] = "put before"
+        Segment(cluster.name, 0).zero()
+        outcomes(cluster)
+        eventually(lambda: cluster.stats()["nodes"][0]["rebuilds"] == 1, "the segment is replaced")
+        cluster["key 2"] = "put since"
+        counts = []
+        for pause in (0.0, 0.01, 0.03, 0.06):
+            child = subprocess.Popen(
+                [sys.executable, "-c", FILL, cluster.name, str(tmp_path)], stdout=subprocess.PIPE
+            )
+            assert child.stdout is not None
+            child.stdout.readline()
+            time.sleep(pause)
+            child.kill()
+            child.wait()
+            child.stdout.close()
+            counts.append(cluster.stats()["recovery"]["objects_filled"])
+        cluster.recover_from(tmp_path)
+        assert counts[-1] > 0, "no child came to fill anything"
+        assert outcomes(cluster)[3:] == [value_of(index) for index in range(3, KEYS)]
+        assert cluster["key 2"] == "put since"
+        assert all(cluster[f"more {index}"] == b"x" * 3000 for index in range(2000))
+        left = cluster.lost()
+        # Of the keys that were put since, each may stand for one that was lost unknown.
+        assert sum(left.unknown.values()) <= 2
+        cluster.accept_loss()
+        told = sum(event.amount for event in cluster.events() if event.kind == "filled")
+        assert told == cluster.stats()["recovery"]["objects_filled"]
+        cluster.check(repair=True)
+        assert cluster.check().clean

@@ -1,0 +1,363 @@
+"""`open`: one cluster however many come at once and whoever is killed, until the last leaves."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import random
+import signal
+import subprocess
+import sys
+import threading
+from functools import partial
+
+import psutil
+import pytest
+from children import Child
+from processes import environment, eventually, gone, node_pids, run, segments_of, started
+
+import dsm_native as dsm
+from dsm_native._native.handle import Handle
+from dsm_native._native.members import sizes
+from dsm_native.cli import service
+from dsm_native.cluster import opening
+from dsm_native.nodes import lifetimes
+
+
+def small(name, **settings):
+    return dsm.open(name, stripes=64, **settings)
+
+
+def at_once(works):
+    """Children that all begin within the same instant: when the test lets go of a pipe."""
+    reader, writer = os.pipe()
+
+    def waiting(work):
+        def begin(say):
+            os.close(writer)
+            os.read(reader, 1)
+            work(say)
+
+        return begin
+
+    children = [Child(waiting(work)) for work in works]
+    os.close(reader)
+    os.close(writer)
+    return children
+
+
+def identity(cluster):
+    return sizes(cluster._handle)["identity"]
+
+
+def test_forty_at_once_get_one_cluster(name):
+    def work(say):
+        cluster = small(name)
+        cluster.default.add("n")
+        say(identity(cluster))
+        signal.pause()
+
+    children = at_once([work] * 40)
+    assert len({child.hears() for child in children}) == 1
+    with small(name) as cluster:
+        for child in children:
+            child.kill()
+            child.ends()
+        assert cluster["n"] == 40
+    gone(name, 1)
+
+
+def test_makers_killed_at_any_instant_hold_nobody_up(name):
+    draw = random.Random(7)
+    for _ in range(10):
+
+        def work(say):
+            small(name).default.add("n")
+            say("in")
+            signal.pause()
+
+        children = at_once([work] * 4)
+        for child in children[:2]:
+            child.silent(draw.random() * 0.01)
+            child.kill()
+            assert child.ends() == signal.SIGKILL
+        for child in children[2:]:
+            while child.hears() != "in":
+                pass
+        with small(name) as cluster:
+            assert 2 <= cluster["n"] <= 4
+            for child in children[2:]:
+                child.kill()
+                child.ends()
+        gone(name, 1)
+
+
+def test_what_all_killed_ones_had_is_there_for_the_next(name):
+    with Child(lambda say: (small(name).default.put("k", 1), say("put"), signal.pause())) as child:
+        child.hears()
+    with dsm.Cluster(nodes=1, stripes=64):
+        pass  # the start of another one removes nothing of it
+    with small(name) as cluster:
+        assert cluster["k"] == 1
+        assert cluster.check().clean
+    gone(name, 1)
+
+
+def test_it_ends_with_the_last_to_leave_and_not_before(name):
+    def work(say):
+        with small(name) as cluster:
+            cluster["k"] = 1
+            say("put")
+            os.read(reader, 1)
+            say(cluster["k"])
+
+    reader, writer = os.pipe()
+    with Child(work) as child:
+        child.hears()
+        with dsm.open(name) as cluster:
+            assert cluster["k"] == 1
+        os.write(writer, b"x")
+        assert child.hears() == 1
+        assert child.ends() == 0
+    gone(name, 1)
+
+
+def test_opened_twice_in_a_process_it_is_one_and_needs_two_closes(name):
+    cluster = small(name)
+    again = dsm.open(name)
+    assert again is cluster
+    again.close()
+    cluster["k"] = 1
+    cluster.close()
+    cluster.close()
+    with pytest.raises(dsm.ClosedError):
+        cluster["k"]
+    gone(name, 1)
+
+
+def test_a_child_keeps_what_its_parent_leaves(name):
+    cluster = small(name)
+    cluster["k"] = 1
+    reader, writer = os.pipe()
+    with Child(lambda say: (os.read(reader, 1), say(cluster["k"]), cluster.close())) as child:
+        cluster.close()
+        os.write(writer, b"x")
+        assert child.hears() == 1
+        assert child.ends() == 0
+    gone(name, 1)
+
+
+def test_settings_that_were_given_and_differ_are_refused(name):
+    with small(name, replication_factor=1, linger=0):
+        with pytest.raises(dsm.UsageError, match=r"stripes=64.*128"):
+            dsm.open(name, stripes=128)
+        with pytest.raises(dsm.UsageError, match=r"linger=0.*60"):
+            dsm.open(name, linger=60)
+        with dsm.open(name, stripes=64, replication_factor=1) as cluster:
+            cluster["k"] = 1
+    with pytest.raises(dsm.UsageError, match="colour"):
+        dsm.open(name, colour="red")
+
+
+def test_who_attaches_waits_for_the_maker(name):
+    made = Handle.create(name, 1, 1, 64, 0, (100, 1000, 3000, 0, 0), 7)
+    found = []
+    thread = threading.Thread(target=lambda: found.append(dsm.attach(name)))
+    thread.start()
+    thread.join(0.1)
+    assert thread.is_alive()
+    made.reveal()
+    thread.join(20)
+    found[0]["k"] = 1
+    found[0].close()
+    made.stop()
+    made.unlink()
+    made.close()
+
+
+def test_it_travels_by_pickle(name):
+    with small(name) as cluster:
+        assert pickle.loads(pickle.dumps(cluster)) is cluster
+        cluster["k"] = 1
+        text = pickle.dumps(cluster)
+        ran = run(f"import pickle; print(pickle.loads({text!r})['k'])")
+        assert (ran.stdout, ran.stderr) == ("1\n", "")
+
+
+def test_a_name_whose_nodes_were_all_killed_lives_again(name):
+    run(f"import dsm_native as d; d.Cluster(1, name={name!r}, stripes=64, detach=True)['k'] = 1")
+    old = dsm.attach(name)  # a web worker that lives on
+    while node_pids(name):
+        for pid in node_pids(name):
+            os.kill(pid, signal.SIGKILL)
+    ran = run(f"import dsm_native as d; print(d.attach({name!r})['k'])")
+    assert (ran.stdout, ran.stderr) == ("1\n", "")
+    eventually(lambda: [info.state for info in old.nodes] == ["alive"], "the node is back")
+    assert (
+        run(f"import sys; from dsm_native.cli import main; main(['stop', {name!r}])").returncode
+        == 0
+    )
+    old.close()
+    gone(name, 5)
+
+
+def test_nothing_is_left_by_a_script_that_says_no_word_of_leaving(name):
+    assert run(f"import dsm_native as d; c = d.open({name!r}, stripes=64); c['k'] = 1").stderr == ""
+    assert segments_of(name) == []
+
+
+def test_tasks_of_any_participant_start_the_nodes(name):
+    with small(name) as cluster:
+        assert node_pids(name) == []
+        assert {node.pid for node in cluster.nodes} == {None}  # 0 would be our group to os.kill()
+        with Child(lambda say: say(dsm.open(name).map(abs, [-1, -2]))) as child:
+            assert child.hears() == [1, 2]
+            child.ends()
+        assert node_pids(name)
+        assert cluster.submit(lambda: dsm.open(name) is dsm.current()).result(60)
+    gone(name)
+
+
+def test_it_lingers_without_anybody_for_as_long_as_it_was_told(name):
+    with small(name, linger=3) as cluster:
+        cluster["k"] = 1
+    assert segments_of(name)
+    with dsm.open(name) as cluster:
+        assert cluster["k"] == 1
+    gone(name)
+
+
+def guards(name):
+    """Processes that see to the end of the cluster."""
+    lines = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
+    return [line for line in lines if line and f"clear({name!r})" in line[-1]]
+
+
+def test_what_nobody_comes_back_to_is_removed_and_nothing_is_left(name, monkeypatch):
+    monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, patience=1))
+    with Child(lambda say: (small(name), say("in"), signal.pause())) as child:
+        child.hears()
+        eventually(lambda: guards(name), "somebody sees to it")
+    # Another cluster that starts just now finds this one deserted, and gives it the usual time.
+    gone(name, lifetimes.ABANDONED_S + 30)
+    eventually(lambda: not guards(name), "and ends")
+
+
+def test_who_does_not_wait_gets_what_a_killed_one_held(name):
+    """Also where no node and no owner sees to that."""
+
+    def work(say):
+        cluster = small(name)
+        cluster.lock("l").acquire()
+        cluster.semaphore("s", 1).acquire()
+        say("held")
+        signal.pause()
+
+    with Child(work) as child, small(name) as cluster:
+        child.hears()
+        assert not cluster.lock("l").acquire(blocking=False)
+        child.kill()
+        child.ends()
+        assert cluster.lock("l").acquire(blocking=False)
+        assert cluster.semaphore("s", 1).acquire(blocking=False)
+
+
+def test_checkpoints_go_on_when_who_took_them_is_killed(name, tmp_path):
+    saving = {"checkpoint_interval": 0.1, "checkpoint_path": tmp_path / "saved"}
+
+    def saved(key):
+        try:
+            with dsm.SavedCheckpoint(saving["checkpoint_path"]) as checkpoint:
+                return checkpoint.find("default", key)
+        except (dsm.DSMError, OSError):  # not yet
+            return None
+
+    def work(say):
+        small(name, **saving)["first"] = 1
+        say("in")
+        signal.pause()
+
+    with Child(work) as child:
+        child.hears()
+        with dsm.open(name, **saving) as cluster:
+            eventually(
+                lambda: os.path.exists(saving["checkpoint_path"]) and saved("first"), "it is saved"
+            )
+            child.kill()
+            child.ends()
+            cluster["second"] = 2
+            eventually(lambda: saved("second"), "this process goes on")
+
+
+def test_a_handle_joins_the_cluster_that_was_made_anew(name):
+    with small(name) as cluster:
+        cluster["k"] = 1
+        region = cluster.region("r")
+        assert service.stop(name) == []
+        with pytest.raises(dsm.ClosedError):
+            cluster["k"]
+        source = f"import dsm_native as d; c = d.open({name!r}, stripes=64); c['k'] = 2; input()"
+        with started(source + "\n") as other:
+            eventually(lambda: not broken(lambda: cluster["k"]), "it has joined the new one")
+            assert cluster["k"] == 2
+            with pytest.raises(dsm.ClosedError):
+                region.get("k")
+            other.communicate("\n")
+    gone(name)
+
+
+def broken(call):
+    try:
+        call()
+    except (dsm.ClosedError, KeyError):
+        return True
+    return False
+
+
+def test_start_in_the_foreground_is_ready_and_ends_in_order(name):
+    command = [sys.executable, "-m", "dsm_native", "start", name, "--nodes", "1", "--foreground"]
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as served:
+        assert served.stdout.readline() == f"READY {name}\n"
+        with dsm.open(name) as cluster:
+            assert cluster.map(abs, [-1]) == [1]
+        served.terminate()
+        assert served.wait(30) == 0
+    gone(name)
+
+
+def test_regions_and_caches_are_those_of_the_cluster_that_is_there(name):
+    """Also when they are asked for first, and through the adapter of a framework."""
+    from dsm_native.cachelib import Cache
+
+    with small(name) as cluster:
+        adapter = Cache(name, stripes=64)
+        adapter.set("k", 1)
+        cluster.region("r")["k"] = cluster.cache("c")["k"] = 1
+        assert service.stop(name) == []
+        source = f"import dsm_native as d; c = d.open({name!r}, stripes=64); input()\n"
+        with started(source) as other:
+            eventually(lambda: not broken(lambda: cluster.cache("c").get("k")), "the cache is new")
+            assert cluster.region("r").get("k") is None
+            assert adapter.get("k") is None
+            assert adapter.set("k", 2)
+            other.communicate("\n")
+        service.stop(name)  # the adapter keeps it
+    gone(name)
+
+
+def test_a_second_attachment_takes_nothing_with_it():
+    """It is dropped, as an attachment for a moment is; the first one is still the one at hand."""
+    source = """
+import gc, dsm_native as dsm
+@dsm.memoize("results")
+def double(number): return 2 * number
+class Order: pass
+def look(name):
+    with dsm.attach(name) as other: return len(other.nodes)
+with dsm.Cluster(nodes=1, stripes=64) as cluster:
+    looked = look(cluster.name)
+    gc.collect()
+    cluster["order"] = Order()
+    print(looked, double(1), cluster.submit(lambda: type(dsm.current()["order"]).__name__).result())
+"""
+    assert run(source).stdout == "1 2 Order\n"

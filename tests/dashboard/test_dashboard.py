@@ -1,0 +1,217 @@
+"""The live page: who is let in, what it says, and that a browser shows it."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import http.client
+import os
+import re
+import shutil
+import signal
+import socket
+import socketserver
+import subprocess
+import threading
+import time
+from urllib.parse import urlsplit
+
+import pytest
+from processes import eventually
+
+from dsm_native.dashboard.history import Bar, Lane, Load
+from dsm_native.dashboard.server import CONNECTIONS_MAX
+from dsm_native.dashboard.stream import Stream
+
+WICKED = "<script>alert('x')</script>"
+
+
+def ask(page, path="/?token={token}", host=None, method="GET", **headers):
+    connection = http.client.HTTPConnection("127.0.0.1", page.port, timeout=20)
+    try:
+        headers["Host"] = f"127.0.0.1:{page.port}" if host is None else host
+        connection.request(method, path.format(token=page.token), headers=headers)
+        answer = connection.getresponse()
+        return answer.status, answer.read().decode(), dict(answer.getheaders())
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize(
+    ("request_", "status"),
+    [
+        ({}, 200),
+        ({"host": "localhost:8080"}, 200),  # through an SSH tunnel
+        ({"path": "/"}, 403),
+        ({"path": "/?token=x"}, 403),
+        ({"path": "/events?token="}, 403),
+        ({"path": "/metrics"}, 403),
+        ({"host": "evil.example"}, 421),  # a name that its owner has made to mean 127.0.0.1
+        ({"host": "127.0.0.1.evil.example:80"}, 421),
+        ({"host": ""}, 421),
+        ({"path": f"/{WICKED}?token={{token}}".replace(" ", "")}, 404),
+        ({"method": "POST"}, 501),
+        ({"method": "DELETE"}, 501),
+    ],
+)
+def test_only_who_has_the_link_may_read_and_nobody_may_do_more(shared, request_, status):
+    got, text, headers = ask(shared.dashboard(), **request_)
+    assert got == status
+    if status != 200:
+        assert text == ""
+        assert not any("evil" in value or "script" in value for value in headers.values())
+    else:
+        assert "default-src 'none'" in headers["Content-Security-Policy"]
+
+
+def test_the_page_escapes_what_users_have_named(cluster):
+    cluster.region(WICKED, consistency="eventual")["a"] = 1
+    with cluster.lock(WICKED), cluster.region("shop").lock(WICKED):
+        cluster.queue(WICKED).put(1)
+        wicked = type(WICKED, (), {"__call__": lambda self, _: time.sleep(0.01)})()
+        wicked.__qualname__ = WICKED
+        cluster.map(wicked, range(4))
+        _, text, _ = ask(cluster.dashboard())
+    assert "&lt;script&gt;alert" in text
+    assert WICKED not in text
+    assert text.count("<script") == 1
+
+
+def test_the_page_tells_what_happens(cluster):
+    jobs, lock, over = cluster.queue("jobs"), cluster.lock("printer"), threading.Event()
+    waiter = threading.Thread(target=lambda: over.set() if jobs.get() else None)
+    waiter.start()
+    victim = cluster.nodes[1].pid
+    os.kill(victim, signal.SIGKILL)
+    view = cluster.region("prices").setdefault("a", b"x" * 100_000) and None
+    view = cluster.region("prices").view("a")
+    with lock:
+        page = cluster.dashboard()
+
+        def told():
+            _, text, _ = ask(page)
+            cells = [
+                re.findall(r"<td>(.*?)</td>", row) for row in re.findall(r"<tr>(.*?)</tr>", text)
+            ]
+            return (
+                ["lock printer", f"pid {os.getpid()}", "–"] in cells
+                and ["jobs", "0", "0", f"pid {os.getpid()}"] in cells
+                and [f"pid {os.getpid()}", "owner", "1"] in cells
+                and any(row[1:3] == [f"node 1, pid {victim}", "SIGKILL"] for row in cells if row)
+            )
+
+        eventually(told, "lock, waiter, pin and death are told")
+    del view
+    jobs.put(1)
+    waiter.join(20)
+    assert over.is_set()
+    cluster.close()
+    with pytest.raises(OSError, match="refused"):
+        ask(page)
+
+
+def test_bars_tell_waiting_from_working():
+    """A long task has its own bar, red as far as it waited; short ones are summed up."""
+    lane = Lane(loads=[Load(92.0, 94.0, 0.5)])
+    lane.bars += [Bar("busy", 80.0, 85.0, 0.0), Bar("idle", 86.0, 90.0, 0.9, failed=True)]
+    drawn = Stream().draw({3: lane}, 100.0, [(3, 95.0, 96.0, "process 7 died")])
+    assert "<title>busy: 5 s</title>" in drawn
+    assert "<title>idle: 4 s, 90% of it waiting, failed</title>" in drawn
+    assert drawn.count('class="waits"') == 1
+    assert "<title>process 7 died</title>" in drawn
+    heights = {float(high) for high in re.findall(r'class="short".*?height="([\d.]+)"', drawn)}
+    assert max(heights) == 11  # half of a lane
+
+
+def test_long_tasks_are_traced_with_the_time_that_they_waited(cluster):
+    def work(seconds):
+        end = time.thread_time() + seconds
+        while time.thread_time() < end:
+            pass
+
+    def fail(_):
+        time.sleep(0.03)
+        raise ValueError
+
+    cluster.map(work, [0.05])
+    cluster.map(time.sleep, [0.05])
+    with pytest.raises(ValueError, match="^$"):
+        cluster.map(fail, [1])
+    from dsm_native._native.mailbox import Mailbox
+
+    def traced():
+        return [task for node in range(3) for task in Mailbox(cluster._handle, node).traced(0)[1]]
+
+    eventually(lambda: len(traced()) == 3, "all three are written")
+    tasks = {name: rest for name, *rest in traced()}
+    _, seconds, processor, failed = tasks["work"]
+    assert 0.05 <= processor <= seconds
+    assert not failed
+    assert tasks["sleep"][2] < 0.03 <= tasks["sleep"][1]
+    assert tasks["fail"][3]
+
+
+def test_a_browser_shows_it_and_keeps_it_current(cluster):
+    browser = shutil.which("chromium")
+    if browser is None:
+        pytest.skip("there is no chromium: apt-get install chromium")
+    page = cluster.dashboard()
+    with subprocess.Popen(
+        [browser, "--headless=new", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr",
+         "--virtual-time-budget=1000", "--dump-dom", page.url],
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+    ) as running:  # fmt: skip
+        eventually(lambda: len(page._history.memory) > 3, "it follows the events", 60)
+        page.close()  # the browser tells what it shows once nothing more comes
+        shown, complaints = running.communicate(timeout=60)
+    assert "Refused to" not in complaints  # by the page's own Content-Security-Policy
+    assert "Uncaught" not in complaints
+    assert "has ended" in shown
+    points = re.search(r'class="memory".*?points="([^"]*)"', shown)[1]
+    assert len(points.split()) > 2  # the page as it was first sent has one
+
+
+def test_without_descriptors_it_rests_and_then_goes_on(shared, monkeypatch):
+    page, failures = shared.dashboard(), []
+    accept = socketserver.TCPServer.get_request
+
+    def full(server):
+        if len(failures) < 4:
+            failures.append(time.monotonic())
+            raise OSError(errno.EMFILE, "Too many open files")
+        return accept(server)
+
+    monkeypatch.setattr(socketserver.TCPServer, "get_request", full)
+    assert ask(page)[0] == 200
+    assert failures[3] - failures[0] > 0.2  # else it takes a whole processor
+
+
+def test_strangers_take_few_descriptors_and_not_for_long(shared, monkeypatch):
+    monkeypatch.setattr("dsm_native.dashboard.server.HEAD_S", 0.5)
+    page, most = shared.dashboard(), 0
+
+    def sent_away(client):
+        nonlocal most
+        most = max(most, sum("process_request" in each.name for each in threading.enumerate()))
+        try:
+            client.send(b"G")  # a byte now and then
+            return client.recv(1, socket.MSG_DONTWAIT) == b""
+        except BlockingIOError:
+            return False
+        except OSError:
+            return True
+
+    with contextlib.ExitStack() as strangers:
+        clients = [
+            strangers.enter_context(socket.create_connection(("127.0.0.1", page.port)))
+            for _ in range(CONNECTIONS_MAX + 20)
+        ]
+        eventually(lambda: {*map(sent_away, clients)} == {True}, "all have to go")
+    assert most <= CONNECTIONS_MAX
+    assert ask(page)[0] == 200
+
+
+def test_a_notebook_shows_the_link(shared):
+    shown = shared._repr_html_()
+    assert urlsplit(shared.dashboard().url).query in shown
+    assert "3 of 3 nodes alive" in shown

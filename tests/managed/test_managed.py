@@ -1,0 +1,310 @@
+"""What managers make, beside plain lists and dicts, and under writers that are killed."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import multiprocessing
+import os
+import queue
+import random
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+from passing_commit import PassingRegion, await_commit
+from processes import ROOT, environment
+
+import dsm_native as dsm
+from dsm_native.managed import dicts, lists, results
+from dsm_native.managed.proxy import REGION
+
+CLEAN = multiprocessing.get_context("forkserver")
+
+
+@pytest.fixture
+def manager(shared):
+    return dsm.Manager(shared)
+
+
+def outcome(call, *arguments):
+    """What it returns or raises."""
+    try:
+        return call(*arguments)
+    except (IndexError, ValueError, KeyError) as error:
+        return type(error).__mro__[-4]
+
+
+LARGE = "x" * (lists.SMALL + 1)
+LIST_CALLS = [
+    lambda some, a, b: some.append((a, b)),
+    lambda some, a, b: some.extend([a, LARGE, b]),
+    lambda some, a, b: some.insert(a, b),
+    lambda some, a, b: some.pop(a),
+    lambda some, a, b: some.pop(),
+    lambda some, a, b: some.remove(b),
+    lambda some, a, b: some.__setitem__(a, [b]),
+    lambda some, a, b: some.__setitem__(slice(a, b), [a, LARGE]),
+    lambda some, a, b: some.__delitem__(slice(a, b)),
+    lambda some, a, b: some.__delitem__(slice(None, None, 3)),
+    lambda some, a, b: some.__delitem__(a),
+    lambda some, a, b: some.reverse(),
+    lambda some, a, b: some.sort(key=repr),
+    lambda some, a, b: some[a],
+    lambda some, a, b: some[a:b],
+    lambda some, a, b: some.index(b),
+    lambda some, a, b: (some.__imul__(2), None)[1] if len(some) < 20 else some.clear(),
+]
+
+
+def test_a_list_is_a_list(manager, monkeypatch):
+    monkeypatch.setattr(lists, "CHUNK_LEAST", 3)  # so that there are many chunks
+    seed = random.randrange(1 << 32)
+    chance = random.Random(seed)
+    ours, plain = manager.list([1, 2, LARGE]), [1, 2, LARGE]
+    for _ in range(300):
+        call, a, b = chance.choice(LIST_CALLS), chance.randint(-6, 6), chance.randint(-6, 12)
+        told = [outcome(call, some, a, b) for some in (ours, plain)]
+        assert told[0] == told[1], seed
+        assert (ours[:], len(ours)) == (plain, len(plain)), seed
+    region, number = ours._region, ours._number
+    ours.clear()
+    assert len([key for key in region if key[0] == number]) == 2  # a root and an empty chunk
+
+
+def test_a_list_is_of_one_moment_while_a_commit_changes_it(manager, monkeypatch):
+    monkeypatch.setattr(lists, "await_commit", await_commit)
+    plain = manager.list([1, 2])
+    handle, root = plain._region.handle, (plain._number,)
+    region = PassingRegion(
+        handle, REGION, *handle.open_region(REGION, handle.replicas, True, False)
+    )
+    some = lists.ListProxy._at(region, plain._number)
+
+    def after(change, value, *keys):
+        before = {key: region[key] for key in keys}
+        change(value)
+        region.old = before
+        return some
+
+    def chunk():
+        return *root, region[root][-2]
+
+    assert after(plain.append, 3, chunk())[-1] == 3
+    assert after(plain.append, 4, chunk())[:] == [1, 2, 3, 4]
+    after(plain.append, 5, chunk()).reverse()
+    assert plain[:] == [5, 4, 3, 2, 1]
+    assert after(plain.remove, 5, root)[0] == 4  # its chunk is no longer there
+    assert after(plain.remove, 4, root)[:] == [3, 2, 1]
+
+
+KEYS = [0, 1, "a", b"a", (1, "a"), None, 2.5, frozenset({1})]
+DICT_CALLS = [
+    lambda some, key, value: some.__setitem__(key, value),
+    lambda some, key, value: some.__setitem__(key, value),
+    lambda some, key, value: some.pop(key, value),
+    lambda some, key, value: some.__delitem__(key),
+    lambda some, key, value: some[key],
+    lambda some, key, value: some.get(key, value),
+    lambda some, key, value: some.setdefault(key, value),
+    lambda some, key, value: some.popitem(),
+    lambda some, key, value: some.update({key: value, "b": LARGE}, c=1),
+    lambda some, key, value: key in some,
+]
+
+
+def test_a_dict_is_a_dict_in_its_order(manager, monkeypatch):
+    monkeypatch.setattr(dicts, "CHUNK_LEAST", 2)
+    seed = random.randrange(1 << 32)
+    chance = random.Random(seed)
+    ours, plain = manager.dict({0: 1}, a=2), {0: 1, "a": 2}
+    for _ in range(300):
+        call, key, value = chance.choice(DICT_CALLS), chance.choice(KEYS), chance.randint(0, 9)
+        told = [outcome(call, some, key, value) for some in (ours, plain)]
+        assert told[0] == told[1], seed
+        assert list(ours.items()) == list(plain.items()), seed
+        assert len(ours) == len(plain), seed
+    region, number = ours._region, ours._number
+    ours.clear()
+    assert len([key for key in region if key[0] == number]) == 1
+
+
+def fill(some, pairs, begun, me):
+    some.append((me, 0))
+    begun.set()
+    for count in range(1, 1 << 30):
+        some.append((me, count))
+        pairs[me, count] = count
+
+
+def test_whoever_is_killed_while_he_changes_something_leaves_it_whole(manager):
+    some, pairs = manager.list(), manager.dict()
+    for me in range(3):
+        begun = manager.Event()
+        writers = [
+            CLEAN.Process(target=fill, args=(some, pairs, begun, (me, twin))) for twin in range(2)
+        ]
+        for writer in writers:
+            writer.start()
+        assert begun.wait(30)
+        for writer in writers:
+            writer.kill()
+            writer.join()
+            assert writer.exitcode == -signal.SIGKILL
+    for number in range(3):
+        for twin in range(2):
+            me = number, twin
+            counts = [count for writer, count in some if writer == me]
+            assert counts == list(range(len(counts)))  # in order, each once
+            kept = [count for writer, count in pairs if writer == me]
+            # The dict comes after the list, and may lack the one that was under way.
+            assert kept == counts[1 : len(kept) + 1]
+            assert len(counts) - len(kept) in (0, 1, 2)
+    assert len(pairs) == len(pairs.keys()) == len(pairs.copy())
+
+
+def test_objects_within_objects_are_the_same_everywhere(manager, shared):
+    inner, outer = manager.list([1]), manager.dict()
+    outer["inner"], outer["space"] = inner, manager.Namespace(x=1)
+    shared.submit(lambda given: given["inner"].append(2), outer).result()
+    outer["space"].x += 1
+    assert (inner[:], outer["space"].x) == ([1, 2], 2)
+    numbers = manager.Array("i", [1, 2, 3])
+    numbers[1:3] = [5, 6]
+    assert (list(numbers), numbers[-1]) == ([1, 5, 6], 6)
+    with pytest.raises(TypeError):
+        numbers[0] = "text"
+    with pytest.raises(ValueError, match="keeps its length"):
+        numbers[:] = [1]
+
+
+def test_results_outlive_the_pool():
+    """The calls end before it does, whoever looks at them."""
+    with dsm.Pool(2) as pool:
+        large = pool.apply_async(bytes, (1 << 20,))
+        each = pool.imap(bytes, [1 << 18] * 3)
+        failed = pool.apply_async(divmod, (1, 0))
+        pool.close()
+        pool.join()
+    assert (len(large.get()), [len(part) for part in each]) == (1 << 20, [1 << 18] * 3)
+    with pytest.raises(ZeroDivisionError):
+        failed.get()
+    with pytest.raises(ValueError, match="not running"):
+        pool.apply(abs, (1,))
+
+
+def test_calls_outlive_a_pool_that_nobody_has(shared):
+    """Those that somebody waits for, and those that nobody does."""
+    assert dsm.Pool(1).map_async(bytes, [1 << 18] * 2).get() == [bytes(1 << 18)] * 2
+    dsm.Pool(1).apply_async(shared.queue("forsaken").put, ("done",))
+    assert shared.queue("forsaken").get(timeout=60) == "done"
+
+
+def test_a_time_out_of_a_handler_is_the_callers(shared):
+    """What the handler of a signal raises, `pool` does not take for its own."""
+
+    def late(*_):
+        raise TimeoutError("late")
+
+    def signals(pid):
+        os.kill(pid, signal.SIGALRM)
+        signal.pause()
+
+    before = signal.signal(signal.SIGALRM, late)
+    try:
+        for wait in (
+            lambda pool: pool.map(signals, [os.getpid()]),
+            lambda pool: pool.map_async(signals, [os.getpid()]).get(timeout=60),
+            lambda pool: pool.imap(signals, [os.getpid()]).next(timeout=60),
+            lambda pool: pool.imap_unordered(signals, [os.getpid()]).next(timeout=60),
+            lambda pool: (pool.map_async(signals, [os.getpid()]), pool.close(), pool.join()),
+        ):
+            with dsm.Pool(cluster=shared) as pool, pytest.raises(TimeoutError, match="late"):
+                wait(pool)
+    finally:
+        signal.signal(signal.SIGALRM, before)
+    with dsm.Pool(cluster=shared) as pool, pytest.raises(multiprocessing.TimeoutError):
+        pool.apply_async(signal.pause).get(timeout=0.01)
+
+
+def test_arguments_are_taken_as_results_are(manager):
+    def numbers():
+        yield from range(1 << 40)
+
+    pool = manager.Pool()
+    each = pool.imap(abs, numbers())
+    assert [next(each) for _ in range(3)] == [0, 1, 2]
+    pool.terminate()
+
+
+def test_a_script_changes_one_import(tmp_path):
+    """The program of the page prints the same with `multiprocessing`."""
+    page = (ROOT / "docs/from-multiprocessing.md").read_text()
+    (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S)
+    (expected,) = re.findall(r"^```text\n(.*?)^```$", page, re.M | re.S)
+    changed = program.replace("from dsm_native import", "from multiprocessing import")
+    assert changed != program
+    (tmp_path / "program.py").write_text(changed)
+    ran = subprocess.run([sys.executable, tmp_path / "program.py"], env=environment(),
+                         capture_output=True, text=True, timeout=100, check=False)  # fmt: skip
+    assert (ran.stdout, ran.stderr) == (expected, "")
+
+
+@pytest.mark.parametrize("method", ["imap", "imap_unordered"])
+def test_arguments_may_wait_for_results(manager, method):
+    frontier, seen = queue.SimpleQueue(), []
+    frontier.put(3)
+    with manager.Pool() as pool:
+        for number in getattr(pool, method)(abs, iter(frontier.get, 0)):
+            seen.append(number)
+            frontier.put(number - 1)
+    assert seen == [3, 2, 1]
+
+
+def test_join_waits_for_all_of_an_iterator_that_nobody_has(manager, monkeypatch):
+    monkeypatch.setattr(results, "AHEAD", 2)
+    pool, done = manager.Pool(), manager.list()
+    pool.imap(done.append, range(9))
+    pool.close()
+    pool.join()
+    assert sorted(done) == [*range(9)]
+
+
+def test_keywords_may_have_any_name(manager):
+    assert manager.Pool().apply(dict, (), {"func": 1, "self": 2}) == {"func": 1, "self": 2}
+
+
+@dataclasses.dataclass(frozen=True)
+class Edge:
+    start: str
+    end: str
+
+
+def test_equal_keys_are_one_whatever_their_pickles(manager):
+    word = "town"
+    some = manager.dict({frozenset([0, 8]): 1, (1, Edge(word, word)): 2})
+    assert some.pop(frozenset([8, 0])) == 1
+    assert some.pop((1, Edge(word, word.upper().lower()))) == 2
+
+
+def test_a_deep_copy_is_not_shared(manager):
+    some, space = manager.dict(a=manager.list([1])), manager.Namespace(x=1)
+    copies = copy.deepcopy([some, space])
+    some["a"].append(2)
+    space.x = 2
+    assert (copies[0], copies[1].x) == ({"a": [1]}, 1)
+
+
+def test_an_interrupt_after_the_commit_leaves_the_list_whole(manager, monkeypatch):
+    some = manager.list()
+
+    def interrupted(change, transact=some._transact):
+        transact(change)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(some, "_transact", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        some.append(LARGE)
+    assert some[:] == [LARGE]

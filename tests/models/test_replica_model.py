@@ -1,0 +1,54 @@
+"""Every interleaving of small programs, with a kill anywhere; and that broken rules are noticed."""
+
+from __future__ import annotations
+
+import pytest
+from replica_model import RULES, Model, judge
+
+WRITERS = {
+    "sequential": [
+        (0, [("put", "x", 1), ("add", "n", 1)]),
+        (1, [("add", "n", 1), ("delete", "x")]),
+    ],
+    "causal": [(0, [("put", "x", 1), ("put", "y", 2)]), (1, [("delete", "x"), ("put", "x", 3)])],
+}
+FEED = [
+    (0, [("put", "question", "why?")]),
+    (1, [("get", "question"), ("put", "answer", "because")]),
+    (2, [("get", "answer"), ("get", "question")]),
+]
+
+
+def first_wrong(model, start):
+    return next((problem for world in model.ends(start) if (problem := judge(world))), "")
+
+
+@pytest.mark.parametrize("level", ["sequential", "causal"])
+def test_copies_agree_and_nothing_acknowledged_is_lost(level):
+    model = Model(level)
+    assert not first_wrong(model, model.start(2, WRITERS[level], kills=1))
+    assert model.met > 1_000
+
+
+def answered_without_question(model):
+    """Whether somebody reads the answer of one who had read the question, and then no question."""
+    return any(
+        world.processes[1].results[0] == ("question", "why?")
+        and world.processes[2].results == (("answer", "because"), ("question", None))
+        for world in model.ends(model.start(3, FEED, kills=0))
+    )
+
+
+def test_the_run_that_tells_causal_from_eventual():
+    assert not answered_without_question(Model("causal"))
+    assert answered_without_question(Model("eventual"))
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_each_rule_is_needed(rule):
+    if rule == "answers wait":
+        assert answered_without_question(Model("causal", rule))
+        return
+    level = "causal" if rule == "deletions are remembered" else "sequential"
+    model = Model(level, rule)
+    assert first_wrong(model, model.start(2, WRITERS[level], kills=1))

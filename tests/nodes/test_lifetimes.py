@@ -1,0 +1,111 @@
+"""Clusters that nobody owns: their nodes are started by whoever needs one, and are nobody's."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+
+import psutil
+import pytest
+from children import Child
+from processes import eventually, node_pids, run
+
+import dsm_native as dsm
+from dsm_native.nodes.lifetimes import ensure_nodes
+
+DETACHED = """
+import sys, dsm_native as dsm
+cluster = dsm.Cluster(2, name=sys.argv[1], stripes=64, detach=True)
+cluster["k"] = "still there"
+"""
+
+
+@pytest.fixture
+def nodeless(name):
+    """A detached cluster whose owner has gone and whose nodes were killed; we are attached."""
+    assert run(DETACHED, name).returncode == 0
+    cluster = dsm.attach(name)
+    while node_pids(name):  # they replace each other
+        for pid in node_pids(name):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+    yield cluster
+    cluster._handle.stop()
+    cluster._handle.unlink()
+    cluster.close()
+
+
+def serving(cluster):
+    """Pids of the nodes that serve; asked for again and again, as whoever needs them does."""
+    ensure_nodes(cluster._handle)
+    return [info.pid for info in cluster.nodes if info.state == "alive"]
+
+
+def test_many_at_once_start_each_node_once(name, nodeless):
+
+    def work(say):
+        say("here")
+        os.kill(os.getpid(), signal.SIGSTOP)
+        for _ in range(50):
+            ensure_nodes(nodeless._handle)
+        say([child.pid for child in psutil.Process().children()])
+
+    signals = []
+    before = signal.signal(signal.SIGCHLD, lambda *_: signals.append(1))
+    try:
+        children = [Child(work) for _ in range(8)]
+        for child in children:
+            assert child.hears() == "here"
+        for child in children:
+            eventually(lambda child=child: psutil.Process(child.pid).status() == "stopped", "stops")
+        del signals[:]
+        for child in children:
+            child.signal(signal.SIGCONT)
+        assert [child.hears() for child in children] == [[]] * 8
+        eventually(lambda: len(serving(nodeless)) == 2, "both nodes serve")
+        assert sorted(serving(nodeless)) == sorted(node_pids(name))
+        for child in children:
+            assert child.ends() == 0
+    finally:
+        signal.signal(signal.SIGCHLD, before)
+    assert nodeless["k"] == "still there"
+
+
+def test_who_starts_a_node_reaps_nothing_and_hears_nothing(name, nodeless):
+    heard = []  # other tests' children may end now, too
+
+    def note(*_):
+        with contextlib.suppress(ChildProcessError):
+            ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            heard.append(ended and ended.si_pid)
+
+    before = signal.signal(signal.SIGCHLD, note)
+    try:
+        eventually(
+            lambda: (
+                len(serving(nodeless)) == 2 and sorted(serving(nodeless)) == sorted(node_pids(name))
+            ),
+            "both nodes serve, and are no more those that were killed",
+        )
+        first = min(nodeless.nodes, key=lambda info: info.id).pid
+        os.kill(first, signal.SIGKILL)
+        eventually(lambda: first not in node_pids(name), "it ends")
+        assert first not in heard
+        with pytest.raises(ChildProcessError):
+            os.waitpid(first, os.WNOHANG)
+    finally:
+        signal.signal(signal.SIGCHLD, before)
+
+
+def test_a_server_that_waits_for_any_child_meets_none(nodeless):
+    with Child(lambda say: (ensure_nodes(nodeless._handle), say(waited()))) as child:
+        assert child.hears() == "no child"
+    eventually(lambda: len(serving(nodeless)) == 2, "both nodes serve, though who began has gone")
+
+
+def waited():
+    try:
+        return os.waitpid(-1, 0)
+    except ChildProcessError:
+        return "no child"

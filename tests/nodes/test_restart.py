@@ -1,0 +1,61 @@
+"""Nodes that get new processes because somebody asks for it."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+import dsm_native as dsm
+
+
+@pytest.fixture(params=["owned", "opened"])
+def restarted(request, name):
+    make = dsm.Cluster if request.param == "owned" else dsm.open
+    with make(nodes=2, name=name) as cluster:
+        yield cluster
+
+
+def look():
+    import shop_prices  # edited by the test
+
+    return shop_prices.PRICE, os.environ.get("SHOP"), os.getcwd()
+
+
+def count(pause_s):
+    dsm.current().default.add("begun")
+    time.sleep(pause_s)
+    return dsm.current().default.add("ended")
+
+
+def test_new_processes_have_what_is_so_now(restarted, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delenv("SHOP", raising=False)
+    module = tmp_path / "shop_prices.py"
+    module.write_text("PRICE = 1")
+    before = os.getcwd()
+    assert restarted.submit(look).result() == (1, None, before)
+    module.write_text("PRICE = 1000")
+    running = [restarted.submit(count, 0.3) for _ in range(4)]
+    monkeypatch.setenv("SHOP", "open")
+    monkeypatch.chdir(tmp_path)
+    restarted.restart_nodes()
+    for node in range(2):
+        assert restarted.submit(look, node=node).result() == (1000, "open", str(tmp_path))
+    assert sorted(future.result() for future in running) == [1, 2, 3, 4]
+    assert (restarted["begun"], restarted.failures()) == (4, [])  # each ran once
+
+
+def test_what_takes_too_long_runs_again(restarted):
+    running = restarted.submit(count, 1.5)
+    while restarted.default.get("begun") is None:
+        time.sleep(0.005)
+    restarted.restart_nodes(timeout=0.2)
+    assert (running.result(), restarted["begun"]) == (1, 2)
+    assert [failure.found for failure in restarted.failures()] == ["parent"]
+
+
+def test_a_node_does_not_wait_for_itself(restarted):
+    with pytest.raises(dsm.UsageError, match="own node"):
+        restarted.submit(lambda: dsm.current().restart_nodes()).result()

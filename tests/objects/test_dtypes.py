@@ -1,0 +1,109 @@
+"""Every dtype comes back as it went, by whatever way: regions, views, queues, tasks, arrays."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import dsm_native as dsm
+
+ml_dtypes = pytest.importorskip("ml_dtypes", reason="needs ml_dtypes (extra `test`)")
+
+FIELDS = [("a", "i4"), ("b", "f8")]
+REORDERED = np.zeros(1, FIELDS)[["b", "a"]].dtype
+ALIGNED = np.dtype([("a", "i1"), ("b", "f8")], align=True)
+DTYPES = {
+    "bfloat16": np.dtype(ml_dtypes.bfloat16),
+    "float8": np.dtype(ml_dtypes.float8_e5m2),
+    "int4": np.dtype(ml_dtypes.int4),
+    "registered field": np.dtype([("w", ml_dtypes.bfloat16, (2, 3)), ("n", ">i2")]),
+    "reordered": REORDERED,
+    "overlapping": np.dtype({"names": ["a", "b"], "formats": ["i4", "i2"], "offsets": [0, 2]}),
+    "aligned": ALIGNED,
+    "aligned within": np.dtype([("x", "i1"), ("y", ALIGNED, (2,)), ("z", REORDERED)]),
+    "titled": np.dtype([(("a title", "a"), "i4"), ("b", "f8")]),
+    "many fields": np.dtype([(f"field{i}", "i4") for i in range(4000)]),
+    "dates of multiples": np.dtype("M8[25s]"),
+    "spans in a record": np.dtype([("at", ">M8[3h]"), ("for", "m8[7D]", (2,))]),
+    "big endian text": np.dtype(">U3"),
+}
+# Those whose arrays travel as pickles: not for shared arrays, nor regions that refuse pickles.
+PICKLED = {
+    "records": np.dtype((np.record, FIELDS)),
+    "records within": np.dtype([("a", (np.record, FIELDS))]),
+    "metadata": np.dtype("f8", metadata={"unit": "m"}),
+    "texts": np.dtypes.StringDType(),
+    "texts or none": np.dtypes.StringDType(na_object=None),
+    "objects": np.dtype(object),
+}
+
+
+def same(back, array):
+    return (
+        type(back) is type(array)
+        and back.dtype == array.dtype
+        and repr(back.dtype) == repr(array.dtype)
+        and back.dtype.metadata == array.dtype.metadata
+        and back.shape == array.shape
+        and repr(back.tolist()) == repr(array.tolist())  # bytes between fields are nobody's
+    )
+
+
+def filled(dtype, count=3):
+    if dtype.hasobject:
+        return np.array(["a", "long " * 20, ""] * (count // 3), dtype)
+    return np.frombuffer(bytes(i % 7 for i in range(count * dtype.itemsize)), dtype).copy()
+
+
+@pytest.mark.parametrize("label", [*DTYPES, *PICKLED])
+@pytest.mark.parametrize("count", [3, 3000])
+def test_arrays_keep_their_dtype_by_every_way(shared, region, label, count):
+    array = filled({**DTYPES, **PICKLED}[label], count if label != "many fields" else 3)
+    region["k"] = array
+    assert same(region["k"], array)
+    region["k"] = {"nested": [array]}
+    assert same(region["k"]["nested"][0], array)
+    queue = shared.queue("dtypes")
+    queue.put(array)
+    assert same(queue.get(timeout=20), array)
+    assert same(shared.submit(_itself, array).result(timeout=60), array)
+
+
+def _itself(array):
+    return array
+
+
+@pytest.mark.parametrize("label", DTYPES)
+def test_views_and_safe_regions_know_them_without_pickle(shared, label):
+    safe = shared.region("safe", allow_pickle=False)
+    array = filled(DTYPES[label], 300 if label != "many fields" else 3)
+    if label == "many fields":  # its text would not fit
+        with pytest.raises(dsm.ValueTypeError, match="allow_pickle"):
+            safe["k"] = array
+        return
+    safe["k"] = array
+    assert same(safe["k"], array)
+    assert same(safe.view("k"), array)
+
+
+def test_shared_arrays_have_them_also_in_other_processes_and_from_checkpoints(name, tmp_path):
+    arrays = {label: filled(dtype, 30) for label, dtype in DTYPES.items() if len(dtype) < 1000}
+    with dsm.Cluster(nodes=1, name=name) as cluster:
+        for label, array in arrays.items():
+            cluster.array(label, 30, array.dtype).copy_from(array)
+        seen = cluster.submit(_seen, list(arrays)).result(timeout=60)
+        cluster.checkpoint(tmp_path)
+    assert all(map(same, seen, arrays.values()))
+    with dsm.restore(tmp_path, name=name) as cluster:
+        for label, array in arrays.items():
+            assert same(cluster.array(label).snapshot(), array), label
+
+
+def _seen(labels):
+    return [dsm.current().array(label).snapshot() for label in labels]
+
+
+@pytest.mark.parametrize("label", PICKLED)
+def test_shared_arrays_refuse_what_others_would_see_as_something_else(shared, label):
+    with pytest.raises(dsm.UsageError, match="dtype"):
+        shared.array("refused", 3, PICKLED[label])

@@ -1,0 +1,203 @@
+"""Hand-overs carry causality: who goes on by one sees what the giver saw."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+import dsm_native as dsm
+from dsm_native._native.mailbox import plain
+
+MS = 150  # of all links, so that nothing arrives by chance
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def feed(cluster, request):
+    feed = cluster.region(request.node.name[-60:], consistency="causal")
+    for a, b in ((0, 1), (0, 2), (1, 2)):
+        cluster.links.delay(a, b, MS)
+    yield feed
+    cluster.links.heal()
+
+
+def take(cluster, kind):
+    """Goes on once the other side lets us."""
+    if kind == "lock":
+        cluster.lock(kind).acquire()
+        cluster.lock(kind).release()
+    elif kind == "key lock":
+        with cluster.default.lock(kind):
+            pass
+    elif kind == "semaphore":
+        cluster.semaphore(kind, 0).acquire()
+    elif kind == "event":
+        assert cluster.event(kind).wait(10)
+    elif kind == "barrier":
+        cluster.barrier(kind, 2).wait(10)
+    elif kind == "condition":
+        condition = cluster.condition(kind)
+        with condition:
+            condition.wait_for(lambda: cluster.default.get(kind), 10)
+    elif kind == "queue":
+        assert cluster.queue(kind).get(timeout=10) == 1
+    elif kind == "large item":
+        assert cluster.queue(kind).get(timeout=10) == bytes(5000)
+
+
+def begin(cluster, kind):
+    if kind == "lock":
+        cluster.lock(kind).acquire()
+    elif kind == "key lock":
+        held.append(cluster.default.lock(kind))
+        held[0].acquire()
+
+
+held = []
+
+
+def give(cluster, kind):
+    if kind == "lock":
+        cluster.lock(kind).release()
+    elif kind == "key lock":
+        held.pop().release()
+    elif kind == "semaphore":
+        cluster.semaphore(kind, 0).release()
+    elif kind == "event":
+        cluster.event(kind).set()
+    elif kind == "barrier":
+        cluster.barrier(kind, 2).wait(10)
+    elif kind == "condition":
+        condition = cluster.condition(kind)
+        with condition:
+            cluster.default[kind] = True
+            condition.notify_all()
+    elif kind == "queue":
+        cluster.queue(kind).put(1)
+    elif kind == "large item":
+        cluster.queue(kind).put(bytes(5000))
+
+
+def reader(name, kind):
+    cluster = dsm.current()
+    feed = cluster.region(name)
+    before = feed.get("x")
+    cluster.default["begun"] = True
+    take(cluster, kind)
+    return before, feed.get("x")
+
+
+KINDS = ("lock", "key lock", "semaphore", "event", "barrier", "condition", "queue", "large item")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_who_goes_on_sees_what_the_giver_wrote(cluster, feed, kind):
+    away = next(node for node in feed.members if node != feed.home)
+    begin(cluster, kind)
+    cluster.default.pop("begun", None)
+    with cluster.executor() as executor:
+        future = executor.submit_to(away, reader, (feed.name, kind), {})
+        cluster.default.wait("begun", newer_than=0, timeout=10)
+        feed["x"] = 1
+        give(cluster, kind)
+        assert future.result(10) == (None, 1)
+
+
+def write(name, value):
+    dsm.current().region(name)["x"] = value
+
+
+def read(name):
+    return dsm.current().region(name).get("x")
+
+
+def test_tasks_and_results(cluster, feed):
+    with cluster.executor() as executor:
+        for turn in range(6):
+            feed["x"] = turn
+            assert executor.submit_to(turn % 3, read, (feed.name,), {}).result(10) == turn
+            executor.submit_to(turn % 3, write, (feed.name, -turn), {}).result(10)
+            assert feed["x"] == -turn
+
+
+def take_and_die(name):
+    cluster = dsm.current()
+    cluster.lock("of the dead").acquire()
+    cluster.region(name)["x"] = "last words"
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_the_lock_of_a_killed_process(cluster, feed):
+    away = next(node for node in feed.members if node != feed.home)
+    with cluster.executor(retries=0) as executor:
+        future = executor.submit_to(away, take_and_die, (feed.name,), {})
+        with pytest.raises(dsm.WorkerLostError):
+            future.result(10)
+    lock = cluster.lock("of the dead")
+    with lock:
+        assert lock.previous_owner_died
+        assert feed["x"] == "last words"
+
+
+def test_a_forked_child_sees_what_its_parent_saw(cluster, feed):
+    feed["x"] = 1
+    child = os.fork()
+    if child == 0:
+        os._exit(0 if feed.get("x") == 1 else 1)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def written_elsewhere(cluster, feed):
+    """The token of a write that has not come to this process's home yet."""
+    session = cluster.session(home=next(node for node in feed.members if node != feed.home))
+    session.region(feed.name)["x"] = 1
+    return session.token()
+
+
+@pytest.mark.parametrize("before", [False, True])
+def test_a_region_that_is_opened_again_owes_the_same(cluster, feed, before):
+    if before:
+        cluster.region(feed.name, consistency="causal")
+    cluster.session(after=written_elsewhere(cluster, feed))
+    assert (feed if before else cluster.region(feed.name, consistency="causal")).get("x") == 1
+
+
+def test_a_session_that_is_asked_twice_for_a_region(cluster, feed):
+    session = cluster.session(home=feed.home, after=written_elsewhere(cluster, feed))
+    session.region(feed.name)
+    assert session.region(feed.name).get("x") == 1
+
+
+def test_a_session_hands_over_within_its_block(cluster, feed):
+    home, away = (node for node in feed.members if node != feed.home)
+    with cluster.executor() as executor, cluster.session(home=home) as session:
+        executor.submit_to(away, read, (feed.name,), {}).result(10)
+        session.region(feed.name)["x"] = 1
+        assert executor.submit_to(away, read, (feed.name,), {}).result(10) == 1
+        executor.submit_to(away, write, (feed.name, 2), {}).result(10)
+        assert session.region(feed.name)["x"] == 2
+
+
+def take_and_read(name):
+    with dsm.current().lock("of the dead"):
+        return read(name)
+
+
+def test_the_lock_of_a_killed_process_and_a_region_that_is_opened_later(cluster, feed):
+    cluster.links.delay(1, 2, 5 * MS)
+    with cluster.executor(retries=0) as executor:
+        assert executor.submit_to(1, take_and_die, (feed.name,), {}).exception(10)
+        assert executor.submit_to(2, take_and_read, (feed.name,), {}).result(10) == "last words"
+
+
+def test_only_tasks_of_clusters_with_replicated_regions_pay_for_causality():
+    with dsm.Cluster(1, stripes=64) as weak, dsm.Cluster(1, stripes=64) as strong:
+        weak.region("feed", consistency="causal")
+        assert (plain(weak._handle, 1), plain(strong._handle, 1)) == (False, True)

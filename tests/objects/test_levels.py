@@ -1,0 +1,148 @@
+"""Each level and protocol is what it says: recorded runs of real processes, while nodes and clients
+are killed, nodes stopped, added and removed, and links cut, slow, lossy and repeating.
+
+DSM_LEVEL_ROUNDS: so many faults for each (default 200). DSM_LEVEL_OPERATIONS: runs are repeated
+until so many operations were judged. DSM_KILL_SEED repeats the faults of a run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from processes import environment
+from trace_invariants import INVARIANTS, check_trace
+
+import dsm_native as dsm
+from dsm_native.chaos import injuries
+from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level
+
+ROUNDS = int(os.environ.get("DSM_LEVEL_ROUNDS", "200"))
+OPERATIONS = int(os.environ.get("DSM_LEVEL_OPERATIONS", "100"))
+SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+CLIENTS = Path(__file__).with_name("replica_clients.py")
+AT_ONCE = 3
+
+
+def stop(victim: injuries.Victim) -> None:
+    for node in victim.draw.sample(nodes := victim.alive(), min(1, len(nodes))):
+        victim.cluster.faults.pause(node.id)
+        time.sleep(victim.draw.random() * 0.4)
+        victim.cluster.faults.resume(node.id)
+
+
+@contextlib.contextmanager
+def clients(*words):
+    """At work meanwhile; yields what kills one and starts another."""
+    seeds = itertools.count()
+
+    def start():
+        command = [sys.executable, CLIENTS, *words, str(next(seeds))]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return subprocess.Popen(command, env=environment(), text=True, **pipes)
+
+    def kill(draw):
+        victim = running.pop(draw.randrange(AT_ONCE))
+        victim.kill()
+        assert victim.communicate()[1] == ""
+        running.append(start())
+        return victim.pid
+
+    (go_on := words[1] / "go on").touch()
+    running = [start() for _ in range(AT_ONCE)]
+    try:
+        assert [each.stdout.readline() for each in running] == ["ready\n"] * AT_ONCE
+        yield kill
+    finally:
+        go_on.unlink()
+        told = [each.communicate(timeout=60)[1] for each in running]
+    assert not any(told), "".join(told)
+
+
+@contextlib.contextmanager
+def traced(region):
+    """The messages that pass meanwhile."""
+    seen, over = [], threading.Event()
+
+    def listen():
+        while isinstance(region, dsm.AgreedRegion) and not over.is_set():
+            seen.extend(region.trace(0.5))
+
+    thread = threading.Thread(target=listen)
+    thread.start()
+    try:
+        yield seen
+    finally:
+        over.set()
+        thread.join()
+
+
+def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
+    """How many operations were judged."""
+    with dsm.Cluster(nodes=3, name=name, stripes=64, faults=True) as cluster:
+        region = open_level(cluster, level)
+        faults = {injuries.links: 80, injuries.kill: 12, stop: 4, injuries.remove: 2}
+        if level in AGREED:
+            faults[lambda _: region.readmit(60)] = 1
+        with traced(region) as messages, clients(name, folder, level) as kill_client:
+            victim = injuries.Victim(cluster, draw, kill_client, 3)
+            for fault in draw.choices([*faults], [*faults.values()], k=ROUNDS):
+                time.sleep(draw.random() * 0.06)
+                with contextlib.suppress(dsm.NodeLostError):  # it has ended just before
+                    fault(victim)
+            cluster.links.heal()
+        operations, wrong = judge(cluster, folder, level)
+        assert not wrong
+        if level in AGREED:
+            assert messages
+            check_trace(level, messages)
+        report = cluster.check()
+        assert report.clean, report.texts
+    return operations
+
+
+@pytest.mark.timeout(300 + ROUNDS + OPERATIONS // 200)
+@pytest.mark.parametrize("level", LEVELS)
+def test_histories_are_what_the_level_allows(name, tmp_path_factory, level):
+    print(f"DSM_KILL_SEED={SEED}")
+    draw, operations, rounds = random.Random(f"{SEED} {level}"), 0, 0
+    while operations < OPERATIONS:
+        operations += one_run(name, tmp_path_factory.mktemp(level), level, draw)
+        rounds += ROUNDS
+    print(f"{level}: {operations:,} operations, {rounds:,} faults")
+
+
+@pytest.mark.parametrize(
+    ("protocol", "broken", "said"),
+    [
+        ("raft", "election safety", ["heartbeat term=1", "heartbeat term=1 from_seat=1"]),
+        ("raft", "one vote", ["vote_reply term=1 to_seat=1", "vote_reply term=1 to_seat=2"]),
+        ("raft", "terms", ["append_reply term=2", "append_reply term=1"]),
+        ("raft", "log matching", ["append entry_term=1 entry=8", "append entry_term=1 entry=9"]),
+        ("raft", "append-only", ["append index=1 log_term=1", "append index=1 log_term=2"]),
+        ("raft", "completeness", ["append entry_term=1 commit=1", "append term=2 entry_term=2"]),
+        ("paxos", "promise kept", ["promise ballot=2", "accepted ballot=1"]),
+        ("paxos", "promise kept", ["accepted ballot=1", "promise ballot=2"]),
+        ("paxos", "one value", ["accept value=1", "accept value=2"]),
+        ("paxos", "agreement", ["chosen value=1", "chosen value=2"]),
+        ("two_phase_commit", "atomicity", ["commit", "abort"]),
+        ("two_phase_commit", "agreement", ["commit transaction=1", "commit transaction=2"]),
+    ],
+)
+def test_a_trace_that_was_made_wrong_is_refused(protocol, broken, said):
+    messages = [
+        (kind, Counter({word.split("=")[0]: int(word.split("=")[1]) for word in words}))
+        for kind, *words in map(str.split, said)
+    ]
+    INVARIANTS[protocol](messages[:1])
+    with pytest.raises(AssertionError, match=broken):
+        INVARIANTS[protocol](messages)

@@ -1,0 +1,237 @@
+"""The table of calls by level in docs/guarantees.md, row by row.
+
+Links are cut, not slow: what a copy lacks it lacks until the test heals them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import dsm_native as dsm
+
+UNORDERED = ("causal", "eventual")
+unordered = pytest.mark.parametrize("level", UNORDERED)
+LOG_SLOTS = 1024
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["sequential", *UNORDERED])
+def level(request):
+    return request.param
+
+
+@pytest.fixture
+def region(cluster, level, label):
+    yield cluster.region(label, consistency=level)
+    cluster.links.heal()
+
+
+def apart(cluster, region):
+    """The copies at nodes 0 and 2. The second hears of nothing; it is still heard."""
+    for node in (0, 1):
+        cluster.links.cut(node, 2, one_way=True)
+    return region.at(0), region.at(2)
+
+
+def at_rest(cluster, region, key):
+    """The value that all copies have in the end."""
+    cluster.links.heal()
+    (value,) = {region.at(node).get(key, consistency="strong") for node in region.members}
+    return value
+
+
+def test_reads_are_of_the_home_copy(cluster, region):
+    version = region.put("key", b"old", consistency="strong")
+    here, there = apart(cluster, region)
+    here.update(key=b"new", more=1)
+    assert there.get("key") == there["key"] == there.view("key") == b"old"
+    assert there.get_versioned("key") == there.get_stamped("key") == (b"old", version)
+    assert there.get_many(["key", "more"]) == [b"old", None]
+    assert (len(there), list(there), "more" in there) == (1, ["key"], False)
+    assert list(there.items()) == [("key", b"old")]
+    with pytest.raises(dsm.WaitTimeoutError):
+        there.wait("key", newer_than=version, timeout=0)
+
+
+@unordered
+def test_without_one_order_changes_are_judged_by_the_home_copy(cluster, region):
+    region.put("both", 1, consistency="strong")
+    here, there = apart(cluster, region)
+    here["key"] = "first"
+    with pytest.raises(dsm.KeyNotFoundError):
+        there.delete("key")
+    assert there.setdefault("key", "last") == "last"
+    assert here.pop("both") == there.pop("both") == 1
+    assert (here.add("n", 1), there.add("n", 2)) == (1, 2)
+    assert [at_rest(cluster, region, key) for key in ("key", "both", "n")] == ["last", None, 3]
+
+
+@pytest.mark.parametrize("level", ["sequential"])
+def test_with_one_order_changes_are_judged_by_it(cluster, region):
+    here, there = region.at(0), region.at(2)
+    cluster.links.delay(0, 2, ms=30)
+    here["key"] = "first"
+    assert there.setdefault("key", "last") == "first"
+    assert (here.pop("key"), there.pop("key", None)) == ("first", None)
+    assert (here.add("n", 1), there.add("n", 2)) == (1, 3)
+    here["key"] = "again"
+    there.delete("key")
+    cluster.links.cut(0, 2)
+    with pytest.raises(dsm.UnreachableError):
+        there["key"] = "unheard"
+    assert at_rest(cluster, region, "key") is None
+
+
+def test_transactions_say_which_regions_have_them(cluster, region):
+    with pytest.raises(dsm.UsageError, match="strong"):
+        region.transact(lambda tx: None)
+    with pytest.raises(dsm.UsageError, match="strong"):
+        cluster.transact(lambda tx: tx.region(region).put("key", 1))
+
+
+def test_a_key_that_cannot_be_there_is_not_found(cluster, region):
+    with pytest.raises((dsm.KeyNotFoundError, dsm.KeyTooLongError)):
+        region.delete("k" * 70_000)
+    region["key"] = 1
+    assert at_rest(cluster, region, "key") == 1
+
+
+def test_keys_that_are_too_long_for_the_log_are_deleted_at_home_too(cluster, region):
+    keys = ["k" * 300, b"k" * 300, ("k" * 300, 1)]
+    for key in keys:
+        region.add(key)
+    for key in keys:
+        del region[key]
+    assert [at_rest(cluster, region, key) for key in keys] == [None] * 3
+
+
+def test_a_narrow_link_holds_back_its_first_record_too(cluster, region):
+    cluster.links.limit(0, 2, 1 << 20)
+    began = time.monotonic()
+    region.at(0).put("key", bytes(1 << 17), consistency="strong")
+    assert time.monotonic() - began >= 1 / 8
+
+
+# ---- additions ----
+
+
+@unordered
+def test_an_addition_replaces_no_put_that_it_has_not_seen(cluster, region):
+    here, there = apart(cluster, region)
+    here["n"] = 100
+    there.add("n")
+    assert at_rest(cluster, region, "n") == 101
+
+
+@unordered
+def test_an_addition_brings_back_none_that_were_deleted(cluster, region):
+    here, there = apart(cluster, region)
+    here.add("n", 100)
+    del here["n"]
+    there.add("n")
+    assert at_rest(cluster, region, "n") == 1
+
+
+def test_a_sum_of_zero_is_there(cluster, region):
+    for _ in range(2):
+        region.add("n", 0)
+        assert at_rest(cluster, region, "n") == 0
+        del region["n"]
+        assert at_rest(cluster, region, "n") is None
+
+
+def test_a_large_value_in_the_place_of_a_counter(cluster, region):
+    here, there = apart(cluster, region)
+    here.add("n")
+    here["n"] = bytes(5000)
+    with pytest.raises(dsm.ReplicaBehindError):
+        there.catch_up(0)
+    assert at_rest(cluster, region, "n") == bytes(5000)
+
+
+def test_a_copy_that_was_made_up_sets_a_counter(cluster, region):
+    here, there = apart(cluster, region)
+    for _ in range(2 * LOG_SLOTS):
+        here.add("n")
+    assert region.lag()[2].lost
+    assert at_rest(cluster, region, "n") == 2 * LOG_SLOTS
+    there["n"] = 0
+    assert at_rest(cluster, region, "n") == 0
+
+
+# ---- a level for one call ----
+
+
+def test_calls_take_a_level(region):
+    for call, *arguments in (
+        (region.put, "n", 1),
+        (region.put_many, {"m": 1}),
+        (region.add, "n"),
+        (region.get, "n"),
+        (region.get_versioned, "n"),
+        (region.get_many, ["n"]),
+        (region.delete, "m"),
+    ):
+        with pytest.raises(dsm.UsageError, match="consistency"):
+            call(*arguments, consistency="stronger")
+        call(*arguments, consistency="strong")
+    assert dict(region) == {"n": 2}
+
+
+def test_calls_of_a_strong_region_take_a_level(cluster, label):
+    test_calls_take_a_level(cluster.region(label))
+
+
+def test_strong_calls_come_after_all_earlier_ones(cluster, region):
+    here, there = region.at(0), region.at(2)
+    cluster.links.delay(0, 2, ms=30)
+    here.add("n")
+    assert there.get_many(["n"], consistency="strong") == [1]
+    here.add("n")
+    assert there.add("n", consistency="strong") == here["n"] == 3
+    here.add("n")
+    there.put("n", 0, consistency="strong")
+    assert here["n"] == 0
+    here["key"] = 1
+    there.delete("key", consistency="strong")
+    assert "key" not in here
+    here.put_many({"a": 1, "b": 2}, consistency="strong")
+    assert there.get_many("ab") == [1, 2]
+
+
+# ---- waiting ----
+
+
+def total(siblings):
+    return sum(sibling.value for sibling in siblings)
+
+
+@pytest.mark.parametrize("awaits", [False, True])
+@pytest.mark.parametrize("conflict", [None, total])
+def test_who_waits_hears_of_an_older_write_that_comes_late(cluster, label, conflict, awaits):
+    region = cluster.region(label, consistency="eventual", conflict=conflict)
+    here, there = apart(cluster, region)
+    for copy in (here, there):
+        (copy.put if conflict else copy.add)("n", 1)
+
+    async def wait(version, timeout):
+        if awaits:
+            return await there.wait_async("n", newer_than=version, timeout=timeout)
+        return there.wait("n", newer_than=version, timeout=timeout)
+
+    async def follow():
+        value, version = await wait(0, 20)
+        assert (value, at_rest(cluster, region, "n")) == (1, 2)
+        assert await wait(version, 0) == (2, version)
+        with pytest.raises(dsm.WaitTimeoutError):
+            await wait(version, 0)
+
+    asyncio.run(follow())

@@ -1,0 +1,125 @@
+"""Replicated regions while nodes die, come and go, and while their cluster has no owner."""
+
+from __future__ import annotations
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from processes import eventually
+from segments import Segment
+
+import dsm_native as dsm
+
+SIZE = 24 << 20  # of a segment
+
+
+def everywhere(region, key):
+    return [region.at(node).get(key, consistency="strong") for node in region.members]
+
+
+def test_nodes_that_are_killed_are_missed_by_nobody():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        regions = [cluster.region(level, consistency=level) for level in ("sequential", "causal")]
+        for turn in range(12):
+            with contextlib.suppress(dsm.NodeLostError):  # its successor has not begun yet
+                cluster.faults.kill(turn % 3)
+            for region in regions:
+                region.at(turn % 3).add("n")
+        for region in regions:
+            assert everywhere(region, "n") == [12, 12, 12]
+
+
+def test_a_removed_node_hands_its_copy_on():
+    with dsm.Cluster(nodes=3, stripes=64) as cluster:
+        region = cluster.region("feed", consistency="causal")
+        region.at(1)["x"] = 1
+        added = cluster.add_node()
+        cluster.remove_node(1)
+        assert region.members == (0, 3, 2)
+        assert everywhere(region, "x") == [1, 1, 1]
+        region["y"] = 2
+        assert region.at(added).get("y", consistency="strong") == 2
+
+
+def test_a_region_of_a_cluster_that_nobody_owns(name):
+    with dsm.open(name, nodes=3) as cluster:
+        region = cluster.region("feed", consistency="eventual")
+        region.at(0)["x"] = 1
+        assert region.at(2).wait("x", newer_than=0, timeout=20)[0] == 1
+
+
+def test_a_full_store_leaves_all_copies_equal():
+    with dsm.Cluster(nodes=3, stripes=64, segment_bytes=SIZE) as cluster:
+        region = cluster.region("feed", consistency="causal")
+        stored = 0
+        try:
+            while True:
+                region.put(stored, bytes(100_000))
+                stored += 1
+        except dsm.StoreFullError:
+            pass
+        for number in range(0, stored, 2):
+            region.delete(number)
+        copies = [region.at(node) for node in region.members]
+        for copy in copies:
+            copy.catch_up(30)
+        assert [sorted(copy) for copy in copies] == [[*range(1, stored, 2)]] * 3
+
+
+def test_what_a_copy_has_lost_comes_from_the_others():
+    with dsm.Cluster(nodes=4, replication_factor=1, stripes=64, segment_bytes=SIZE) as cluster:
+        region = cluster.region("feed", consistency="causal", replication_factor=5)
+        for number in range(200):
+            region[number] = number
+        for node in region.members:
+            region.at(node).catch_up()
+        Segment(cluster.name, 1).zero()
+        eventually(lambda: cluster.stats()["recovery"]["objects_lost"], "objects are lost")
+        eventually(lambda: cluster.stats()["nodes"][1]["rebuilds"], "the segment is replaced")
+        held = [dict(region.at(node).items()) for node in region.members]
+        assert held == [held[0]] * 5
+        assert len(held[0]) > 190, "few are lost in all five copies"
+        cluster.accept_loss()
+        region["more"] = 1
+        assert everywhere(region, "more") == [1] * 5
+        assert {*range(200)} - {*held[0]} == {n for n in range(200) if region.get(n) is None}
+
+
+def test_a_segment_is_zeroed_while_all_copies_are_changed():
+    with dsm.Cluster(nodes=4, stripes=64, segment_bytes=SIZE) as cluster:
+        levels = ("sequential", "causal", "eventual")
+        regions = [cluster.region(level, consistency=level) for level in levels]
+        begun, added = dict.fromkeys(levels, 0), dict.fromkeys(levels, 0)
+
+        def work():
+            for number in range(300):
+                copy = regions[number % 3].at(number // 3 % 3)
+                begun[copy.name] += 1
+                with contextlib.suppress(dsm.CorruptError):  # if replacing it takes seconds
+                    copy.add("n")
+                    added[copy.name] += 1
+                    copy[number] = bytes(3000)
+            return cluster.stats()["nodes"][1]["rebuilds"]
+
+        work()
+        with ThreadPoolExecutor(1) as other:
+            other.submit(Segment(cluster.name, 1).zero)
+            eventually(work, "the segment is replaced")
+        for region in regions:
+            (total,) = set(everywhere(region, "n"))
+            assert added[region.name] <= total <= begun[region.name]
+            assert dict(region.at(0)) == dict(region.at(1)) == dict(region.at(2))
+
+
+def test_a_strong_read_ends_when_the_last_record_of_a_log_is_damaged():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as made:
+        region = made.region("feed", consistency="causal")
+        made.links.partition([0, 1], [2])
+        region.at(0)["key"] = b"in the last record"
+        assert Segment(made.name).flip(b"in the last record")
+        brief = dsm.attach(made.name, lock_timeout=0.2)
+        with brief, pytest.raises(dsm.ReplicaBehindError):
+            brief.region("feed").at(2).get("key", consistency="strong")
+        made.links.heal()
+        assert region.at(2).get("key", consistency="strong") == b"in the last record"

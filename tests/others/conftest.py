@@ -1,0 +1,52 @@
+"""One cluster for all suites, and what is left out of them."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from fnmatch import fnmatch
+
+import ours
+import pytest
+from exclusions import EXCLUDED
+
+import dsm_native as dsm
+
+PATIENCE_S = 5  # with a test that is expected to fail
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for name in ("thread_unsafe", "no_cover"):  # joblib's own
+        config.addinivalue_line("markers", name)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cluster() -> Iterator[None]:
+    with dsm.Cluster(nodes=ours.NODES, stripes=64) as opened:
+        ours.cluster = opened
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _nothing_kept() -> Iterator[None]:
+    """A manager's process ends with the last reference to it; joblib makes cycles of them."""
+    yield
+    gc.collect()
+
+
+def _about_us(item: pytest.Item) -> bool:
+    """Whether a test of joblib is given no backend but ours, if any."""
+    given = getattr(item, "callspec", None)
+    named = [value for name, value in given.params.items() if "backend" in name] if given else []
+    return all(value == "dsm_native" for value in named)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """What is left out is run all the same: the run fails if it passes by now."""
+    config.hook.pytest_deselected(items=[item for item in items if not _about_us(item)])
+    items[:] = filter(_about_us, items)
+    for item in items:
+        for pattern, reason in EXCLUDED.items():
+            if fnmatch(item.nodeid.rpartition("/")[2], f"suite_{pattern}"):
+                item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+                item.add_marker(pytest.mark.timeout(PATIENCE_S), append=False)

@@ -1,0 +1,90 @@
+"""The cluster's objects with the constructors of `threading`, `queue` and `concurrent.futures`.
+
+Theirs have no names and ours do: each call here makes one of a fresh name, in the one cluster of
+the run.
+"""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import os
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import dsm_native as dsm
+
+ROOT = Path(__file__).resolve().parents[2]
+OPENED = f"others{os.getpid()}"  # what adapters open by name
+NODES = 5  # what the tests of executors ask for
+
+cluster: Any = None  # opened by conftest.py
+_serial = itertools.count()
+
+
+def theirs(module: str) -> Any:
+    """A module of CPython's own tests, which some distributions pack separately or leave out."""
+    why = f"not run: Python {sys.version.split()[0]} has no test.{module} (libpython3-testsuite)"
+    return pytest.importorskip(f"test.{module}", reason=why)
+
+
+def sources(package: str, *modules: str) -> Any:
+    """Modules of a package's tests, from its source distribution, which `make others` unpacks."""
+    found = sorted((ROOT / "build/others").glob(f"{package}-*/tests"))
+    if not found:
+        pytest.skip(f"not run: no sources of {package} in build/others", allow_module_level=True)
+    sys.path.insert(0, str(found[-1]))
+    hidden = sys.modules.pop("conftest", None)  # theirs is imported by name
+    sys.modules.setdefault("xprocess", SimpleNamespace(ProcessStarter=None))  # it starts servers
+    try:
+        return SimpleNamespace(**{name: importlib.import_module(name) for name in modules})
+    finally:
+        sys.path.remove(str(found[-1]))
+        sys.modules.pop("conftest", None)
+        if hidden is not None:
+            sys.modules["conftest"] = hidden
+
+
+def name() -> str:
+    return f"other{next(_serial)}"
+
+
+def lock() -> dsm.Lock:
+    return cluster.lock(name())
+
+
+def rlock() -> dsm.Lock:
+    return cluster.lock(name(), reentrant=True)
+
+
+def event() -> dsm.Event:
+    return cluster.event(name())
+
+
+def condition(lock: Any = None) -> dsm.Condition:
+    return cluster.condition(name(), lock)
+
+
+def semaphore(value: int = 1) -> dsm.Semaphore:
+    return cluster.semaphore(name(), value)
+
+
+def bounded_semaphore(value: int = 1) -> dsm.Semaphore:
+    return cluster.semaphore(name(), value, bounded=True)
+
+
+def barrier(parties: int, action: Any = None, timeout: float | None = None) -> dsm.Barrier:
+    return cluster.barrier(name(), parties, action, timeout)
+
+
+def queue(maxsize: int = 0) -> dsm.Queue:
+    return cluster.queue(name(), maxsize or None)
+
+
+def executor(max_workers: int = NODES, mp_context: Any = None, **settings: Any) -> Any:
+    """Its workers are the cluster's nodes, however many are asked for; theirs repeat no task."""
+    return cluster.executor(retries=0, **settings)

@@ -1,0 +1,73 @@
+"""What cachelib, cachetools, dogpile.cache and zict ask of a cache; some from their sources."""
+
+from __future__ import annotations
+
+import unittest
+from unittest import mock
+
+import ours
+import pytest
+
+import dsm_native as dsm
+from dsm_native.cachelib import Cache
+from dsm_native.cluster.opening import open_cache_of
+
+fixtures = pytest.importorskip("dogpile.testing.fixtures")
+zict_tests = pytest.importorskip("zict.tests.utils_test")
+pytest.importorskip("dogpile.cache").register_backend("dsm_native", "dsm_native.dogpile", "Backend")
+cachelib_tests = ours.sources("cachelib", "common", "has", "clear")
+cachetools_tests = vars(ours.sources("cachetools", "__init__"))["__init__"]
+
+
+class TestCachelib(cachelib_tests.common.CommonTests, cachelib_tests.has.HasTests,
+                   cachelib_tests.clear.ClearTests):  # fmt: skip
+    @staticmethod
+    def cache_factory(**options):
+        cache = Cache(ours.OPENED, **options)
+        cache.clear()
+        return cache
+
+
+class TestDogpileBackend(fixtures._GenericBackendTestSuite):
+    backend = "dsm_native"
+    config_args = {"arguments": {"cluster": ours.OPENED}}
+
+
+class TestDogpileMutex(fixtures._GenericMutexTestSuite):
+    backend = "dsm_native"
+    config_args = {"arguments": {"cluster": ours.OPENED}}
+
+
+class TestDogpileSerializer(fixtures._GenericSerializerTestSuite, TestDogpileBackend):
+    pass
+
+
+class CachetoolsTest(unittest.TestCase, cachetools_tests.CacheTestMixin):
+    test_iter_update = None  # it wants keys in the order of their coming, as ours are by luck only
+    test_pickle = None  # it wants another cache, where ours is another handle
+
+    def setUp(self):
+        for name in ("maxsize", "currsize"):
+            told = property(lambda cache, name=name: getattr(cache.cache_info(), name))
+            self.enterContext(mock.patch.object(dsm.Cache, name, told, create=True))
+
+    @staticmethod
+    def Cache(maxsize, **settings):  # noqa: N802
+        return ours.cluster.cache(ours.name(), maxsize=maxsize, **settings)
+
+
+class TestZict:
+    @pytest.fixture
+    def cache(self):
+        cache = open_cache_of(ours.OPENED, "zict", {})
+        cache.clear()
+        return cache
+
+    def test_mapping(self, cache):
+        zict_tests.check_mapping(cache)
+
+    def test_different_keys(self, cache):
+        zict_tests.check_different_keys_threadsafe(cache)
+
+    def test_same_key(self, cache):
+        zict_tests.check_same_key_threadsafe(cache)

@@ -1,0 +1,81 @@
+"""CPython's tests of executors and their futures, on the nodes of the cluster."""
+
+import multiprocessing
+from concurrent.futures import BrokenExecutor
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import ours
+
+FILES = ["executor", "util", "test_process_pool", "test_wait", "test_as_completed"]
+FILES += ["test_init", "test_shutdown", "test_deadlock"]
+
+suite = ours.theirs("test_concurrent_futures")  # a folder, or one file with all of them
+files = [suite]
+if hasattr(suite, "__path__"):
+    files = [import_module(f"{suite.__name__}.{name}") for name in FILES]
+theirs = SimpleNamespace(**{name: value for file in files for name, value in vars(file).items()})
+
+SETUP = f"""
+import sys
+sys.path.append({str(Path(__file__).parent)!r})
+import ours
+ours.cluster = ours.dsm.Cluster(nodes=2)
+"""
+
+
+def run_script(option, script):
+    """Their scripts import the executor from the standard library."""
+    return script_helper(option, SETUP + script.replace("from concurrent.futures", "from ours"))
+
+
+for file in files:
+    if hasattr(file, "assert_python_ok"):
+        script_helper, file.assert_python_ok = file.assert_python_ok, run_script
+    if hasattr(file, "BrokenProcessPool"):
+        file.BrokenProcessPool = BrokenExecutor
+
+
+class OnNodes(theirs.ExecutorMixin, theirs.BaseTestCase):
+    ctx = ""
+    executor_type = staticmethod(ours.executor)
+
+    def get_context(self):
+        """What is shared with tasks is the cluster's as well."""
+        context = multiprocessing.get_context("spawn")
+        context.Queue, context.Semaphore = ours.queue, ours.semaphore
+        return context
+
+
+class ExecutorTest(theirs.ProcessPoolExecutorTest, OnNodes):
+    pass
+
+
+class WaitTest(theirs.WaitTests, OnNodes):
+    pass
+
+
+class AsCompletedTest(theirs.AsCompletedTests, OnNodes):
+    pass
+
+
+class ShutdownTest(theirs.ExecutorShutdownTest, OnNodes):
+    pass
+
+
+class DeadlockTest(theirs.ExecutorDeadlockTest, OnNodes):
+    pass
+
+
+class InitializerTest(theirs.InitializerMixin, OnNodes):
+    pass
+
+
+class FailingInitializerTest(theirs.FailingInitializerMixin, OnNodes):
+    @contextmanager
+    def _assert_logged(self, message):
+        """What went wrong is in the error that is raised here, not in a log there."""
+        yield
+        assert message in str(self.executor._broken)

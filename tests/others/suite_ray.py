@@ -1,0 +1,62 @@
+"""The tests of HostsExecutor over Ray with two nodes, which each take the part of a host.
+
+They are here, and not in tests/scale, since Ray takes 364 MiB and a quarter of a minute to start.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from dask_hosts import end
+from processes import fresh_name, node_pids
+
+TESTS = Path(__file__).parent.parent
+sys.path.append(str(TESTS / "scale"))
+pytest.register_assert_rewrite("test_hosts")
+ray = pytest.importorskip("ray", reason="not run: ray is not installed, or not for this Python")
+
+from test_hosts import *  # noqa: E402, F403
+
+
+class Hosts:
+    """As that of dask_hosts.py."""
+
+    client = ray
+
+    def __init__(self, cluster: Any) -> None:
+        self._cluster, self.names = cluster, [fresh_name(), fresh_name()]
+        self._nodes = {name: self._start(name) for name in self.names}
+
+    def _start(self, name: str) -> Any:
+        path = os.pathsep.join(entry for entry in sys.path if entry)
+        variables = {"DSM_HOST": name, "PYTHONPATH": path}
+        return self._cluster.add_node(num_cpus=2, node_name=name, env_vars=variables)
+
+    def kill(self, name: str) -> None:
+        raylet = self._nodes[name].all_processes["raylet"][0].process
+        workers = psutil.Process(raylet.pid).children(recursive=True)
+        for pid in [raylet.pid, *(worker.pid for worker in workers), *node_pids(name)]:
+            if psutil.pid_exists(pid):
+                os.kill(pid, signal.SIGKILL)
+        self._nodes[name] = self._start(name)  # as Dask does by itself
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[Hosts]:
+    from ray.cluster_utils import Cluster
+
+    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
+    started = Hosts(cluster)
+    ray.init(address=cluster.address, log_to_driver=False)
+    yield started
+    ray.shutdown()
+    cluster.shutdown()
+    for name in started.names:
+        end(name)

@@ -1,0 +1,271 @@
+"""Calls on the nodes of two hosts: as an executor of one cluster, whatever is killed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from concurrent import futures
+
+import pytest
+from etcd_members import etcd
+from processes import eventually
+
+import dsm_native as dsm
+from dsm_native.scale import HostsExecutor
+
+
+@pytest.fixture
+def pool(hosts):
+    with HostsExecutor(hosts.client, linger=0, nodes=2) as opened:
+        yield opened
+
+
+def host(_=None):
+    return dsm.current().name
+
+
+def test_an_executor_like_others(pool):
+    assert pool.submit(divmod, 7, 2).result() == (3, 1)
+    assert pool.submit(sorted, [1, 3, 2], reverse=True).result() == [3, 2, 1]
+    assert list(pool.map(pow, range(5), [2] * 5)) == [0, 1, 4, 9, 16]
+    assert list(pool.map(lambda number: -number, range(3000))) == [-n for n in range(3000)]
+    assert list(pool.map(abs, (n for n in range(50)), chunksize=7, buffersize=2)) == list(range(50))
+    done = []
+    assert list(pool.map(abs, range(100), progress=done.append)) == list(range(100))
+    assert sum(done) == 100
+    with pytest.raises(futures.TimeoutError):
+        list(pool.map(time.sleep, [0.5], timeout=0.01))
+    with pytest.raises(dsm.UsageError):
+        HostsExecutor(object())
+
+
+class Idle:
+    """An engine that does what the test does with the one chunk that it gives."""
+
+    def __init__(self):
+        self.chunk = futures.Future()
+
+    def submit(self, host, retries, run, *arguments):
+        return self.chunk
+
+    def withdraw(self, chunk):
+        return chunk is self.chunk
+
+    def is_loss(self, error):
+        return False
+
+
+@pytest.fixture
+def idle(monkeypatch):
+    engine = Idle()
+    monkeypatch.setattr("dsm_native.scale.executor.engine_of", lambda _: engine)
+    return engine
+
+
+def test_who_has_shut_down_has_all_results(idle):
+    """Though engines tell of an end after their futures are done."""
+    over = threading.Event()
+    idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
+    with HostsExecutor(None) as pool:
+        future = pool.submit(abs, 1)
+        threading.Thread(target=idle.chunk.set_result, args=(b"",)).start()
+    over.set()
+    with pytest.raises(EOFError):  # as unpickling b"" has it
+        future.result(20)
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        pool.submit(abs, 1)
+
+
+def test_what_has_not_begun_can_be_cancelled(idle):
+    pool = HostsExecutor(None)
+    future = pool.submit(abs, 1)
+    pool.shutdown(cancel_futures=True)
+    assert future.cancelled()
+
+
+def test_errors_come_with_their_trace(pool):
+    class WrongError(Exception):
+        pass
+
+    def fail(number):
+        if number == 3:
+            raise WrongError(number)
+        return number
+
+    with pytest.raises(WrongError) as caught:
+        pool.submit(fail, 3).result()
+    assert "in fail" in str(caught.value.__cause__)
+    results = pool.map(fail, range(5))
+    assert [next(results) for _ in range(3)] == [0, 1, 2]
+    with pytest.raises(WrongError):
+        next(results)
+    with pytest.raises((TypeError, AttributeError)):
+        pool.submit(abs, threading.Lock())
+
+
+def test_calls_find_their_hosts(pool, hosts):
+    assert set(pool.map(host, range(60), chunksize=1)) == set(hosts.names)
+    for name, at in zip(sorted(hosts.names), pool.hosts, strict=True):
+        assert pool.at(host=at).submit(host).result() == name
+    assert len({pool.at(near="matrix").submit(host).result() for _ in range(5)}) == 1
+    assert len({pool.at(near=key).submit(host).result() for key in range(20)}) == 2
+    with pytest.raises(dsm.UsageError):
+        pool.at(host="nowhere")
+
+
+def test_initializers_and_time_outs(pool):
+    def prepare(word):
+        os.environ["PREPARED"] = word
+
+    with pool.executor(initializer=prepare, initargs=("yes",), task_timeout=1) as prepared:
+        assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
+        with pytest.raises(dsm.WorkerLostError):
+            prepared.submit(time.sleep, 60).result()
+        assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
+
+
+def test_calls_and_results_carry_what_was_seen_in_etcd(pool):
+    with etcd(1) as members, dsm.open(f"{members.address}/seen", host="unused") as shop:
+
+        def change(url):
+            with dsm.open(url) as there:
+                before = there.session().token()
+                there["key"] = 2
+                return before, there.session().token()
+
+        shop["key"] = 1
+        before = shop.session().token()
+        assert pool.submit(change, shop.url).result() == (before, shop.session().token())
+
+
+def test_a_call_that_exits_takes_no_other_along(pool):
+    results = pool.map(lambda code: code and sys.exit(code), [0, 3], chunksize=2, timeout=60)
+    assert next(results) == 0
+    with pytest.raises(SystemExit):
+        next(results)
+
+
+def test_an_initializer_that_failed_breaks_no_later_executor(pool, tmp_path):
+    def call():
+        with pool.executor(initializer=os.stat, initargs=(tmp_path / "model",)) as prepared:
+            return prepared.at(host=pool.hosts[0]).submit(abs, -1).result()
+
+    with pytest.raises(dsm.InitializerError):
+        call()
+    (tmp_path / "model").touch()
+    assert call() == 1
+
+
+def test_what_runs_is_not_said_to_be_cancelled(pool, tmp_path):
+    def work():
+        (tmp_path / "begun").touch()
+        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+
+    future = pool.submit(work)
+    eventually((tmp_path / "begun").exists, "it has begun", patience_s=60)
+    cancelled = future.cancel()
+    pool.shutdown(wait=False, cancel_futures=True)
+    (tmp_path / "go on").touch()
+    assert not cancelled
+    assert future.result() is None
+
+
+def test_what_is_said_to_be_cancelled_never_runs(pool, tmp_path):
+    def work(number):
+        (tmp_path / str(number)).touch()
+        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+
+    sent = [pool.submit(work, number) for number in range(pool.node_count + 2)]
+    cancelled = [future.cancel() for future in sent]
+    (tmp_path / "go on").touch()
+    pool.shutdown()
+    assert cancelled == [not (tmp_path / str(number)).exists() for number in range(len(sent))]
+
+
+def test_the_items_of_a_generator_travel_together(pool):
+    chunks = []
+    assert sum(pool.map(abs, (1 for _ in range(200)), progress=chunks.append)) == 200
+    assert len(chunks) < 50
+
+
+def test_a_call_that_kills_its_node(pool, tmp_path):
+    def work(number):
+        if number == 5 and not (tmp_path / "killed").exists():
+            (tmp_path / "killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return number
+
+    assert list(pool.map(work, range(10))) == list(range(10))
+    with pool.executor(retries=0) as once, pytest.raises(dsm.WorkerLostError):
+        once.submit(os.kill, 0, signal.SIGKILL).result()  # its own group of processes
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_host_is_killed(pool, hosts, tmp_path, retries):
+    """What ran there begins again on the other one, unless it must not."""
+
+    def work(number):
+        with open(tmp_path / "begun", "a") as file:
+            print(dsm.current().name, file=file)
+        deadline = time.monotonic() + 30
+        while not (tmp_path / "go on").exists() and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return number
+
+    def begun():
+        file = tmp_path / "begun"
+        return file.read_text().splitlines() if file.exists() else []
+
+    with pool.executor(retries=retries) as again:
+        sent = [again.submit(work, number) for number in range(2)]
+        eventually(lambda: len(begun()) == 2, "both have begun", patience_s=60)
+        victim = begun()[0]
+        lost = begun().count(victim)
+        hosts.kill(victim)
+        (tmp_path / "go on").touch()
+        came = [future.exception() or future.result() for future in sent]
+    if retries:
+        assert came == [0, 1]
+        assert len(begun()) == 2 + lost
+    else:
+        assert [type(each) for each in came].count(dsm.WorkerLostError) == lost
+        assert len(begun()) == 2
+
+
+def test_joblib(pool):
+    joblib = pytest.importorskip("joblib")
+    pytest.importorskip("dsm_native.joblib_backend")
+    with joblib.parallel_config("dsm_native", cluster=pool):
+        found = joblib.Parallel(n_jobs=-1)(joblib.delayed(pow)(n, 2) for n in range(40))
+    assert found == [n * n for n in range(40)]
+
+
+def test_hosts_share_regions_in_etcd(pool):
+    with etcd(1) as members, dsm.open(f"{members.address}/shop", host="unused") as shop:
+        visits = shop.region("visits", consistency="causal")
+
+        def visit(number):
+            visits[number] = dsm.current().name
+            return visits.add("count")
+
+        assert max(pool.map(visit, range(40), chunksize=4)) == 40
+        assert shop.region("visits")["count"] == 40
+        assert len(shop.region("visits")) == 41
+
+
+def test_a_large_function_outlives_the_host_that_had_it(pool, hosts, tmp_path):
+    table = bytes(100_000)
+
+    def work(at):
+        (tmp_path / dsm.current().name).touch()
+        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+        return table[at]
+
+    results = pool.map(work, [0])
+    eventually(lambda: os.listdir(tmp_path), "it has begun", patience_s=60)
+    hosts.kill(*os.listdir(tmp_path))
+    (tmp_path / "go on").touch()
+    assert list(results) == [0]

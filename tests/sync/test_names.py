@@ -1,0 +1,114 @@
+"""Names of locks, queues and their like: how many there can be, and when they come back."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from children import Child, forever
+from processes import eventually, run
+
+import dsm_native as dsm
+
+
+def test_names_that_nobody_has_open_come_back(shared):
+    indices, count = set(), 3000
+    for number in range(count):
+        answer = shared.queue(f"answer {number}", 1)
+        answer.put(number)
+        assert answer.get() == number
+        with shared.lock(f"lock {number}"), shared.condition(f"condition {number}"):
+            indices.add(answer.index)
+    assert len(indices) < 20
+
+
+def test_more_names_at_once_than_there_used_to_be(shared):
+    locks = [shared.lock(f"user {number}") for number in range(5000)]
+    assert len({lock.index for lock in locks}) == len(locks)
+    assert shared.lock("user 4321").index == locks[4321].index
+
+
+def test_what_holds_something_is_found_again(shared):
+    shared.event("ready").set()
+    shared.queue("jobs", 5).put("job")
+    shared.semaphore("three", 3)
+    shared.counter("hits").add(7)
+    shared.atomic("numbers", shape=4).fetch_add(2, 1)
+    held = shared.lock("held")
+    held.acquire()
+    again = [shared.event(f"other {number}") for number in range(100)]
+    again += [shared.queue(f"other {number}") for number in range(100)]
+    assert shared.event("ready").is_set()
+    assert (shared.queue("jobs").maxsize, shared.queue("jobs").get()) == (5, "job")
+    assert shared.semaphore("three").value == 3
+    assert shared.counter("hits").get() == 7
+    assert shared.atomic("numbers", shape=4).load(1) == 2
+
+
+def test_a_name_without_a_user_takes_new_settings(shared):
+    bounded = shared.queue("answer", 1)
+    with pytest.raises(dsm.UsageError, match="maxsize=1"):
+        shared.queue("answer", 2)
+    del bounded
+    assert shared.queue("answer", 2).maxsize == 2
+
+
+def test_a_name_stays_while_another_process_has_it_and_comes_back_when_that_is_killed(shared):
+    def hold(say):
+        lock = shared.lock("of a child")
+        say(lock.index)
+        forever(say)
+
+    def is_free():
+        with contextlib.suppress(dsm.UsageError):
+            return shared.lock("of a child", reentrant=True).reentrant
+
+    with Child(hold) as child:
+        index = child.hears()
+        others = [shared.lock(f"beside {number}") for number in range(200)]
+        assert index not in {lock.index for lock in others}
+        assert not is_free()
+        child.kill()
+        child.ends()
+    eventually(is_free, "the name of the dead is free")
+
+
+FORKS = """
+import os, sys
+import dsm_native as dsm
+cluster = dsm.attach(sys.argv[1])
+queue = cluster.queue("inherited")
+reader, writer = os.pipe()
+child = os.fork()
+if child == 0:
+    os.read(reader, 1)
+    queue.put("from the child")
+    os._exit(0)
+index = queue.index
+del queue
+others = [cluster.queue(f"after the fork {number}") for number in range(200)]
+os.write(writer, b"x")
+os.waitpid(child, 0)
+print(index in {other.index for other in others}, cluster.queue("inherited").get(timeout=20))
+"""
+
+
+def test_what_a_forked_child_inherits_keeps_its_name(shared):
+    result = run(FORKS, shared.name)
+    assert (result.stdout, result.stderr) == ("False from the child\n", "")
+
+
+@pytest.mark.parametrize("acknowledge", [False, True])
+def test_a_name_that_is_given_back_leads_to_a_new_object(shared, acknowledge):
+    name = f"given back {acknowledge}"
+    old = shared.queue(name, acknowledge=acknowledge)
+    before = len(old._items())
+    old.put("small")
+    old.put(bytes(1000))
+    old.delete()
+    new = shared.queue(name, 3)
+    assert (new.qsize(), new.maxsize, old.qsize(), len(old._items())) == (0, 3, 0, before)
+    old.put("still a queue")
+    assert old.get() == "still a queue"
+    old.delete()
+    assert shared.queue(name).index == new.index

@@ -1,0 +1,354 @@
+"""Synchronisation objects whose users are really killed, at random and in the middle of a wait."""
+
+from __future__ import annotations
+
+import os
+import random
+import select
+import threading
+import time
+
+import pytest
+from children import Child, forever
+from processes import eventually
+
+import dsm_native as dsm
+
+SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "1.5"))
+SEED = int(os.environ.get("DSM_KILL_SEED", "0")) or random.randrange(1, 1 << 30)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _seed():
+    print(f"DSM_KILL_SEED={SEED}")
+
+
+def granted_after_kill(lock) -> float:
+    """Seconds from the death of a holder until a waiting thread has the lock."""
+
+    def hold(say):
+        lock.acquire()
+        say("held")
+        forever(say)
+
+    granted = []
+
+    def wait():
+        lock.acquire()
+        granted.append(time.perf_counter())
+        assert lock.previous_owner_died
+        granted.append(lock.previous_owner_pid)
+        lock.release()
+
+    with Child(hold) as child:
+        assert child.hears() == "held"
+        waiting = threading.Thread(target=wait)
+        waiting.start()
+        time.sleep(0.02)
+        watch = os.pidfd_open(child.pid)
+        child.kill()
+        select.select([watch], [], [])
+        died = time.perf_counter()
+        waiting.join(20)
+        os.close(watch)
+        assert granted[1] == child.pid
+        child.ends()
+    return granted[0] - died
+
+
+def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
+    lock = shared.lock("at once")
+    took = sorted(granted_after_kill(lock) for _ in range(15))
+    print(f"median {took[7] * 1e3:.3f} ms, worst {took[-1] * 1e3:.3f} ms")
+    # Who is not woken looks again after 50 ms. Other programs share the processors, and may have
+    # both for some milliseconds: the lower quartile tells of us.
+    assert took[3] < 0.004
+    assert lock.acquire(timeout=5)
+    assert not lock.previous_owner_died
+    assert lock.previous_owner_pid is None
+    lock.release()
+
+
+def test_without_any_service_thread_a_waiter_finds_out(name):
+    """All nodes and the owner are gone: waiters look for themselves."""
+
+    def own(say):
+        with dsm.Cluster(nodes=1, name=name, stripes=64, detach=True) as cluster:
+            say(cluster.nodes[0].pid)
+            forever(say)
+
+    with Child(own) as owner:
+        node = owner.hears()
+        other = dsm.attach(name)
+        lock = other.lock("l")
+
+        def hold(say):
+            mine = dsm.attach(name)
+            mine.lock("l").acquire()
+            mine.semaphore("s", 1).acquire()
+            say("held")
+            forever(say)
+
+        with Child(hold) as child:
+            assert child.hears() == "held"
+            owner.kill()
+            owner.ends()
+            os.kill(node, 9)
+            eventually(
+                lambda: (
+                    not any(
+                        entry["alive"]
+                        for entry in other._handle.participants()
+                        if entry["kind"] != "client"
+                    )
+                ),
+                "owner and node are dead",
+            )
+            child.kill()
+            child.ends()
+            assert lock.acquire(timeout=5)
+            assert lock.previous_owner_died
+            assert other.semaphore("s", 1).acquire(timeout=5)
+        lock.release()
+        other._handle.stop()
+        other._handle.unlink()
+        other.close()
+
+
+def test_permits_return(shared):
+    permits = shared.semaphore("permits", 3)
+
+    def hold(say):
+        permits.acquire()
+        permits.acquire()
+        say(permits.value)
+        forever(say)
+
+    for _ in range(5):
+        with Child(hold) as child:
+            assert child.hears() == 1
+            child.kill()
+            assert all(permits.acquire(timeout=5) for _ in range(3))
+            permits.release(3)
+            child.ends()
+    assert permits.value == 3
+
+
+def test_a_notification_is_not_lost_with_who_got_it(shared):
+    condition = shared.condition("passed on")
+
+    def wait(say):
+        with condition:
+            say("waits")
+            condition.wait(20)
+            say("notified")
+        forever(say)
+
+    with Child(wait) as first:
+        assert first.hears() == "waits"
+        eventually(lambda: not condition.lock.locked(), "the first is in the list")
+        with Child(wait) as second:
+            assert second.hears() == "waits"
+            eventually(lambda: not condition.lock.locked(), "the second is behind it")
+            with condition:
+                condition.notify()
+                # It has been notified, and cannot go on before we let the lock go.
+                first.kill()
+                first.ends()
+            assert second.hears() == "notified"
+
+
+def test_what_was_taken_and_not_acknowledged_is_delivered_again(shared):
+    queue = shared.queue("again", 10, acknowledge=True)
+    large = list(range(1000))
+    for item in ("small", large, "third"):
+        queue.put(item)
+
+    def take(say):
+        say([queue.get(), queue.take().item])
+        forever(say)
+
+    for _ in range(3):
+        with Child(take) as child:
+            assert child.hears() == ["small", large]
+            child.kill()
+            child.ends()
+            eventually(lambda: queue.qsize() == 3, "both are back")
+    first, second, third = (queue.take(timeout=5) for _ in range(3))
+    assert [first.item, second.item, third.item] == ["small", large, "third"]
+    assert (first.times, third.times) == (4, 1)
+    second.give_back()
+    assert queue.take().item == large
+    first.ack()
+    with pytest.raises(dsm.UsageError):
+        first.ack()
+    third.ack()
+    assert queue.unfinished_tasks == 1
+
+
+@pytest.mark.parametrize("acknowledge", [False, True])
+def test_what_a_killed_producer_left_is_removed(shared, acknowledge):
+    name = f"orphans {acknowledge}"
+    queue = shared.queue(name, 4, acknowledge)
+    region = queue._items()
+
+    class Half(type(queue)):
+        def put_reference(self, key, block, timeout):
+            os.kill(os.getpid(), 9)
+
+    def left():
+        return [key for key in region if key.startswith(f"{queue.index}.")]
+
+    half = Half(queue.handle, name, 4, acknowledge)
+    with Child(lambda say: half.put(bytes(1000))) as child:
+        assert child.ends() == 9
+    assert len(left()) == 1
+    queue.put("waits")
+    eventually(lambda: child.pid not in pids(shared), "its end is noticed")
+    shared.queue(name, 4, acknowledge)
+    assert len(left()) == 1, "nothing is removed while there are items"
+    queue.get()
+    queue.task_done()
+    shared.queue(name, 4, acknowledge)
+    assert not left()
+
+
+def pids(cluster):
+    return [entry["pid"] for entry in cluster.stats()["participants"] if entry["alive"]]
+
+
+class Chaos:
+    """Clients that are killed at random instants and replaced, while the test looks on."""
+
+    def __init__(self, work, clients: int) -> None:
+        self.draw = random.Random(SEED)
+        self.serial = 0
+        self.work = work
+        self.kills = 0
+        self.clients = [self.start() for _ in range(clients)]
+
+    def start(self) -> Child:
+        self.serial += 1
+        return Child(lambda say, serial=self.serial: self.work(serial))
+
+    def run(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            time.sleep(self.draw.uniform(0.001, 0.03))
+            which = self.draw.randrange(len(self.clients))
+            self.clients[which].kill()
+            assert self.clients[which].ends() == 9
+            self.kills += 1
+            self.clients[which] = self.start()
+
+    def stop(self) -> None:
+        for child in self.clients:
+            child.kill()
+            child.ends()
+
+
+def test_a_lock_under_random_kills(shared):
+    """Two numbers that are equal whenever nobody is inside; a death inside is always told."""
+    lock = shared.lock("raced")
+    numbers = shared.atomic("raced", "int64", 2)
+
+    def work(serial):
+        while True:
+            with lock:
+                if numbers.load(0) != numbers.load(1):
+                    if not lock.previous_owner_died:
+                        numbers.store(-1, 0)
+                        os._exit(1)
+                    numbers.store(numbers.load(0), 1)
+                numbers.fetch_add(1, 0)
+                numbers.fetch_add(1, 1)
+
+    chaos = Chaos(work, 3)
+    chaos.run(SECONDS)
+    chaos.stop()
+    assert lock.acquire(timeout=5)
+    assert numbers.load(0) > chaos.kills
+    assert numbers.load(0) - numbers.load(1) in (0, 1)
+    assert numbers.load(0) == numbers.load(1) or lock.previous_owner_died
+
+
+def test_a_semaphore_under_random_kills(shared):
+    permits, inside = shared.semaphore("raced", 2), shared.counter("raced permits")
+
+    def work(serial):
+        while True:
+            with permits:
+                inside.add()
+
+    chaos = Chaos(work, 4)
+    chaos.run(SECONDS / 2)
+    chaos.stop()
+    eventually(lambda: permits.value == 2, "all permits are back")
+    assert inside.get() > 0
+
+
+def test_an_acknowledged_queue_loses_nothing_under_random_kills(shared):
+    """Producers and consumers are killed: every put that returned is dealt with at least once."""
+    queue = shared.queue("raced", 16, acknowledge=True)
+    region = shared.region("raced queue")
+
+    def produce(serial):
+        for number in range(1 << 30):
+            key = (serial, number)
+            region.put(("begun", serial), number)
+            queue.put((*key, b"x" * (400 if number % 16 == 0 else 8)))
+            region.put(("put", serial), number + 1)
+
+    def consume(serial):
+        while True:
+            with queue.take() as (producer, number, filling):
+                assert filling == b"x" * len(filling)
+                region.add(("done", producer, number))
+
+    producers, consumers = Chaos(produce, 2), Chaos(consume, 2)
+    consumers.draw.seed(SEED + 1)
+    for _ in range(max(1, int(SECONDS * 5))):
+        producers.run(0.05)
+        consumers.run(0.05)
+    producers.stop()
+    assert queue.join(20), "the consumers deal with what is left"
+    consumers.stop()
+    assert queue.join(5)
+    for serial in range(1, producers.serial + 1):
+        put = region.get(("put", serial), 0)
+        begun = region.get(("begun", serial), -1) + 1
+        done = {number for number in range(begun) if region.get(("done", serial, number))}
+        assert set(range(put)) <= done, f"producer {serial} lost {set(range(put)) - done}"
+    print(f"{producers.kills} producers and {consumers.kills} consumers killed")
+
+
+def test_a_plain_queue_under_random_kills(shared):
+    """Each item is dealt with at most once, and each kill of a consumer loses one at most."""
+    queue, region = shared.queue("plain", 16), shared.region("plain queue")
+    total = 0
+
+    def consume(serial):
+        while True:
+            number = queue.get()
+            region.add(number if type(number) is int else number[0])
+
+    consumers = Chaos(consume, 2)
+
+    def produce():
+        nonlocal total
+        end = time.monotonic() + SECONDS
+        while time.monotonic() < end:
+            queue.put(total if total % 16 else [total, bytes(300)])
+            total += 1
+
+    producer = threading.Thread(target=produce)
+    producer.start()
+    consumers.run(SECONDS)
+    producer.join(20)
+    eventually(queue.empty, "the consumers take what is left")
+    time.sleep(0.05)
+    consumers.stop()
+    counts = region.get_many(range(total), default=0)
+    assert set(counts) <= {0, 1}
+    assert counts.count(0) <= consumers.kills
+    print(f"{total} items, {consumers.kills} kills, {counts.count(0)} lost")

@@ -1,0 +1,202 @@
+"""Tasks that nobody waits for any more end at once, and those of others go on."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+
+import pytest
+from processes import eventually, run
+
+import dsm_native as dsm
+
+LONG_S = 60
+QUICK_S = 20  # a kill and a new process, on a busy machine
+
+INTERRUPTED = """
+import dsm_native as dsm, os, signal, sys, threading, time
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+where = sys.argv[1]
+
+def work(number):
+    open(f"{where}/{number}-began", "w").close()
+    try:
+        time.sleep(60)
+    except KeyboardInterrupt:
+        open(f"{where}/{number}-ended", "w").close()
+        raise
+
+def interrupt():
+    while not os.listdir(where):
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGINT)
+
+def in_a_block(cluster):
+    with cluster.executor() as pool:
+        asked = [pool.submit(work, number) for number in range(6)]
+        asked[0].result()
+
+with dsm.Cluster(nodes=1) as cluster:
+    pool = cluster.executor()
+    for ask in [
+        lambda: cluster.map(work, range(4)),
+        lambda: cluster.submit(work, 1).result(),
+        lambda: list(pool.map(work, range(4))),
+        lambda: list(pool.map(work, range(4), chunksize=2)),
+        lambda: list(pool.map(work, range(4), buffersize=2)),
+        lambda: in_a_block(cluster),
+    ]:
+        threading.Thread(target=interrupt).start()
+        try:
+            ask()
+        except KeyboardInterrupt:
+            pass
+        start = time.monotonic()
+        assert cluster.map(abs, [-1]) == [1]
+        assert time.monotonic() - start < 20
+        began, ended = ({name for name in os.listdir(where) if name.endswith(how)}
+                        for how in ("began", "ended"))
+        print(len(began) == len(ended) < 4, end=" ")
+        for name in os.listdir(where):
+            os.unlink(f"{where}/{name}")
+"""
+
+
+def test_ctrl_c_ends_the_tasks_of_the_call_and_the_next_one_begins(tmp_path):
+    result = run(INTERRUPTED, str(tmp_path))
+    assert (result.stderr, result.returncode) == ("", 0)
+    assert result.stdout == "True " * 6  # what began was interrupted, and most never began
+
+
+def first_quick_then_long(number):
+    time.sleep(LONG_S if number else 0)
+
+
+def fail_or_work(number):
+    if number == 0:
+        raise LookupError("the first")
+    time.sleep(LONG_S)
+
+
+def test_an_iterator_that_ends_early_ends_its_tasks(shared):
+    pool = shared.executor()
+
+    def closed():
+        results = pool.map(first_quick_then_long, range(6))
+        next(results)
+        results.close()
+
+    def dropped():
+        next(pool.map(first_quick_then_long, range(6)))
+
+    def timed_out():
+        with pytest.raises(TimeoutError):
+            list(pool.map(first_quick_then_long, range(6), timeout=0.2))
+
+    def failed():
+        with pytest.raises(LookupError):
+            list(pool.map(fail_or_work, range(6)))
+
+    def map_failed():
+        with pytest.raises(LookupError):
+            shared.map(fail_or_work, range(6))
+
+    for end in (closed, dropped, timed_out, failed, map_failed):
+        start = time.monotonic()
+        end()
+        assert shared.map(abs, range(-8, 0)) == list(range(8, 0, -1))
+        assert time.monotonic() - start < QUICK_S, end.__name__
+    pool.shutdown()
+
+
+def ignore_interrupts(flag):
+    end = time.monotonic() + LONG_S
+    if flag:
+        open(flag, "w").close()
+    while flag and time.monotonic() < end:
+        with contextlib.suppress(KeyboardInterrupt):
+            time.sleep(LONG_S)
+    return os.getpid()
+
+
+def test_a_task_that_does_not_listen_ends_with_its_process_and_costs_others_no_try(name, tmp_path):
+    flag = tmp_path / "began"
+    made = dsm.Cluster(nodes=1, name=name, stripes=64)
+    with made as cluster, cluster.executor(retries=0) as pool:
+        results = pool.map(ignore_interrupts, ["", str(flag)])
+        before = next(results)
+        eventually(flag.exists, "it runs")
+        others = [pool.submit(os.getpid) for _ in range(3)]  # queued behind it
+        results.close()
+        assert before not in {future.result(QUICK_S) for future in others}
+
+
+def test_a_time_out_of_a_wait_leaves_the_task_running(shared):
+    with shared.executor() as pool:
+        future = pool.submit(time.sleep, 0.5)
+        with pytest.raises(TimeoutError):
+            future.result(0.01)
+        assert future.result(QUICK_S) is None
+
+
+GOES = """
+import dsm_native as dsm, os, signal, sys, time
+
+cluster = dsm.attach(sys.argv[1])
+asked = [cluster.submit(time.sleep, 60) for _ in range(12)]
+while not any(future.running() for future in asked):
+    time.sleep(0.01)
+if sys.argv[2] == "killed":
+    os.kill(os.getpid(), signal.SIGKILL)
+cluster.close()
+"""
+
+
+@pytest.mark.parametrize("how", ["killed", "closed"])
+def test_tasks_of_a_process_that_has_gone_end(shared, how):
+    run(GOES, shared.name, how)
+    start = time.monotonic()
+    assert shared.map(abs, range(-8, 0)) == list(range(8, 0, -1))
+    assert time.monotonic() - start < QUICK_S
+
+
+def fails_at(number):
+    if number == 5:
+        raise LookupError("five")
+    return number
+
+
+def test_ending_a_large_map_early_ends_nothing_else(shared):
+    """Its tasks are answered while they are being taken back."""
+    for _ in range(5):
+        with shared.executor() as pool, pytest.raises(LookupError, match="five"):
+            for _result in pool.map(fails_at, range(20_000)):
+                pass
+        assert shared.map(abs, range(-9, 0)) == list(range(9, 0, -1))
+
+
+def test_an_interrupt_ends_tasks_that_wait_for_their_node(shared):
+    began = time.monotonic()
+    with contextlib.suppress(KeyboardInterrupt), shared.executor() as pool:
+        asked = [pool.at(node=1).submit(time.sleep, 0.5) for _ in range(400)]
+        asked[0].result()
+        raise KeyboardInterrupt
+    assert time.monotonic() - began < LONG_S
+    assert shared.submit(abs, -1, node=1).result(QUICK_S) == 1
+
+
+def test_a_map_is_done_when_nobody_keeps_its_executor(tmp_path):
+    source = """
+import dsm_native as dsm, pathlib, sys, time
+def save(place):
+    time.sleep(0.01)
+    place.touch()
+def main(cluster):
+    cluster.executor().map(save, [pathlib.Path(sys.argv[1], str(n)) for n in range(200)])
+cluster = dsm.Cluster(nodes=2, stripes=64)
+main(cluster)
+"""
+    assert run(source, str(tmp_path)).stderr == ""
+    assert len(os.listdir(tmp_path)) == 200

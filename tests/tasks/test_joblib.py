@@ -1,0 +1,127 @@
+"""joblib on a cluster's nodes: order, errors, large arrays, killed workers, nested calls."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import signal
+
+import joblib
+import numpy as np
+import pytest
+from joblib import Parallel, delayed
+from processes import eventually
+from threadpoolctl import threadpool_info
+
+import dsm_native as dsm
+import dsm_native.joblib_backend
+from dsm_native.nodes.preparation import THREADS
+
+marks = []
+
+
+def mark(value):
+    marks.append(value)
+
+
+def marked():
+    return marks[-1]
+
+
+@pytest.fixture
+def configured(shared):
+    with joblib.parallel_config("dsm_native", cluster=shared):
+        yield shared
+
+
+def test_results_in_order_on_all_nodes(configured):
+    assert Parallel()(delayed(pow)(n, 2) for n in range(500)) == [n * n for n in range(500)]
+    pids = set(Parallel(n_jobs=2)(delayed(os.getpid)() for _ in range(200)))
+    assert pids <= {node.pid for node in configured.nodes}
+    assert os.getpid() not in pids
+    factor = 3
+    tripled = Parallel()(delayed(lambda x: x * factor)(n) for n in range(9))
+    assert tripled == [3 * n for n in range(9)]
+
+
+def test_generators_and_errors(configured):
+    results = Parallel(return_as="generator")(delayed(abs)(-n) for n in range(50))
+    assert list(results) == list(range(50))
+    with pytest.raises(ZeroDivisionError):
+        Parallel()(delayed(divmod)(1, n - 5) for n in range(10))
+    assert Parallel()(delayed(abs)(-n) for n in range(5)) == list(range(5))
+
+
+def test_large_arrays_are_seen_in_place(configured):
+    array = np.arange(100_000.0)
+    assert Parallel()(delayed(np.sum)(array) for _ in range(20)) == [array.sum()] * 20
+    eventually(lambda: not list(configured._scheduler.payloads.region), "no payload is left")
+
+
+def test_a_killed_worker_costs_nothing(configured):
+    def once(n):
+        if n == 7 and dsm.current().region("joblib").add("kills") == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return n
+
+    assert Parallel()(delayed(once)(n) for n in range(60)) == list(range(60))
+    assert configured.region("joblib")["kills"] == 2
+
+
+def test_nested_calls(configured):
+    def outer(n):
+        return sum(Parallel(n_jobs=2)(delayed(abs)(-m) for m in range(n)))
+
+    assert Parallel()(delayed(outer)(n) for n in range(6)) == [0, 0, 1, 3, 6, 10]
+
+
+def test_a_task_means_the_cluster_of_its_node(shared):
+    def outer(n):
+        importlib.import_module("dsm_native.joblib_backend")  # offers the backend there
+        return Parallel(backend="dsm_native")(delayed(abs)(-m) for m in range(n))
+
+    assert shared.map(outer, [1, 3]) == [[0], [0, 1, 2]]
+
+
+def test_the_cluster_is_found_or_must_be_named(shared):
+    with joblib.parallel_config("dsm_native"):
+        assert Parallel()(delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
+    with dsm.Cluster(nodes=1, stripes=64), pytest.raises(dsm.UsageError, match="say which"):
+        Parallel(backend="dsm_native")(delayed(abs)(-n) for n in range(3))
+
+
+def test_so_many_jobs_as_were_asked_for(configured):
+    inside, pair = configured.region("joblib"), configured.barrier("pair", 2, timeout=60)
+
+    def work():
+        now = inside.add("inside")
+        pair.wait()
+        inside.add("inside", -1)
+        return now
+
+    assert max(Parallel(n_jobs=2, batch_size=1)(delayed(work)() for _ in range(50))) == 2
+    assert Parallel(n_jobs=1)(delayed(os.getpid)() for _ in range(2)) == [os.getpid()] * 2
+    jobs = [joblib.effective_n_jobs(n_jobs) for n_jobs in (-1, -2, 2, 9)]
+    assert jobs == [3, 2, 2, 3]
+
+
+def test_settings_of_the_executor(configured):
+    with joblib.parallel_config("dsm_native", cluster=configured, initializer=mark, initargs=(7,)):
+        assert Parallel()(delayed(marked)() for _ in range(6)) == [7] * 6
+    assert Parallel(initializer=mark, initargs=(8,))(delayed(marked)() for _ in range(6)) == [8] * 6
+
+
+def numeric_threads():
+    return [found["num_threads"] for found in threadpool_info()], os.environ["OMP_NUM_THREADS"]
+
+
+def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkeypatch):
+    for name in THREADS:
+        monkeypatch.delenv(name, raising=False)
+    usual = configured.submit(numeric_threads, node=0).result()
+    with joblib.parallel_config("dsm_native", cluster=configured, inner_max_num_threads=3):
+        found = Parallel(n_jobs=2)(delayed(numeric_threads)() for _ in range(6))
+    assert {(*counts, told) for counts, told in found} == {(*[3] * len(usual[0]), "3")}
+    assert configured.submit(numeric_threads, node=0).result() == usual
+    (_, told), *_ = Parallel(n_jobs=2)(delayed(numeric_threads)() for _ in range(2))
+    assert told == str(max(joblib.cpu_count() // 2, 1))  # n_jobs share the processors

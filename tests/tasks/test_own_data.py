@@ -1,0 +1,116 @@
+"""What a task gets, and what it gives back, is the receiver's to change, whatever its size."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import numpy as np
+import pandas as pd
+import pytest
+from processes import eventually
+
+import dsm_native as dsm
+
+# In the record; in shared memory, and copied; mapped, and copied by the page as it is written to.
+LENGTHS = [10, 5_000, 600_000]
+RECORD = np.dtype([("a", "f8"), ("b", "i4")])
+
+
+def doubled(array):
+    array *= 2
+    return array
+
+
+@pytest.mark.parametrize("length", LENGTHS)
+def test_each_task_changes_an_array_of_its_own(shared, length):
+    array = np.arange(length * 1.0)
+    futures = [shared.submit(doubled, array) for _ in range(4)]
+    array[:] = -1  # each got what was there when it was submitted
+    results = [future.result() for future in futures]
+    for result in results:
+        assert np.array_equal(result, np.arange(length) * 2)
+        result += 1
+        assert result[0] == 1
+    assert array[0] == -1
+
+
+def made(kind, length):
+    """Read-only as many libraries hand them out."""
+    array = np.arange(length * 1.0)
+    array.flags.writeable = False
+    return {
+        "in a list": lambda: [array, {"again": array}],
+        "fortran": lambda: np.asfortranarray(array.reshape(5, -1)),
+        "records": lambda: np.zeros(length, RECORD),
+        "frame": lambda: pd.DataFrame({"a": array, "when": array.astype("M8[s]")}),
+        "of a frame": lambda: pd.DataFrame({"a": array}).to_numpy(),
+        "none": lambda: array[:0].reshape(0, 3),
+    }[kind]()
+
+
+def change(value):
+    """Changes what it was given, as a program does; what it then holds."""
+    match value:
+        case [array, {"again": again}]:
+            assert array is again
+            array += 1
+            return array.sum()
+        case pd.DataFrame():
+            value.iloc[0, 0] = 7.0
+            value["a"] += 1
+            return value["a"].sum()
+        case np.ndarray() if value.dtype == RECORD:
+            value["b"] += 1
+            return value["b"].sum()
+    value += 1
+    return value.sum()
+
+
+@pytest.mark.parametrize("length", LENGTHS)
+@pytest.mark.parametrize("kind", ["in a list", "fortran", "records", "frame", "of a frame", "none"])
+def test_what_is_given_and_got_can_be_changed_in_place(shared, kind, length):
+    result = shared.submit(made, kind, length).result()
+    sent = shared.submit(change, result).result()
+    assert sent == change(result)  # so the task did not change ours
+    region = shared.region("own")
+    region["k"] = made(kind, length)
+    assert change(region["k"]) == sent
+
+
+def test_a_result_stays_itself_when_its_memory_would_be_needed(name):
+    with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
+        length = LENGTHS[-1]
+        kept = [cluster.submit(np.full, length, 1.0 * number).result() for number in (1, 2, 3)]
+        kept[0][:1000] += 1  # the others' pages are still shared
+        for number in range(20):
+            assert cluster.submit(np.full, length, -1.0 * number).result()[-1] == -number
+        os.kill(cluster.nodes[0].pid, signal.SIGKILL)
+        assert cluster.submit(np.full, length, 9.0).result()[0] == 9
+    assert (kept[0][0], kept[0][-1], kept[1].sum(), kept[2].sum()) == (2, 1, 2 * length, 3 * length)
+
+
+def test_a_forked_child_has_the_result_for_itself(shared):
+    array = shared.submit(np.ones, LENGTHS[-1]).result()
+    child = os.fork()
+    if child == 0:
+        array += 1
+        os._exit(0 if (array == 2).all() else 1)
+    array += 4
+    assert os.waitpid(child, 0)[1] == 0
+    assert (array == 5).all()
+
+
+def test_memory_comes_back_with_the_last_part_of_a_result(shared):
+    def pins():
+        participants = shared.stats()["participants"]
+        return sum(entry["pins"] for entry in participants if entry["kind"] != "node")
+
+    array = shared.submit(np.ones, LENGTHS[-1]).result()
+    part = array[5:10]
+    part += 1
+    del array
+    assert pins() >= 1
+    assert part[0] == 2
+    del part
+    eventually(lambda: pins() == 0, "the result is let go of")

@@ -1,0 +1,126 @@
+"""Errors of a process itself, as without descriptors: they say nothing about what others hold.
+
+Each call of the kernel's that can fail is failed once in tests/c/test_sim_own_errors.c.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+
+import pytest
+from processes import run, said, started
+
+import dsm_native as dsm
+
+POOR = """
+import errno, os, resource, sys
+import dsm_native as dsm
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
+cluster, held = dsm.attach(sys.argv[1]), []
+
+def spend(spare):
+    try:
+        while True:
+            held.append(os.open("/dev/null", os.O_RDONLY))
+    except OSError:
+        for descriptor in held[len(held) - spare :]:
+            os.close(descriptor)
+        del held[len(held) - spare :]
+
+def number_of(call):
+    try:
+        call()
+    except dsm.SystemCallError as error:
+        return errno.errorcode[error.errno]
+    return "works"
+"""
+
+
+def test_an_array_that_cannot_be_opened_is_not_lost(cluster):
+    cluster.array("x", (1000,))
+    source = (
+        POOR
+        + """
+for spare in (0, 1):
+    spend(spare)
+    print(number_of(lambda: cluster.array("x")), number_of(cluster.accept_loss))
+"""
+    )
+    assert run(source, cluster.name).stdout.split() == ["EMFILE"] * 4
+    assert cluster.arrays == ["x"]
+    assert not cluster.lost()
+
+
+def test_a_node_that_cannot_be_mapped_is_not_lost(cluster):
+    region = cluster.region("r")
+    region.put_many((number, number) for number in range(500))
+    source = (
+        POOR
+        + """
+region = cluster.region("r")
+spend(0)
+print("ready")
+seen = set()
+while "EMFILE" not in seen:  # until something has moved there
+    seen |= {number_of(lambda: region.put(number, number)) for number in range(500)}
+print(*sorted(seen), number_of(cluster.check), bool(cluster.accept_loss()))
+for descriptor in held:
+    os.close(descriptor)
+print(sum(region[number] == number for number in range(500)))
+"""
+    )
+    with started(source, cluster.name) as poor:
+        said(poor, "ready")
+        cluster.add_node()
+        said(poor, "EMFILE works EMFILE False")
+        said(poor, "500")
+    assert sum(region[number] == number for number in range(500)) == 500
+    assert cluster.check().clean
+    assert not cluster.lost()
+
+
+def test_a_process_that_cannot_tell_who_it_is_does_not_join(cluster):
+    source = (
+        POOR
+        + """
+name = cluster.name
+for spare in range(12):  # until it suffices
+    spend(spare)
+    found = number_of(lambda: dsm.attach(name).close())
+    print(found)
+"""
+    )
+    outcomes = run(source, cluster.name).stdout.split()
+    assert set(outcomes) == {"EMFILE", "works"}
+    assert outcomes == sorted(outcomes)
+    assert all(entry["alive"] for entry in cluster.stats()["participants"])
+
+
+def test_a_bounded_address_space_is_named():
+    found = run(
+        "import dsm_native as dsm, resource\n"
+        "resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))\n"
+        "dsm.Cluster(nodes=1)"
+    )
+    assert "ulimit -v" in found.stderr.splitlines()[-1]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("joined", [dsm.attach, dsm.attached.find])
+def test_an_error_costs_a_process_the_tasks_it_has_and_not_the_next_ones(name, joined):
+    def fail(_wanted):
+        raise OSError("no memory")
+
+    with dsm.Cluster(nodes=2, name=name, stripes=64) as owner:
+        cluster = joined(name)
+        assert cluster.submit(abs, -8).result(20) == 8
+        cluster._scheduler.processes.look_around, before = fail, cluster._scheduler
+        with pytest.raises(dsm.ClosedError, match="no memory"):
+            cluster.submit(time.sleep, 3).result(20)
+        del before.processes.look_around
+        assert cluster.submit(abs, -8).result(20) == 8
+        os.kill(cluster.submit(os.getpid).result(20), signal.SIGKILL)
+        assert cluster.map(abs, range(100)) == owner.map(abs, range(100))

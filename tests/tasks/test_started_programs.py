@@ -1,0 +1,111 @@
+"""Programs that a task has started end with its worker, and what tasks have printed arrives."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import psutil
+import pytest
+from processes import PATIENCE_S, environment, eventually
+
+import dsm_native as dsm
+
+LONG = "echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600"  # the shell's number stays
+
+
+def run_programs(where):
+    """Starts a daemon, and a program for which it waits, as it were in C: no interrupt ends it."""
+    subprocess.Popen(["sh", "-c", LONG.format(where / "daemon")], start_new_session=True)
+    while not (where / "daemon").exists():
+        time.sleep(0.01)
+    os.system(LONG.format(where / "program"))
+
+
+def lives(path):
+    """Whether the process runs whose number is in the file."""
+    try:
+        return psutil.Process(int(path.read_text())).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def timed_out(cluster, where):
+    with cluster.executor(task_timeout=1, retries=0) as pool:
+        lost = pool.submit(run_programs, where).exception(PATIENCE_S)
+    assert isinstance(lost, dsm.WorkerLostError)
+
+
+def abandoned(cluster, where):
+    with cluster.executor() as pool:
+        results = pool.map(lambda where: where and run_programs(where), [None, where])
+        next(results)
+        eventually((where / "program").exists, "it runs")
+        results.close()
+
+
+def closed(cluster, where):
+    cluster.submit(run_programs, where)
+    eventually((where / "program").exists, "it runs")
+    cluster.close()
+
+
+@pytest.mark.parametrize(
+    ("make", "end"),
+    [
+        (dsm.Cluster, timed_out),
+        (dsm.Cluster, abandoned),
+        (dsm.Cluster, closed),
+        (dsm.open, timed_out),  # its nodes are nobody's children
+    ],
+)
+def test_a_program_ends_with_the_worker_of_its_task(name, tmp_path, make, end):
+    with make(name=name, nodes=1, stripes=64) as cluster:
+        end(cluster, tmp_path)
+        eventually(lambda: not lives(tmp_path / "program"), "the program ends")
+    assert lives(tmp_path / "daemon")
+    os.kill(int((tmp_path / "daemon").read_text()), signal.SIGKILL)
+
+
+PRINTS = """
+import dsm_native as dsm, sys, time
+
+def say(text, then=None):
+    print(text)
+    if then:
+        dsm.current().default["said"] = True
+        time.sleep(600)
+
+with dsm.Cluster(nodes=3, stripes=64) as cluster:
+    cluster.submit(say, "by a node that was removed", node=2).result()
+    cluster.remove_node(2)
+    running = cluster.submit(say, "by a task that " + sys.argv[1], "sleeps")
+    if len(sys.argv[1]) < 100:
+        cluster.default.wait("said", newer_than=0)
+    else:
+        while not running.running():
+            time.sleep(0.01)
+"""
+
+
+def started(what):
+    """The script, printing into a pipe as in `python job.py | less`."""
+    return subprocess.Popen(
+        [sys.executable, "-c", PRINTS, what],
+        env=environment(PYTHONUNBUFFERED=""),
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+def test_what_tasks_have_printed_arrives_when_their_node_ends():
+    printed, _ = started("runs").communicate(timeout=60)
+    assert sorted(printed.splitlines()) == ["by a node that was removed", "by a task that runs"]
+
+
+def test_nobody_waits_for_who_does_not_read_what_tasks_print():
+    with started("fills the pipe" * 8000) as script:
+        assert script.wait(60) == 0

@@ -1,0 +1,233 @@
+"""Code of users that waits, raises or exits in an odd place: it concerns that call alone."""
+
+from __future__ import annotations
+
+import linecache
+import sys
+import time
+from concurrent import futures
+
+import pytest
+from processes import run
+
+import dsm_native as dsm
+
+HANDLER = """
+import dsm_native as dsm, os, signal, sys, threading, time
+from concurrent import futures
+
+def by_thread(ask):
+    thread = threading.Thread(target=lambda: told.append(ask()))
+    thread.start()
+    thread.join()
+    return told.pop()
+
+told = []
+with dsm.Cluster(nodes=2) as cluster, cluster.executor() as pool:
+    asks = [
+        lambda: pool.submit(abs, -1).result(10),
+        lambda: cluster.map(abs, [-1])[0],
+        lambda: [future.result() for future in futures.as_completed([pool.submit(abs, -1)])][0],
+        lambda: by_thread(lambda: pool.submit(abs, -1).result(10)),
+        lambda: by_thread(lambda: len(futures.wait([pool.submit(abs, -1)], 10).done)),
+    ]
+    seen = []
+    def handle(*_):
+        seen.append(asks[len(seen) % len(asks)]())
+    signal.signal(signal.SIGUSR1, handle)
+    for work in [
+        lambda: list(pool.map(time.sleep, [0.02] * 10)),
+        lambda: cluster.map(abs, range(2000)),
+        lambda: pool.submit(time.sleep, 0.2).result(),
+        lambda: futures.wait([pool.submit(time.sleep, 0.02) for _ in range(10)]),
+    ]:
+        for _ in range(10):
+            before = len(seen)
+            threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+            while len(seen) == before:
+                work()
+print(set(seen), len(seen))
+"""
+
+
+FIRST = """
+import dsm_native as dsm, signal, sys
+class Finder:
+    def find_spec(name, *_):
+        if name == "dsm_native.tasks.scheduler":
+            signal.raise_signal(signal.SIGUSR1)
+signal.signal(signal.SIGUSR1, lambda *_: print(cluster.submit(abs, -1).result(20)))
+cluster = dsm.attach(sys.argv[1])
+sys.meta_path.insert(0, Finder)
+print(cluster.submit(abs, -1).result(20))
+"""
+
+
+def test_a_handler_may_submit_while_the_first_task_is_submitted():
+    with dsm.Cluster(nodes=1, stripes=64) as cluster:
+        said = run(FIRST, cluster.name)
+    assert said.stdout.split() == ["1", "1"], said.stderr
+
+
+def test_a_signals_handler_may_wait_for_tasks():
+    result = run(HANDLER)
+    assert (result.stdout, result.stderr, result.returncode) == ("{1} 40\n", "", 0)
+
+
+here: list[str] = []
+
+
+class Unpickles:
+    """What a task returns: calls and returns something where it is unpickled."""
+
+    def __init__(self, call, *arguments):
+        self.call, self.arguments = call, arguments
+
+    def __reduce__(self):
+        return self.call, self.arguments
+
+
+def throw(kind):
+    raise kind("on the way")
+
+
+def overflow():
+    return overflow()
+
+
+class WaywardError(Exception):
+    """Cannot be unpickled where `here` is not empty."""
+
+    def __reduce__(self):
+        return leave_here, ()
+
+
+def leave_here():
+    if here:
+        sys.exit("usage: tool FILE")
+    return WaywardError()
+
+
+def raise_wayward():
+    raise WaywardError
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, MemoryError, GeneratorExit])
+def test_a_result_that_raises_when_it_is_unpickled_raises_for_who_asks(shared, kind):
+    with shared.executor() as pool:
+        asked = pool.submit(Unpickles, throw, kind)
+        other = pool.submit(abs, -1)
+        assert other.result(20) == 1
+        for _ in range(2):
+            with pytest.raises(kind):
+                asked.result(20)
+        with pytest.raises(kind):
+            shared.map(lambda _: Unpickles(throw, kind), range(3))
+        assert shared.map(abs, [-1]) == [1]
+
+
+def test_an_outcome_is_the_same_by_all_ways_to_ask(shared, monkeypatch):
+    monkeypatch.setattr(sys.modules[__name__], "here", ["the test"])
+    with shared.executor() as pool:
+        deep = pool.submit(Unpickles, overflow)
+        assert isinstance(deep.exception(20), RecursionError)
+        left = pool.submit(raise_wayward)
+        assert isinstance(left.exception(20), SystemExit)
+        done, _ = futures.wait([deep, left], return_when=futures.FIRST_EXCEPTION)
+        assert done == {deep, left}
+        one = pool.submit(lambda: [1])
+        assert one.result(20) is one.result(20)
+
+
+def test_an_unpickling_and_a_progress_callback_may_wait_for_tasks(shared):
+    def ask():
+        return shared.submit(abs, -5).result(20)
+
+    told = []
+    dsm.ask_here = ask
+    try:
+        with shared.executor() as pool:
+            result = pool.submit(lambda: Unpickles(eval, "__import__('dsm_native').ask_here()"))
+            assert result.result(20) == 5
+        shared.map(abs, range(3), progress=lambda _: told.append(ask()))
+    finally:
+        del dsm.ask_here
+    assert told == [5] * 3
+
+
+def test_callbacks_may_wait_and_exit_and_are_made_before_the_executor_ends(shared, monkeypatch):
+    told, complaints = [], []
+    monkeypatch.setattr(sys, "unraisablehook", lambda text: complaints.append(text.exc_type))
+    with shared.executor() as pool:
+
+        def wait_for_others(_):
+            told.append(len(futures.wait([shared.submit(abs, -1)], timeout=20).done))
+
+        future = pool.submit(time.sleep, 0.5)
+        for call in (lambda _: sys.exit(1), wait_for_others, lambda done: told.append(done)):
+            future.add_done_callback(call)
+        assert future.result(20) is None
+        for _ in range(20):
+            pool.submit(abs, -1).add_done_callback(lambda done: told.append(done.result()))
+    assert told == [1, future, *[1] * 20]
+    assert complaints == [SystemExit]
+
+
+def test_a_finalizer_may_wait_for_tasks(shared):
+    told = []
+
+    class Last:
+        def __del__(self):
+            told.append(shared.submit(abs, -3).result(20))
+
+    with shared.executor() as pool:
+        results = pool.map(abs, range(50))
+        next(results)
+        for _ in range(20):
+            future = pool.submit(abs, -1)
+            future.keeps = Last()
+            del future
+            assert pool.submit(abs, -1).result(20) == 1
+        assert list(results) == list(range(1, 50))
+    assert told == [3] * 20
+
+
+def test_results_can_be_read_after_the_cluster_has_ended():
+    with dsm.Cluster(nodes=2) as cluster:
+        asked = [cluster.submit(bytes, 100_000), cluster.submit(lambda: {"a": 1})]
+        futures.wait(asked, timeout=20)
+    assert [future.result() for future in asked] == [bytes(100_000), {"a": 1}]
+
+
+def fails(_):
+    return inner()
+
+
+def inner():
+    raise LookupError("here")
+
+
+@pytest.mark.parametrize("way", ["submit", "map", "Pool"])
+def test_a_trace_begins_with_the_users_function_and_shows_its_lines(shared, way):
+    calls = {
+        "submit": lambda: shared.submit(fails, 1).result(),
+        "map": lambda: shared.map(fails, [1]),
+        "Pool": lambda: dsm.Pool(cluster=shared).map(fails, [1]),
+    }
+    with pytest.raises(LookupError, match="here") as caught:
+        calls[way]()
+    first, *lines = str(caught.value.__cause__).strip().splitlines()[2:]
+    assert first.endswith(", in fails")
+    assert lines[0] == "    return inner()"
+
+
+def test_lines_of_a_cell_are_known_where_it_was_run(shared):
+    """The node has no file of a notebook's cell, nor has anybody."""
+    source = "def divide(n):\n    return 1 / n\n"
+    cell = {"__name__": "__main__"}
+    exec(compile(source, "<cell 7>", "exec"), cell)
+    linecache.cache["<cell 7>"] = len(source), None, source.splitlines(True), "<cell 7>"
+    with pytest.raises(ZeroDivisionError) as caught:
+        shared.submit(cell["divide"], 0).result()
+    told = 'File "<cell 7>", line 2, in divide\n    return 1 / n\n'
+    assert told in str(caught.value.__cause__)

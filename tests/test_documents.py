@@ -1,0 +1,152 @@
+"""What README and docs/ show runs as it stands there, and prints what they say.
+
+The `python` blocks of a page are one program, its `text` blocks what that prints. Every page calls
+its cluster "shop", in whose place the tests put a name of their own.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+from etcd_members import etcd
+from processes import ROOT, environment, gone
+
+import dsm_native as dsm
+from dsm_native import cli, testing
+from dsm_native.objects.region import DirectRegion
+
+README = ROOT / "README.md"
+PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
+README_LINES_MAX = 200
+ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # of pages; the tests start one
+
+
+def blocks(page: str, *kinds: str) -> list[str]:
+    """The contents of a page's code blocks of these kinds, in order."""
+    found = re.findall(r"^```(\w+)\n(.*?)^```$", PAGES[page].read_text(), re.M | re.S)
+    return [content for kind, content in found if kind in kinds]
+
+
+def commands(page: str) -> list[list[str]]:
+    """The lines that a page shows behind a `$`, as words."""
+    lines = "".join(blocks(page, "console")).splitlines()
+    return [shlex.split(line[2:]) for line in lines if line.startswith("$ ")]
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")])
+def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
+    program = tmp_path / "program.py"
+    source = "\n".join(blocks(page, "python")).replace(", linger=60", "")  # or we would wait for it
+    with etcd(1) if ETCD_ADDRESS in source else contextlib.nullcontext() as members:
+        if members is not None:
+            source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
+        program.write_text(source.replace('"shop"', f'"{name}"'))
+        ran = subprocess.run(
+            [sys.executable, program], cwd=tmp_path, env=environment(),
+            capture_output=True, text=True, timeout=100, check=False,
+        )  # fmt: skip
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert ran.stdout == "".join(blocks(page, "text"))
+    gone(name)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if commands(page)])
+def test_the_commands_of_a_page_work(page, name):
+    verbs = re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), re.M)
+    for program, *words in commands(page):
+        if program == "dsm":
+            words = [name if word == "shop" else word for word in words]
+            called = [sys.executable, "-m", "dsm_native", *words]
+            ran = subprocess.run(called, env=environment(), capture_output=True, text=True)
+            assert ran.returncode == 0, (words, ran.stdout, ran.stderr)
+        elif program == "make":
+            assert set(words) <= set(verbs), words
+        elif program == "python":  # an example, which test_examples.py runs
+            assert (ROOT / words[0]).exists(), words
+        else:  # run by test_web_servers.py, and wherever the package is installed
+            assert program in ("pip", "gunicorn"), program
+    gone(name)
+
+
+def test_every_page_can_be_reached():
+    """Each page stands in the contents of another, and README names all but the innermost."""
+    listed = {"docs/index.md"}
+    for page, path in PAGES.items():
+        for contents in re.findall(r"^```\{toctree\}\n(.*?)^```$", path.read_text(), re.M | re.S):
+            for entry in re.findall(r"^[^:\s].*$", contents, re.M):
+                found = path.parent.glob(f"{entry}.md")
+                listed |= {one.relative_to(ROOT).as_posix() for one in found}
+            assert page in PAGES
+    assert listed == {page for page in PAGES if page.startswith("docs/")}
+
+
+def test_links_lead_somewhere():
+    for page, path in PAGES.items():
+        text = re.sub(r"^```.*?^```$", "", path.read_text(), flags=re.M | re.S)
+        for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)(?:#([^)]+))?\)", text):
+            found = (path.parent / target).resolve() if target else path
+            assert found.exists(), f"{page}: {target}"
+            if anchor:
+                headings = re.findall(r"^#+ (.*)$", found.read_text(), re.M)
+                anchors = {
+                    re.sub(r"[^\w -]", "", line).lower().replace(" ", "-") for line in headings
+                }
+                assert anchor in anchors, f"{page}: {target}#{anchor}"
+
+
+def test_files_that_the_documents_name_exist():
+    for page, path in PAGES.items():
+        for named in re.findall(
+            r"`((?:csrc|dsm_native|tests|benches|examples|docs)/[\w./-]+\.\w+)", path.read_text()
+        ):
+            assert (ROOT / named).exists() or "results/" in named, f"{page}: {named}"
+
+
+@pytest.mark.parametrize("page", ["architecture", "development", "one-call", "segment-format"])
+def test_sources_that_a_page_names_without_their_folder_exist(page):
+    named = re.findall(r"\b\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
+    there = {path.name for top in ("csrc", "dsm_native") for path in (ROOT / top).rglob("*.*")}
+    assert set(named) <= there
+
+
+def test_names_that_the_documents_use_exist():
+    core = "".join(path.read_text() for path in ROOT.glob("csrc/*/*.[ch]"))
+    known = {name: getattr(dsm, name) for name in dsm.__all__}
+    known |= {"dsm": dsm, "cluster": dsm.Cluster, "Region": DirectRegion}
+    for page, path in PAGES.items():
+        spans = " ".join(re.findall(r"`([^`\n]+)`", path.read_text()))
+        for name in re.findall(r"\bdsm_(?!native)\w+", spans):
+            assert re.search(rf"\b{name}\b", core), f"{page}: {name}"
+        for owner, name in re.findall(r"\b(\w+)\.([a-z]\w+)\b(?!\.)", spans):
+            if owner in known and name != "py":
+                assert hasattr(known[owner], name), f"{page}: {owner}.{name}"
+        for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
+            assert any(hasattr(place, name) for place in (dsm, builtins, testing)), (
+                f"{page}: {name}"
+            )
+
+
+def test_every_command_and_option_is_told():
+    page = PAGES["docs/commands.md"].read_text()
+    (commands,) = cli._parser()._subparsers._group_actions
+    for name, parser in commands.choices.items():
+        assert re.search(rf"^\| `dsm {name}\b", page, re.M), name
+        told = {option for action in parser._actions for option in action.option_strings}
+        assert [option for option in told - {"-h", "--help"} if option not in page] == []
+
+
+def test_every_public_name_is_in_the_reference():
+    reference = "".join(path.read_text() for path in (ROOT / "docs/api").glob("*.md"))
+    told = set(re.findall(r"^\.\. auto\w+:: dsm_native\.([\w.]+)$", reference, re.M))
+    of_cluster = {f"Cluster.{name}" for name in dir(dsm.Cluster) if not name.startswith("_")}
+    assert {"open", *dsm.__all__, *of_cluster} <= told
+
+
+def test_the_readme_is_short():
+    assert README.read_text().count("\n") <= README_LINES_MAX

@@ -1,0 +1,87 @@
+"""A real notebook kernel: cells run again, the interrupt button, and the kernel's sudden end."""
+
+from __future__ import annotations
+
+import re
+import time
+
+import pytest
+from processes import ROOT, gone
+
+manager = pytest.importorskip("jupyter_client.manager", reason="needs ipykernel (extra `test`)")
+
+
+@pytest.fixture
+def kernel():
+    kernel, client = manager.start_new_kernel(startup_timeout=100)
+    try:
+        yield kernel, client
+    finally:
+        client.stop_channels()
+        kernel.shutdown_kernel(now=True)
+
+
+def cell(client, source, interrupt=None):
+    """Runs a cell; what it printed, or the name of its error."""
+    printed = []
+
+    def hear(message):
+        if message["msg_type"] == "stream":
+            printed.append(message["content"]["text"])
+            if interrupt is not None:
+                interrupt()
+
+    reply = client.execute_interactive(source, output_hook=hear, timeout=100)["content"]
+    return reply.get("ename") or "".join(printed).strip()
+
+
+def test_cells_run_again_and_are_interrupted(name, kernel):
+    manager, client = kernel
+    begin = f"import time, dsm_native as dsm\ncluster = dsm.open({name!r}, nodes=2)"
+    for number in (1, 2):
+        assert cell(client, begin) == ""
+        assert cell(client, "print(cluster.default.add('runs'))") == str(number)
+    assert (
+        cell(client, "def double(n): return 2 * n\nprint(cluster.map(double, [1, 2]))") == "[2, 4]"
+    )
+    long = "print('begun', flush=True); cluster.map(lambda n: time.sleep(60), range(9))"
+    start = time.monotonic()
+    assert cell(client, long, manager.interrupt_kernel) == "KeyboardInterrupt"
+    assert cell(client, "print(cluster.map(double, [3, 4]))") == "[6, 8]"
+    assert time.monotonic() - start < 40  # not until the first tasks had ended
+    assert cell(client, "cluster.close(); cluster.close()") == ""
+    gone(name, 20)
+
+
+def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
+    _, client = kernel
+    assert cell(client, f"import dsm_native as dsm\ncluster = dsm.open({name!r}, nodes=2)") == ""
+    ask = "print(cluster.submit(total, 0).result(), cluster['order'].total())"
+    for factor in (2, 3):
+        define = (
+            "class Order:\n"
+            "    def __init__(self, price): self.price = price\n"
+            f"    def total(self): return {factor} * self.price"
+        )
+        assert cell(client, define) == ""
+        if factor == 2:
+            assert cell(client, "cluster['order'] = Order(10)") == ""
+            total = "def total(_): return dsm.current()['order'].total()"
+            assert cell(client, total) == ""
+        assert cell(client, ask) == f"{factor}0 {factor}0"
+    same = "cluster.submit(lambda order: type(dsm.current()['order']) is type(order), Order(1))"
+    assert cell(client, f"print({same}.result())") == "True"
+    back = "print(type(cluster.submit(lambda _: Order(1), 0).result()) is Order)"
+    assert cell(client, back) == "True"
+    assert cell(client, "cluster.close()") == ""
+    gone(name, 20)
+
+
+def test_the_cells_of_the_documents(name, kernel):
+    _, client = kernel
+    page = (ROOT / "docs" / "notebooks.md").read_text().replace('"shop"', repr(name))
+    cells = re.findall(r"```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", page, re.DOTALL)
+    for source, printed in [cells[0], *cells]:  # the first one twice, as its text says
+        assert cell(client, source) == printed.strip()
+    assert cell(client, "cluster.close(); cluster.close()") == ""
+    gone(name, 20)

@@ -1,0 +1,147 @@
+"""Real web servers: workers are killed and restarted under load, and the count goes on."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from http.client import HTTPException
+from urllib.request import urlopen
+
+import pytest
+from processes import ROOT, environment, eventually, gone
+
+import dsm_native as dsm
+
+APP = """
+import os, dsm_native as dsm
+cluster = dsm.open({name!r}, stripes=64)
+
+def answer():
+    if not cluster.default.get("asked"):
+        cluster["asked"] = cluster.submit(pow, 2, 5).result()
+    return b"%d %d" % (os.getpid(), cluster.default.add("hits"))
+
+def wsgi(environ, start_response):
+    start_response("200 OK", [])
+    return [answer()]
+
+async def asgi(scope, receive, send):
+    while scope["type"] == "lifespan":
+        event = (await receive())["type"]
+        if event == "lifespan.shutdown":
+            cluster.close()  # uvicorn ends its workers by a signal
+        await send({{"type": event + ".complete"}})
+        if event == "lifespan.shutdown":
+            return
+    if scope["type"] == "http":
+        await send({{"type": "http.response.start", "status": 200, "headers": []}})
+        await send({{"type": "http.response.body", "body": answer()}})
+"""
+GUNICORN = ["gunicorn", "-w", "3", "--log-level", "error", "app:wsgi", "-b"]
+SERVERS = {
+    "sync": [*GUNICORN, "{address}"],
+    "preloaded": [*GUNICORN, "{address}", "--preload"],
+    "gthread": [*GUNICORN, "{address}", "-k", "gthread", "--threads", "4"],
+    "gevent": [*GUNICORN, "{address}", "-k", "gevent"],
+    "gevent preloaded": [*GUNICORN, "{address}", "-k", "gevent", "--preload"],
+    "uvicorn": [
+        "uvicorn",
+        "app:asgi",
+        "--workers",
+        "3",
+        "--log-level",
+        "error",
+        "--port",
+        "{port}",
+    ],
+}
+ANSWERS = 150
+
+
+class Load:
+    """Clients that ask until enough was answered; whoever answers is told to the test."""
+
+    def __init__(self, address: str) -> None:
+        self.address, self.answered, self.failed = f"http://{address}/", 0, 0
+        self.pids: list[int] = []
+        self._lock = threading.Lock()
+        self.threads = [threading.Thread(target=self._ask) for _ in range(3)]
+
+    def _ask(self) -> None:
+        while self.answered < ANSWERS:
+            try:
+                pid, _ = urlopen(self.address, timeout=30).read().split()
+            except (OSError, HTTPException, ValueError):
+                with self._lock:
+                    self.failed += 1
+            else:
+                with self._lock:
+                    self.answered += 1
+                    self.pids.append(int(pid))
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
+    pytest.importorskip("gevent" if "gevent" in server else SERVERS[server][0])
+    (tmp_path / "app.py").write_text(APP.format(name=name))
+    (tmp_path / "gunicorn.conf.py").write_text("graceful_timeout = 2")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    address = f"127.0.0.1:{port}"
+    words = [word.format(address=address, port=port) for word in SERVERS[server]]
+    command = [sys.executable, "-m", *words]
+    with subprocess.Popen(command, env=environment(), cwd=tmp_path) as served:
+        try:
+            eventually(lambda: answers(address), "it answers", 60)
+            with dsm.open(name) as cluster:
+                before = cluster["hits"]
+            load = Load(address)
+            for thread in load.threads:
+                thread.start()
+            for share in (1, 2, 3):
+                eventually(
+                    lambda share=share: load.answered > ANSWERS * share // 4, "it goes on", 60
+                )
+                os.kill(load.pids[-1], signal.SIGKILL)
+            for thread in load.threads:
+                thread.join()
+            with dsm.open(name) as cluster:
+                hits = cluster["hits"] - before
+                assert load.answered <= hits <= load.answered + load.failed
+        finally:
+            served.terminate()
+        served.wait(60)
+    if "gevent" in server:  # of any program, those that have just begun miss the signal to end
+        dsm.open(name).close()
+    gone(name)
+
+
+def answers(address: str) -> bool:
+    try:
+        return bool(urlopen(f"http://{address}/", timeout=30).read())
+    except (OSError, HTTPException):
+        return False
+
+
+def test_the_application_and_the_command_of_the_documents(name, tmp_path):
+    pytest.importorskip("gunicorn")
+    page = (ROOT / "docs" / "web-workers.md").read_text()
+    application = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
+    (tmp_path / "app.py").write_text(application.replace('"shop", linger=60', repr(name)))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    command = [sys.executable, "-m", *re.search(r"\$ (gunicorn .*)", page)[1].split()]
+    with subprocess.Popen([*command, "-b", address], env=environment(), cwd=tmp_path) as served:
+        try:
+            eventually(lambda: answers(address), "it answers", 60)
+            first, second = (urlopen(f"http://{address}/page").read() for _ in range(2))
+            assert (first, second) == (b"visitor 1\n", b"visitor 2\n")
+        finally:
+            served.terminate()
+        served.wait(60)
+    gone(name)

@@ -1,0 +1,71 @@
+"""A program that is whole between its calls, and one that is not."""
+
+from __future__ import annotations
+
+import signal
+
+import numpy as np
+import pytest
+
+from dsm_native.testing import InvariantError, every_kill
+
+
+@pytest.fixture
+def bank(region):
+    region.update(alice=100, bob=0)
+    return region
+
+
+def test_a_transaction_is_whole_whenever_its_process_is_killed(bank):
+    def move():
+        with bank.transaction() as transaction:
+            transaction["alice"] -= 10
+            transaction["bob"] += 10
+
+    calls = every_kill(move, lambda: bank["alice"] + bank["bob"] == 100)
+    assert calls >= 6
+    assert bank["bob"] == 10  # only the last run came through
+
+
+def test_the_first_step_that_breaks_it_is_told(bank):
+    def setup():
+        bank.update(alice=100, bob=0)
+
+    def hasty():
+        bank["alice"] -= 10
+        bank["bob"] += 10
+
+    def whole():
+        assert bank["alice"] + bank["bob"] == 100, "money is missing"
+
+    broken = r"before call 3 of .*hasty\(\), Region.__getitem__\('bob'\) at .*money is missing"
+    with pytest.raises(InvariantError, match=broken):
+        every_kill(hasty, whole, setup=setup)
+
+
+def test_what_the_function_raises_is_told(bank):
+    with pytest.raises(InvariantError, match="KeyNotFoundError"):
+        every_kill(lambda: bank["carol"], lambda: True)
+
+
+def test_locks_pass_on(bank, shared):
+    """A later run does not wait for who was killed."""
+
+    def inside():
+        with bank.lock("till"), shared.lock("till"):
+            bank.add("sold")
+
+    sold = []
+    assert every_kill(inside, lambda: sold.append(bank.get("sold", 0))) >= 5
+    assert sold == sorted(sold)
+    assert sold[-1] == sold[-2] + 1
+
+
+def test_what_numpy_calls_false_is_broken(bank):
+    with pytest.raises(InvariantError, match="is broken"):
+        every_kill(lambda: bank["bob"], lambda: np.sum([*bank.values()]) == 99)
+
+
+def test_a_death_of_its_own_is_not_taken_for_a_kill():
+    with pytest.raises(InvariantError, match="status -9"):
+        every_kill(lambda: signal.raise_signal(signal.SIGKILL), lambda: True)
