@@ -86,17 +86,17 @@ static dsm_status get(dsm_member *member, uint32_t seat, uint32_t number, void *
   dsm_key key = key_of(member, &name);
   dsm_call call = dsm_call_make(member->space, DSM_LOCK_SLICE_MS);
   dsm_read read;
-  dsm_status status = DSM_RETRY;
-  for (unsigned i = 0; i < TRIES && status == DSM_RETRY; i++) {
-    DSM_TRY(dsm_read_begin(&call, &key, &read));
+  DSM_TRY(dsm_read_begin(&call, &key, &read));
+  for (unsigned i = 0; i < TRIES; i++) {
     if (read.header.codec == DSM_CODEC_LOST || read.header.value_bytes > room)
       return DSM_NO_REPLICAS;
     *header = read.header;
-    status = dsm_read_copy(&call, &read, bytes);
-    if (status == DSM_CORRUPT) DSM_TRY(dsm_read_again(&call, &key, &read));
-    if (status == DSM_CORRUPT) status = DSM_RETRY;
+    dsm_status status = dsm_read_copy(&call, &read, bytes);
+    if (status == DSM_OK) return DSM_OK;
+    DSM_TRY(status == DSM_CORRUPT ? dsm_read_again(&call, &key, &read)
+                                  : dsm_read_begin(&call, &key, &read));
   }
-  return status;
+  return DSM_RETRY;
 }
 
 void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes, uint32_t length) {

@@ -48,7 +48,7 @@ static dsm_status damaged(dsm_call *call, const dsm_read *read, const char *what
                   read->header.version);
 }
 
-static uint64_t settled_of(const dsm_space *space, const dsm_read *read) {
+static uint64_t checksum_of(const dsm_space *space, const dsm_read *read) {
   const uint8_t *object = dsm_read_object(space, read);
   return dsm_load_relaxed_u64((const dsm_atomic_u64 *)(const void *)object + 3);
 }
@@ -67,14 +67,15 @@ dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
   const dsm_space *space = call->space;
   const dsm_header *header = &read->header;
   dsm_copy_out(target, dsm_read_value(space, read), header->value_bytes);
-  uint64_t settled = 0;
-  if (header->flags & DSM_OBJECT_LAZY) settled = settled_of(space, read);
+  bool lazy = header->flags & DSM_OBJECT_LAZY;
+  uint64_t filled_in = lazy ? checksum_of(space, read) : 0;
+  bool zeroed = lazy && !filled_in && !still_there(space, read);
   if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read))) return DSM_RETRY;
-  if (header->flags & DSM_OBJECT_LAZY) {
+  DSM_CRASH_POINT("read.validated"); /* from here on, what is not pinned may be another's */
+  if (lazy) {
     if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
       return damaged(call, read, "header's checksum differs");
-    if (settled ? DSM_UNLIKELY(settled != dsm_value_hash(target, header->value_bytes))
-                : DSM_UNLIKELY(!still_there(space, read)))
+    if (DSM_UNLIKELY(filled_in ? filled_in != dsm_value_hash(target, header->value_bytes) : zeroed))
       return damaged(call, read, "value's checksum differs");
     return DSM_OK;
   }
@@ -114,7 +115,7 @@ dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) {
   if (!(read->header.flags & DSM_OBJECT_LAZY))
     return dsm_read_header_valid(read, hash) ? DSM_OK
                                              : damaged(call, read, "object's checksum differs");
-  expected = settled_of(space, read);
+  expected = checksum_of(space, read);
   bool good = expected ? expected == hash : still_there(space, read);
   return good ? DSM_OK : damaged(call, read, "value's checksum differs");
 }

@@ -1,5 +1,6 @@
 /* A stripe that moves away while a reader is between its route and its table: what the reader then
- * finds at the old node, nothing or another's, is not believed (I-5, I-8).
+ * finds at the old node, nothing or another's, is not believed (I-5, I-8). And a value whose memory
+ * is reused as soon as its copy was validated: the copy is good, and nobody speaks of damage.
  */
 #include <stdio.h>
 #include <string.h>
@@ -10,7 +11,7 @@
 #include "check_main.h"
 #include "fixture.h"
 
-enum { KEYS = 30, BYTES = 300, NODES = 4 };
+enum { KEYS = 30, BYTES = 300, LONG_BYTES = 9000, NODES = 4 };
 
 static fixture owner;
 static uint32_t replicas;
@@ -66,7 +67,32 @@ static void story(uint32_t copies) {
   dsm_sim_stop();
 }
 
+static void reuse(const char *name) {
+  if (strcmp(name, "read.validated") != 0) return;
+  dsm_crash_hook = NULL;
+  for (uint64_t seed = 2; seed < 6; seed++)
+    CHECK_EQUAL(fixture_put(&owner, 0, seed, LONG_BYTES + seed), DSM_OK);
+}
+
+static void reused_after_the_copy(void) {
+  static uint8_t copy[LONG_BYTES];
+  fixture_key name;
+  dsm_read read;
+  uint64_t seed = 0;
+  dsm_sim_start(5);
+  owner = fixture_create(&(fixture_shape){"ctest-readmoved", NODES, 1, 1, 8u << 20});
+  CHECK_EQUAL(fixture_put(&owner, 0, 1, LONG_BYTES), DSM_OK);
+  fixture_key_make(&owner, &name, 0);
+  CHECK_EQUAL(dsm_read_begin(&owner.call, &name.key, &read), DSM_OK);
+  dsm_crash_hook = reuse;
+  CHECK_EQUAL(dsm_read_copy(&owner.call, &read, copy), DSM_OK);
+  CHECK(dsm_crash_hook == NULL && pattern_holds(copy, LONG_BYTES, &seed) && seed == 1);
+  fixture_close(&owner, true);
+  dsm_sim_stop();
+}
+
 int main(void) {
+  reused_after_the_copy();
   story(1);
   story(2);
   CHECK(moves >= 2 * KEYS);
