@@ -29,7 +29,9 @@ $(VENV)/built: $(VENV)/installed $(SOURCES)
 	$(BIN)/python setup.py -q build_ext --inplace
 	@touch $@
 
+# Byte code as pip makes it: under PYTHONDONTWRITEBYTECODE each node would compile the package anew.
 build: $(VENV)/built
+	@$(BIN)/python -m compileall -q dsm_native
 
 demo: build
 	$(BIN)/dsm demo
@@ -64,7 +66,7 @@ $(VENV)/bench: $(VENV)/built
 	$(BIN)/python -m pip install -q ray || echo "Ray cannot be installed here: its rows will say so"
 	@touch $@
 
-bench: $(VENV)/bench
+bench: build $(VENV)/bench
 	$(BIN)/python benches/compare.py
 	$(BIN)/python benches/readme_table.py
 

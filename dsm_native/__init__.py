@@ -7,20 +7,15 @@ whatever was acknowledged survives the SIGKILL of any process at any instruction
 
 from __future__ import annotations
 
+import importlib
 import typing
 
-from dsm_native import stores
 from dsm_native.arrays.array import Array, Tile
 from dsm_native.attached import current
 from dsm_native.cache.cache import Cache, CacheInfo
-from dsm_native.cache.memoize import memoize
 from dsm_native.cache.news import CacheMessage
-from dsm_native.checkpoints.checkpoint import CheckpointReport
-from dsm_native.checkpoints.filling import FillReport
-from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
 from dsm_native.cluster.cluster import Cluster, attach
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
-from dsm_native.cluster.restore import VerifyReport, restore, verify
 from dsm_native.exceptions import (
     BrokenBarrierError,
     ClockOffsetError,
@@ -79,6 +74,12 @@ from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
 from dsm_native.sync.queues import Delivery, Queue
 
 if typing.TYPE_CHECKING:
+    from dsm_native import stores
+    from dsm_native.cache.memoize import memoize
+    from dsm_native.checkpoints.checkpoint import CheckpointReport
+    from dsm_native.checkpoints.filling import FillReport
+    from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
+    from dsm_native.cluster.restore import VerifyReport, restore, verify
     from dsm_native.managed.objects import Manager
     from dsm_native.managed.pool import Pool
 
@@ -173,11 +174,28 @@ __all__ = [
     "verify",
 ]
 
+# Where those lie that are imported when first asked for: every start of a node would pay for them.
+_LATE = {
+    "CheckpointReport": "checkpoints.checkpoint",
+    "FillReport": "checkpoints.filling",
+    "Manager": "managed.objects",
+    "Pool": "managed.pool",
+    "SavedCheckpoint": "checkpoints.saved",
+    "SavedObject": "checkpoints.saved",
+    "VerifyReport": "cluster.restore",
+    "memoize": "cache.memoize",
+    "restore": "cluster.restore",
+    "stores": "stores",
+    "verify": "cluster.restore",
+}
+
 
 def __getattr__(name: str) -> typing.Any:
-    """What nodes do not need: imported when it is first asked for."""
-    if name not in ("Manager", "Pool"):
+    if name not in _LATE:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from dsm_native.managed import objects
+    module = importlib.import_module(f"{__name__}.{_LATE[name]}")
+    return module if name == _LATE[name] else getattr(module, name)
 
-    return getattr(objects, name)
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_LATE})
