@@ -46,7 +46,7 @@ static bool check_files(const check *self) {
 }
 
 /* What a session without a readable phase was doing is unknown: the primary is kept. */
-static void mend_session(const check *self, uint32_t session) {
+static void repair_session(const check *self, uint32_t session) {
   const dsm_array *array = self->array;
   dsm_array_replicate(array);
   if (array->geometry.tile_count)
@@ -66,7 +66,7 @@ static void check_sessions(const check *self) {
     if (sound) continue;
     problem(self, "session of an array does not verify", i, state);
     if (self->repair && (!alive || seen == dsm_array_self(self->call->space)))
-      mend_session(self, i);
+      repair_session(self, i);
   }
 }
 

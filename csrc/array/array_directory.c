@@ -74,7 +74,7 @@ static dsm_status damaged(dsm_call *call, uint32_t entry) {
 }
 
 /* Throws away what is not meant. Doing it twice, or being killed within, is harmless. */
-static dsm_status settle_locked(dsm_call *call, uint32_t index) {
+static dsm_status complete_locked(dsm_call *call, uint32_t index) {
   const dsm_space *space = call->space;
   dsm_array_entry_shm *entry = entry_of(space, index);
   bool ok = true;
@@ -88,13 +88,13 @@ static dsm_status settle_locked(dsm_call *call, uint32_t index) {
   word_write(space, &entry->next, 0);
   DSM_CRASH_POINT("directory.cleared");
   word_write(space, &entry->last, 0);
-  DSM_CRASH_POINT("directory.settled");
+  DSM_CRASH_POINT("directory.completed");
   dsm_store_seq_cst_u64(&entry->worker, 0);
   return DSM_OK;
 }
 
 /* True if a living process works on the entry; otherwise it is completed. */
-static dsm_status settle_if_dead(dsm_call *call, uint32_t index, bool *busy) {
+static dsm_status complete_if_dead(dsm_call *call, uint32_t index, bool *busy) {
   dsm_array_entry_shm *entry = entry_of(call->space, index);
   dsm_os_process process = {0};
   uint64_t worker = dsm_load_acquire_u64(&entry->worker);
@@ -104,9 +104,9 @@ static dsm_status settle_if_dead(dsm_call *call, uint32_t index, bool *busy) {
     call->fault.process = process;
     return DSM_OK;
   }
-  bool unsettled =
+  bool incomplete =
       worker || dsm_load_relaxed_u64(&entry->next) || dsm_load_relaxed_u64(&entry->last);
-  return unsettled ? settle_locked(call, index) : DSM_OK;
+  return incomplete ? complete_locked(call, index) : DSM_OK;
 }
 
 static bool in_use(const dsm_array_entry_shm *entry) {
@@ -152,7 +152,7 @@ static dsm_status look_up(dsm_call *call, const char *name, uint32_t name_bytes,
                           uint64_t *segment_number) {
   bool busy, ok = true;
   DSM_TRY(find_locked(call, name, name_bytes, entry));
-  DSM_TRY(settle_if_dead(call, *entry, &busy));
+  DSM_TRY(complete_if_dead(call, *entry, &busy));
   *segment_number = word_read(call->space, &entry_of(call->space, *entry)->current, &ok);
   if (!ok) return damaged(call, *entry);
   if (*segment_number) return DSM_OK;
@@ -227,7 +227,7 @@ dsm_status dsm_array_reserve(dsm_call *call, uint32_t entry, uint64_t current,
                              uint64_t *segment_number) {
   bool busy;
   DSM_TRY(dsm_registry_take(call));
-  dsm_status status = settle_if_dead(call, entry, &busy);
+  dsm_status status = complete_if_dead(call, entry, &busy);
   if (status == DSM_OK && dsm_array_current(call->space, entry) != current) status = DSM_RETRY;
   if (status == DSM_OK && busy) status = DSM_LOCK_TIMEOUT;
   if (status == DSM_OK) status = claim(call, entry, segment_number);
@@ -250,7 +250,7 @@ dsm_status dsm_array_complete(dsm_call *call, uint32_t entry) {
   DSM_TRY(dsm_registry_take(call));
   dsm_status status = DSM_OK;
   if (dsm_load_relaxed_u64(&entry_of(call->space, entry)->worker) == dsm_array_self(call->space))
-    status = settle_locked(call, entry);
+    status = complete_locked(call, entry);
   dsm_registry_drop(call);
   return status;
 }
@@ -288,7 +288,7 @@ dsm_status dsm_array_clean_up_dead(dsm_call *call) {
     if (worker == 0 || dsm_array_alive(call->space, worker, &process)) continue;
     bool busy;
     DSM_TRY(dsm_registry_take(call));
-    dsm_status status = settle_if_dead(call, i, &busy);
+    dsm_status status = complete_if_dead(call, i, &busy);
     dsm_registry_drop(call);
     DSM_TRY(status);
   }

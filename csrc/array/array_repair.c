@@ -110,7 +110,7 @@ static dsm_status judge(repair *self) {
 }
 
 /* With the tiles held: stamps that do not verify go on above all others. */
-static void mend_stamps(const repair *self) {
+static void repair_stamps(const repair *self) {
   const dsm_array *array = &self->old;
   uint64_t greatest = 0;
   if (!self->holds || dsm_array_words_valid(array)) return;
@@ -187,7 +187,7 @@ static uint32_t unmarked(const repair *self, uint64_t first, uint64_t last) {
 /* Without the primary, a block whose publication was cut off is half in the backup that it was
  * being copied to. Copies are written one after the other, so any other has it whole, as it was or
  * as it became; without another its tiles are torn. */
-static void mend_blocks(const repair *self) {
+static void repair_blocks(const repair *self) {
   const dsm_array *old = &self->old;
   uint64_t first, last;
   for (uint32_t session = 0; self->source > 0 && session < DSM_ARRAY_SESSIONS; session++) {
@@ -248,7 +248,7 @@ static dsm_status compare(const repair *self) {
 }
 
 /* Locks that name no session are nobody's. */
-static void mend_locks(const repair *self) {
+static void repair_locks(const repair *self) {
   for (uint64_t tile = 0; tile < self->old.geometry.tile_count; tile++) {
     dsm_atomic_u32 *lock = &dsm_array_tile(&self->old, tile)->lock;
     uint32_t word = dsm_load_acquire_u32(lock);
@@ -262,7 +262,7 @@ static dsm_status hold(repair *self) {
   self->block = dsm_array_block_make(&self->old, 0, self->old.geometry.data_bytes);
   self->block.holds = true;
   if (!self->holds) return DSM_OK;
-  mend_locks(self);
+  repair_locks(self);
   return dsm_array_write_begin(self->call, &self->old, &self->block);
 }
 
@@ -275,10 +275,10 @@ static dsm_status replace(repair *self) {
   if (!self->fresh && dsm_array_words_valid(&self->old)) return DSM_OK;
   DSM_TRY(hold(self));
   DSM_CRASH_POINT("repair.held");
-  mend_stamps(self);
+  repair_stamps(self);
   if (!self->fresh) return DSM_OK;
   if (self->holds) carry_words(self);
-  mend_blocks(self);
+  repair_blocks(self);
   fill(self, UINT32_MAX);
   DSM_TRY(compare(self));
   DSM_CRASH_POINT("repair.compared");

@@ -19,7 +19,7 @@
 
 #include "array.h"
 
-/* The healer is the directory's worker (array_directory.h), so there is one at a time.
+/* Who repairs is the directory's worker (array_directory.h), so there is one at a time.
  *
  *   reserve   the next number                     killed: the next finder throws its files away
  *   doubt     a lost primary gets its own magic   killed: nothing is begun or published there

@@ -31,8 +31,8 @@ typedef struct dsm_scan_value {
   bool active;
   uint32_t pin; /* ours, or DSM_PIN_NONE if the snapshot's */
   unsigned node;
-  uint64_t slot;                 /* that names it, if the pin is ours */
-  const dsm_atomic_u64 *settled; /* its checksum's word; NULL: it has none */
+  uint64_t slot;                  /* that names it, if the pin is ours */
+  const dsm_atomic_u64 *checksum; /* its checksum's word; NULL: it has none */
   dsm_record record;
   uint64_t done;
   const uint8_t *key, *value; /* the value lies in a pinned run */

@@ -51,8 +51,8 @@ typedef struct source {
   dsm_header header;
   uint64_t key_hash;
   const uint8_t *key, *value;
-  uint64_t settled; /* hash of a LAZY value, 0: not known */
-  const dsm_atomic_u64 *settled_word;
+  uint64_t checksum; /* hash of a LAZY value, 0: not known */
+  const dsm_atomic_u64 *checksum_word;
 } source;
 
 static dsm_record record_of(const dsm_header *header) {
@@ -66,8 +66,8 @@ static dsm_record record_of(const dsm_header *header) {
 
 static bool sound(const source *object, const uint8_t *value) {
   return dsm_object_sound(&object->header, object->key_hash, value) &&
-         (object->settled == 0 ||
-          object->settled == dsm_value_hash(value, object->header.value_bytes));
+         (object->checksum == 0 ||
+          object->checksum == dsm_value_hash(value, object->header.value_bytes));
 }
 
 /* Bytes of the object's record in a payload. */
@@ -105,7 +105,7 @@ static void begin_large(dsm_checkpoint_scan *scan, const source *object, uint32_
   large->done = 0;
   large->key = large->key_copy;
   large->value = object->value;
-  large->settled = object->header.flags & DSM_OBJECT_LAZY ? object->settled_word : NULL;
+  large->checksum = object->header.flags & DSM_OBJECT_LAZY ? object->checksum_word : NULL;
 }
 
 static source source_at(const dsm_space *space, unsigned node, uint64_t slot,
@@ -116,8 +116,8 @@ static source source_at(const dsm_space *space, unsigned node, uint64_t slot,
                   .key_hash = hash,
                   .key = (const uint8_t *)object + header->key_offset,
                   .value = (const uint8_t *)object + header->value_offset,
-                  .settled = lazy ? dsm_load_relaxed_u64(dsm_object_value_hash(object)) : 0,
-                  .settled_word = dsm_object_value_hash(object)};
+                  .checksum = lazy ? dsm_load_relaxed_u64(dsm_object_value_hash(object)) : 0,
+                  .checksum_word = dsm_object_value_hash(object)};
 }
 
 /* A sound copy of what a slot of the primary should name, from a backup: found by the slot's tag,
@@ -170,7 +170,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
     if (!append(scan, slice, &object))
       return dsm_fail(call, DSM_CORRUPT, what, (int)node, scan->stripe, slot, header.version);
   } else {
-    object.settled = 0; /* the header now, the value once it is pinned and the lock dropped */
+    object.checksum = 0; /* the header now, the value once it is pinned and the lock dropped */
     if (!sound(&object, NULL))
       return dsm_fail(call, DSM_CORRUPT, what, (int)node, scan->stripe, slot, header.version);
     uint32_t pin = dsm_pin_claim(call->space, node, dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES);
@@ -284,8 +284,8 @@ static bool saved_source(const dsm_space *space, const dsm_preimage_shm *saved, 
   const dsm_header *header = &out->header;
   out->key = (const uint8_t *)(saved + 1);
   out->value = out->key + header->key_bytes;
-  out->settled = 0;
-  out->settled_word = NULL;
+  out->checksum = 0;
+  out->checksum_word = NULL;
   uint64_t value_bytes = header->value_bytes;
   if (saved->pinned) {
     unsigned node = (unsigned)(saved->pinned >> 56) - 1;
@@ -296,7 +296,7 @@ static bool saved_source(const dsm_space *space, const dsm_preimage_shm *saved, 
       return false;
     dsm_object_shm *object = dsm_object_at(space, node, offset);
     out->value = (const uint8_t *)object + header->value_offset;
-    out->settled_word = dsm_object_value_hash(object);
+    out->checksum_word = dsm_object_value_hash(object);
     if (dsm_load_relaxed_u64(&object->shape) != saved->shape ||
         dsm_load_relaxed_u64(&object->binding) != saved->binding)
       return false;
@@ -332,8 +332,8 @@ dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sli
 
 /* Whether the pinned value is what was put, as far as its checksum was filled in. */
 static bool value_holds(const dsm_scan_value *large) {
-  const dsm_atomic_u64 *settled = large->settled;
-  uint64_t expected = settled ? dsm_load_acquire_u64(settled) : 0;
+  const dsm_atomic_u64 *checksum = large->checksum;
+  uint64_t expected = checksum ? dsm_load_acquire_u64(checksum) : 0;
   return expected == 0 || expected == dsm_value_hash(large->value, large->record.value_bytes);
 }
 

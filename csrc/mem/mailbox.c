@@ -82,7 +82,7 @@ dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm 
   }
 }
 
-static dsm_wakeup_shm *bell_of(const dsm_mailbox_end *end) {
+static dsm_wakeup_shm *wakeup_of(const dsm_mailbox_end *end) {
   return end->sender < 0 ? &end->all->workers[end->node].wakeup : &end->all->wakeups[end->sender];
 }
 
@@ -171,7 +171,7 @@ static bool move_away(dsm_wakeup_shm *wakeup, uint64_t now_ns) {
 }
 
 static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
-  dsm_wakeup_shm *wakeup = bell_of(end);
+  dsm_wakeup_shm *wakeup = wakeup_of(end);
   for (unsigned round = 0;; round++) {
     for (unsigned i = 0; i < SPIN_LOOKS; i++) {
       if (dsm_mailbox_news(end)) return true;
@@ -188,7 +188,7 @@ static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
 /* Sleeps once; true if it did so as the one who is to be woken. *ended_ns: when the wait ended. */
 static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wait_us,
                  uint64_t *ended_ns) {
-  dsm_wakeup_shm *wakeup = bell_of(end);
+  dsm_wakeup_shm *wakeup = wakeup_of(end);
   uint32_t seen = dsm_load_acquire_u32(&wakeup->rung[listener]);
   bool second = listener == DSM_LISTENER_SECOND;
   bool led = second && dsm_load_acquire_u32(&wakeup->leading) == 1;
@@ -224,7 +224,7 @@ void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) {
 }
 
 void dsm_wakeup_leave(const dsm_mailbox_end *end) {
-  dsm_wakeup_shm *wakeup = bell_of(end);
+  dsm_wakeup_shm *wakeup = wakeup_of(end);
   dsm_store_release_u32(&wakeup->leading, 0);
   dsm_store_seq_cst_u32(&wakeup->asleep, 1u + DSM_LISTENER_SECOND);
   dsm_fence_seq_cst();

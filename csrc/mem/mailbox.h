@@ -54,7 +54,7 @@ typedef struct dsm_wakeup_shm {
   dsm_atomic_u32 map_done;  /* … and of these, how many are done; for who looks */
   uint32_t reserved[3];
 } dsm_wakeup_shm;
-_Static_assert(sizeof(dsm_wakeup_shm) == 64, "one bell, one line");
+_Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");
 
 /* Between one sender and one node. */
 typedef struct dsm_mailbox_shm {
@@ -79,7 +79,7 @@ typedef struct dsm_worker_shm {
   dsm_atomic_u64 main_task;         /* serial of what runs in the process's main thread, or 0 */
   dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each who may have sent something */
 } dsm_worker_shm;
-_Static_assert(sizeof(dsm_worker_shm) == 128, "a bell, and a line of counts");
+_Static_assert(sizeof(dsm_worker_shm) == 128, "a wakeup, and a line of counts");
 
 #define DSM_TRACE_TASKS 64u
 #define DSM_TRACE_NS_MIN 1000000u /* shorter tasks are only counted */

@@ -124,10 +124,10 @@ void dsm_background_worker_tick(dsm_background_worker *worker, bool serves) {
   uint64_t dead = 0;
   for (uint32_t word = 0; word < WORDS; word++) dead |= dsm_load_relaxed_u64(&worker->dead[word]);
   const dsm_space *space = &worker->cluster->space;
-  bool unsettled = worker->node >= 0 && dsm_fill_checksum_due(space, (unsigned)worker->node);
+  bool unhashed = worker->node >= 0 && dsm_fill_checksum_due(space, (unsigned)worker->node);
   bool behind = !dsm_space_current(space, dsm_space_epoch(space));
   dsm_store_release_u32(&worker->serving, serves);
-  if (dead || unsettled || behind || orphan(worker) || over(worker) ||
+  if (dead || unhashed || behind || orphan(worker) || over(worker) ||
       (serves && dsm_balance_due(space)))
     dsm_background_ring(&worker->background);
 }

@@ -8,7 +8,7 @@
 #define EPOCH_LEAP_MAX (1ull << 20) /* no heartbeat sees so many changes of the node table */
 #define SLOT_WAIT_MS 1u
 
-static bool configuration_mended(dsm_header_guard *self, const dsm_space *space) {
+static bool configuration_repaired(dsm_header_guard *self, const dsm_space *space) {
   dsm_control_shm *control = dsm_space_control(space);
   bool holds = dsm_headers_control_valid(control) &&
                control->config_check == dsm_config_checksum(&space->config);
@@ -107,7 +107,7 @@ static void look_at_slot(dsm_header_guard *self, dsm_space *space) {
 }
 
 void dsm_header_guard_look(dsm_header_guard *guard, dsm_space *space) {
-  if (configuration_mended(guard, space)) DSM_CRASH_POINT("guard.configuration");
+  if (configuration_repaired(guard, space)) DSM_CRASH_POINT("guard.configuration");
   if (dsm_load_relaxed_u32(&guard->revealed) == 0) return;
   dsm_header_guard_state(guard, space);
   look_at_detached(guard, space);

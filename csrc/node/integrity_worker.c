@@ -43,7 +43,7 @@ static bool stopped(const dsm_integrity_worker *self) {
 }
 
 /* Repairs what readers and writers had to leave. */
-static void mend_asked(dsm_integrity_worker *self) {
+static void repair_asked(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !stopped(self); stripe++) {
     if (!(dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_DAMAGE))
@@ -64,7 +64,7 @@ static void look_at_segments(dsm_integrity_worker *self) {
     if (loss == DSM_LOSS_NONE || space->config.detection.recovery == DSM_ON_DEATH_NOTHING) continue;
     whole = false;
     if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* again at the next look */
-    mend_asked(self);
+    repair_asked(self);
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
   if (whole && !stopped(self)) dsm_rebuild_dismiss(&call);
@@ -113,7 +113,7 @@ static void attend(dsm_integrity_worker *self, bool scrubs) {
     self->asked = asked;
     self->deep = true;
     self->segments_ns = now_ns;
-    mend_asked(self);
+    repair_asked(self);
   }
   if (dsm_load_relaxed_u32(&self->serves) && now_ns >= self->segments_ns) {
     look_at_segments(self);

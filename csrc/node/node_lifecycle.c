@@ -82,9 +82,9 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
   dsm_segment_name(name, space->config.name, (int)node);
   dsm_os_segment_unlink(name); /* of the former one, or of what a killed call has left */
   DSM_CRASH_POINT("node.unlinked");
-  dsm_space draft = *space;
-  draft.nodes[node] = (dsm_os_segment){.handle = -1};
-  dsm_call making = dsm_call_make(&draft, call->wait_ms);
+  dsm_space scratch = *space;
+  scratch.nodes[node] = (dsm_os_segment){.handle = -1};
+  dsm_call making = dsm_call_make(&scratch, call->wait_ms);
   dsm_status status = dsm_node_make(&making, node, entry->segment_number);
   DSM_CRASH_POINT("node.made");
   *named = status == DSM_OK;
@@ -97,9 +97,9 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
     if (dsm_space_present(space, node)) dsm_nodes_copy(space, node);
   } else {
     call->fault = making.fault;
-    if (draft.nodes[node].base) dsm_os_segment_unlink_own(name, &draft.nodes[node]);
+    if (scratch.nodes[node].base) dsm_os_segment_unlink_own(name, &scratch.nodes[node]);
   }
-  dsm_os_segment_close(&draft.nodes[node]);
+  dsm_os_segment_close(&scratch.nodes[node]);
   return status;
 }
 
@@ -344,10 +344,10 @@ static dsm_status clear_arena(dsm_call *call, unsigned node) {
 
 /* Who still looks at the old segment is behind in its epoch, so that no lock is needed. */
 void dsm_node_give_back(dsm_call *call, unsigned node, const dsm_os_segment *old) {
-  dsm_space draft = *call->space;
-  dsm_call own = dsm_call_make(&draft, call->wait_ms);
+  dsm_space scratch = *call->space;
+  dsm_call own = dsm_call_make(&scratch, call->wait_ms);
   if (!old->base || dsm_os_segment_truncated(old)) return;
-  draft.nodes[node] = *old;
+  scratch.nodes[node] = *old;
   give_memory_back(&own, node);
   DSM_CRASH_POINT("replace.given");
 }

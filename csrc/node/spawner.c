@@ -13,7 +13,7 @@
 #include "report.h"
 
 #define MS 1000000ull
-#define SETTLED_NS (1000 * MS)  /* a process that has lived that long was no vain start */
+#define STARTED_NS (1000 * MS)  /* a process that has lived that long was no vain start */
 #define OVERDUE_NS (30000 * MS) /* it must have joined by then */
 #define BACK_OFF_NS (50 * MS)
 #define BACK_OFF_DOUBLINGS 9u /* at most 25.6 s between two tries */
@@ -98,7 +98,7 @@ static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns
     if (descriptor >= 0) dsm_os_process_signal(&next->process, descriptor, DSM_OS_SIGNAL_KILL);
     dsm_os_process_unwatch(descriptor);
   }
-  if (now_ns - next->started_ns > SETTLED_NS && joined(call->space, node, next)) next->tries = 0;
+  if (now_ns - next->started_ns > STARTED_NS && joined(call->space, node, next)) next->tries = 0;
   if (!dsm_os_process_reap(&next->process, &status)) return;
   if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
   next->process.pid = 0;

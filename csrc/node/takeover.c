@@ -10,7 +10,7 @@
 #include "../object/stripe_lock.h"
 #include "../stripe/losses.h"
 
-static bool header_mended(const dsm_space *space, unsigned node) {
+static bool header_repaired(const dsm_space *space, unsigned node) {
   dsm_node_shm *header = dsm_space_node(space, node);
   bool holds = dsm_headers_node_valid(space, header, node);
   bool repaired =
@@ -29,7 +29,7 @@ static bool arena_words_hold(const dsm_space *space, unsigned node) {
 }
 
 /* *beyond: only another segment helps, which is the coordinator's to make. */
-static bool arena_mended(dsm_call *call, unsigned node, bool *beyond) {
+static bool arena_repaired(dsm_call *call, unsigned node, bool *beyond) {
   dsm_arena_usage usage;
   uint64_t pages = call->space->layout.page_count;
   bool words = arena_words_hold(call->space, node);
@@ -66,7 +66,7 @@ static bool copy_holds(const dsm_space *space, unsigned node, uint32_t stripe) {
          dsm_load_relaxed_u64(dsm_space_route(space, stripe));
 }
 
-static bool stripe_mended(dsm_call *call, unsigned node, uint32_t stripe) {
+static bool stripe_repaired(dsm_call *call, unsigned node, uint32_t stripe) {
   dsm_space *space = call->space;
   dsm_route route;
   if (copy_holds(space, node, stripe) && copy_words_hold(space, node, stripe)) return false;
@@ -94,11 +94,11 @@ uint32_t dsm_takeover(dsm_call *call, unsigned node) {
     dsm_fetch_add_relaxed_u32(&dsm_space_repair_counts(space)->asked, 1);
     return 0;
   }
-  repaired += header_mended(space, node);
-  repaired += arena_mended(call, node, &beyond);
+  repaired += header_repaired(space, node);
+  repaired += arena_repaired(call, node, &beyond);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !beyond; stripe++) {
     if (dsm_os_monotonic_ns() - began_ns < DSM_TAKEOVER_NS)
-      repaired += stripe_mended(call, node, stripe);
+      repaired += stripe_repaired(call, node, stripe);
     else if (!copy_words_hold(space, node, stripe))
       dsm_repair_request(space, stripe);
   }

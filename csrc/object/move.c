@@ -221,7 +221,7 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
 }
 
 /* Lost nodes aside, whoever takes a stripe repairs it first; what is marked still could not be. */
-static dsm_status check_mended(dsm_call *call, const dsm_move *self, const dsm_route *route) {
+static dsm_status check_repaired(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending);
   if (self->lost || self->salvages || !(pending & DSM_PENDING_DAMAGE)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "stripe could not be repaired yet", route->nodes[0],
@@ -230,7 +230,7 @@ static dsm_status check_mended(dsm_call *call, const dsm_move *self, const dsm_r
 
 static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, bool *done) {
   self->published = arrived(self, route);
-  DSM_TRY(check_mended(call, self, route));
+  DSM_TRY(check_repaired(call, self, route));
   if (self->published) return tidy(call, self, route, done);
   bool ready = true;
   DSM_TRY(choose_source(call, self, route));

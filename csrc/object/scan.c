@@ -100,7 +100,7 @@ static dsm_status scan_at(dsm_call *call, const wanted *wanted, uint32_t stripe,
 }
 
 /* True if the primary's list of keys is to be believed: no repairing is under way. */
-static bool settled(const dsm_space *space, uint32_t stripe) {
+static bool at_rest(const dsm_space *space, uint32_t stripe) {
   return !(dsm_load_acquire_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_DAMAGE);
 }
 
@@ -116,7 +116,7 @@ static dsm_status scan_stripe(dsm_call *call, const wanted *wanted, uint32_t str
       dsm_nodes_catch_up(call);
       continue;
     }
-    if (status == DSM_CORRUPT || !settled(call->space, stripe)) break;
+    if (status == DSM_CORRUPT || !at_rest(call->space, stripe)) break;
     if (status != DSM_RETRY) return status;
   }
   dsm_status locked = scan_locked(call, wanted, stripe, buffer, capacity, used);

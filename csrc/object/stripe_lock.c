@@ -10,11 +10,11 @@
 #include "../stripe/route.h"
 #include "../stripe/route_restore.h"
 
-#define SETTLED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
-#define TURN_US 300u                        /* longer than it takes to wake a sleeper */
-#define OWED (SETTLED | DSM_PENDING_DAMAGE) /* what the next holder must do first */
+#define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
+#define TURN_US 300u                         /* longer than it takes to wake a sleeper */
+#define OWED (RESERVED | DSM_PENDING_DAMAGE) /* what the next holder must do first */
 
-static dsm_status settle_all(dsm_call *call, uint32_t stripe, const dsm_route *route) {
+static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & DSM_PENDING_EXTENTS)) {
     DSM_TRY(dsm_nodes_whole(call));
@@ -47,7 +47,7 @@ static dsm_status repair(dsm_call *call, uint32_t stripe, const dsm_route *route
     dsm_stripe_owe_checksum(space, route->nodes[i], stripe);
   /* What the dead one took for a transaction and what it unlinked goes back. */
   dsm_fetch_or_acq_rel_u32(&dsm_space_lock(space, stripe)->pending, DSM_PENDING_EXTENTS);
-  DSM_TRY(settle_all(call, stripe, route));
+  DSM_TRY(release_reserved(call, stripe, route));
   for (uint64_t left = touched; left; left &= left - 1) {
     DSM_TRY(dsm_stripe_release_reserved(call, stripe, (unsigned)__builtin_ctzll(left)));
     DSM_TRY(dsm_stripe_tidy(call, stripe, (unsigned)__builtin_ctzll(left)));
@@ -149,7 +149,8 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
   dsm_intent_shm *intent = dsm_space_intent(call->space, stripe);
   dsm_route kept = without(route, lost);
   DSM_TRY(dsm_nodes_whole(call));
-  dsm_status status = must_repair ? repair(call, stripe, &kept) : settle_all(call, stripe, &kept);
+  dsm_status status =
+      must_repair ? repair(call, stripe, &kept) : release_reserved(call, stripe, &kept);
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_DAMAGE))))
     return status;
@@ -229,11 +230,11 @@ void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   /* Who begins to wait at this very moment may be missed, and looks again after a slice. */
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
-  if (DSM_UNLIKELY(pending & SETTLED)) {
+  if (DSM_UNLIKELY(pending & RESERVED)) {
     /* The change is done and published whatever comes of this; what stays is released by the next.
      */
     dsm_call own = *call;
-    settle_all(&own, stripe, route);
+    release_reserved(&own, stripe, route);
   }
   dsm_lock_drop(lock);
   if (DSM_UNLIKELY(pending & DSM_PENDING_NOTIFY)) dsm_change_notify(call->space, stripe);

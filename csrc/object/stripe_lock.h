@@ -20,7 +20,7 @@ dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lo
                                     dsm_route *route);
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
                              const dsm_route *route);
-/* Settles if need be, then drops the lock. */
+/* Releases what is reserved, then drops the lock. */
 void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route);
 
 #endif

@@ -12,7 +12,7 @@
 #define GEN_LEAP (1ull << 32) /* above any generation that a damaged word can have had */
 #define LEAPS_MAX 1000u       /* of them, and half of what a generation can be is left */
 
-static dsm_log mend_log(dsm_verify *verify) {
+static dsm_log repair_log(dsm_verify *verify) {
   return dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
                       verify->stripe);
 }
@@ -117,7 +117,7 @@ static uint64_t run_of(dsm_verify *verify, unsigned node, const dsm_table *table
 /* Empties a slot that names no valid object. */
 static bool drop_slot(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
-  dsm_log log = mend_log(verify);
+  dsm_log log = repair_log(verify);
   uint64_t page = run_of(verify, node, table, index);
   dsm_log_set(&log, node + 1, &table->slots[index], DSM_SLOT_TOMBSTONE);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,
@@ -284,7 +284,7 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   if (verify->starved) return false; /* what is not remembered would be given away */
   dsm_verify_sort(verify);
   uint64_t heads[DSM_FIT_COUNT] = {0};
-  dsm_log log = mend_log(verify);
+  dsm_log log = repair_log(verify);
   for (uint64_t first = 0; first < verify->extent_count;) {
     uint64_t page = verify->extents[first].offset / DSM_ARENA_PAGE_BYTES;
     bool apart;

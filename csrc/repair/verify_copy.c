@@ -66,7 +66,7 @@ static bool claim_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_
          dsm_verify_problem(verify, "run has another length", node, run.pages, pages);
 }
 
-static bool audit_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_word) {
+static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_word) {
   uint64_t slot = dsm_load_relaxed_u64(slot_word);
   dsm_header header;
   dsm_key key;
@@ -98,7 +98,7 @@ static bool audit_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_w
   return true;
 }
 
-static bool audit_table(dsm_verify *verify, unsigned node) {
+static bool verify_table(dsm_verify *verify, unsigned node) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
   dsm_table table;
@@ -111,7 +111,7 @@ static bool audit_table(dsm_verify *verify, unsigned node) {
     filled += slot != DSM_SLOT_EMPTY;
     live += slot > DSM_SLOT_TOMBSTONE;
     if (slot > DSM_SLOT_TOMBSTONE)
-      sound &= audit_slot(verify, node, &table.slots[i]);
+      sound &= verify_slot(verify, node, &table.slots[i]);
     else if (slot != DSM_SLOT_EMPTY && slot != DSM_SLOT_TOMBSTONE)
       sound = dsm_verify_problem(verify, "slot names nothing", node, slot, i);
   }
@@ -159,7 +159,7 @@ uint64_t dsm_verify_slab_bits(const dsm_verify *verify, uint64_t *first, bool *a
 }
 
 /* One slab: its bits are those of the extents referred to, and it hangs where it belongs. */
-static bool audit_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool *hangs) {
+static bool verify_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool *hangs) {
   uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES;
   bool apart;
   uint64_t wanted = dsm_verify_slab_bits(verify, first, &apart);
@@ -180,7 +180,7 @@ static bool audit_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool 
 }
 
 /* The lists of slabs with room: as many entries as slabs that say they hang in one. */
-static bool audit_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
+static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
   dsm_log log = quiet_log(verify);
@@ -207,20 +207,20 @@ static bool audit_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
          dsm_verify_problem(verify, "slabs are missing in the lists", node, listed, hanging);
 }
 
-static bool audit_slabs(dsm_verify *verify, unsigned node) {
+static bool verify_slabs(dsm_verify *verify, unsigned node) {
   bool sound = true;
   uint64_t hanging = 0;
   dsm_verify_sort(verify);
   for (uint64_t first = 0; first < verify->extent_count;) {
     bool hangs = false;
-    sound &= audit_slab(verify, node, &first, &hangs);
+    sound &= verify_slab(verify, node, &first, &hangs);
     hanging += hangs;
   }
-  return sound && audit_lists(verify, node, hanging);
+  return sound && verify_lists(verify, node, hanging);
 }
 
 /* The words that steer the copy: sealed, and nothing reserved or retired between operations. */
-static bool audit_words(dsm_verify *verify, unsigned node) {
+static bool verify_words(dsm_verify *verify, unsigned node) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
   dsm_log log = quiet_log(verify);
@@ -235,9 +235,9 @@ static bool audit_words(dsm_verify *verify, unsigned node) {
 
 bool dsm_verify_copy(dsm_verify *verify, unsigned node) {
   verify->extent_count = 0;
-  bool words = audit_words(verify, node);
+  bool words = verify_words(verify, node);
   if (!verify->shallow && dsm_fill_checksum_locked(verify->call, node, verify->stripe) != DSM_OK)
     return dsm_verify_fault(verify);
-  bool sound = audit_table(verify, node);
-  return words && sound && audit_slabs(verify, node);
+  bool sound = verify_table(verify, node);
+  return words && sound && verify_slabs(verify, node);
 }

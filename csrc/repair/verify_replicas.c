@@ -40,7 +40,7 @@ static uint64_t live_at(dsm_verify *verify, uint32_t replica) {
   return live;
 }
 
-static bool audit_counters(dsm_verify *verify) {
+static bool verify_counters(dsm_verify *verify) {
   const dsm_space *space = verify->call->space;
   bool sound = true;
   for (uint32_t region = 0; region < verify->region_count; region++) {
@@ -84,7 +84,7 @@ bool dsm_verify_replicas(dsm_verify *verify) {
       sound = dsm_verify_problem(verify, "replica holds another number of keys", node, live,
                                  expected[replica]);
   }
-  return audit_counters(verify) && sound;
+  return verify_counters(verify) && sound;
 }
 
 static bool empty(const dsm_verify *verify, unsigned node) {

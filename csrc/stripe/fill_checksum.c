@@ -12,7 +12,7 @@ static bool pending(const dsm_space *space, const dsm_object_shm *object,
          dsm_object_checksum(header->version, header->shape, header->binding, key_hash, 0);
 }
 
-static bool unsettled(const dsm_space *space, unsigned node, uint64_t slot, dsm_header *header) {
+static bool unhashed(const dsm_space *space, unsigned node, uint64_t slot, dsm_header *header) {
   uint64_t offset = dsm_slot_offset(slot);
   if (slot <= DSM_SLOT_TOMBSTONE || !dsm_offset_fits(space, offset)) return false;
   dsm_object_shm *object = dsm_object_at(space, node, offset);
@@ -32,8 +32,8 @@ static void hash_object(const dsm_space *space, unsigned node, uint64_t offset,
 }
 
 /* Pins the object of a slot and, if the slot still names it, hashes it. False: try again later. */
-static bool settle_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm *copy,
-                        const dsm_atomic_u64 *slot_word, uint64_t slot, uint64_t table_word) {
+static bool fill_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm *copy,
+                      const dsm_atomic_u64 *slot_word, uint64_t slot, uint64_t table_word) {
   dsm_space *space = call->space;
   dsm_header header;
   uint64_t offset = dsm_slot_offset(slot);
@@ -42,7 +42,7 @@ static bool settle_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm
   /* True at one instant after the claim: generation, table and slot hang together. */
   uint64_t gen = dsm_load_acquire_u64(&copy->gen);
   bool same = dsm_load_acquire_u64(&copy->table) == table_word &&
-              dsm_load_acquire_u64(slot_word) == slot && unsettled(space, node, slot, &header);
+              dsm_load_acquire_u64(slot_word) == slot && unhashed(space, node, slot, &header);
   dsm_fence_acquire();
   bool stable = dsm_load_relaxed_u64(&copy->gen) == gen;
   if (same && stable) hash_object(space, node, offset, &header);
@@ -50,7 +50,7 @@ static bool settle_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm
   return stable;
 }
 
-static bool settle_stripe(dsm_call *call, unsigned node, uint32_t stripe) {
+static bool fill_stripe(dsm_call *call, unsigned node, uint32_t stripe) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t table_word = dsm_load_acquire_u64(&copy->table);
   dsm_table table;
@@ -60,8 +60,8 @@ static bool settle_stripe(dsm_call *call, unsigned node, uint32_t stripe) {
   for (uint32_t i = 0; i < table.capacity; i++) {
     dsm_header header;
     uint64_t slot = dsm_load_acquire_u64(&table.slots[i]);
-    if (unsettled(call->space, node, slot, &header))
-      done &= settle_slot(call, node, copy, &table.slots[i], slot, table_word);
+    if (unhashed(call->space, node, slot, &header))
+      done &= fill_slot(call, node, copy, &table.slots[i], slot, table_word);
   }
   return done && dsm_load_acquire_u64(&copy->table) == table_word;
 }
@@ -80,7 +80,7 @@ void dsm_fill_checksum_node(dsm_call *call, unsigned node) {
     uint64_t marked = dsm_exchange_acq_rel_u64(word, 0);
     for (; marked; marked &= marked - 1) {
       uint32_t stripe = first + (uint32_t)__builtin_ctzll(marked);
-      if (stripe < space->stripe_count && !settle_stripe(call, node, stripe))
+      if (stripe < space->stripe_count && !fill_stripe(call, node, stripe))
         dsm_fetch_or_acq_rel_u64(word, 1ull << (stripe % 64));
     }
   }
@@ -92,7 +92,7 @@ dsm_status dsm_fill_checksum_locked(dsm_call *call, unsigned node, uint32_t stri
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     dsm_header header;
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
-    if (unsettled(call->space, node, slot, &header))
+    if (unhashed(call->space, node, slot, &header))
       hash_object(call->space, node, dsm_slot_offset(slot), &header);
   }
   return DSM_OK;

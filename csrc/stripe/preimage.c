@@ -55,9 +55,9 @@ static int sound_copy(const dsm_space *space, const dsm_replaced *replaced) {
     if (!dsm_object_sound(header, replaced->key_hash, value)) continue;
     if (!(header->flags & DSM_OBJECT_LAZY) || header->value_bytes > DSM_PREIMAGE_COPY_BYTES_MAX)
       return (int)i;
-    uint64_t settled =
+    uint64_t checksum =
         dsm_load_relaxed_u64(dsm_object_value_hash((dsm_object_shm *)(uintptr_t)object));
-    if (settled == 0 || settled == dsm_value_hash(value, header->value_bytes)) return (int)i;
+    if (checksum == 0 || checksum == dsm_value_hash(value, header->value_bytes)) return (int)i;
   }
   return -1;
 }

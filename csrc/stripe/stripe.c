@@ -22,7 +22,7 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
   return log.status;
 }
 
-static void owe_settling(dsm_call *call, uint32_t stripe) {
+static void owe_release(dsm_call *call, uint32_t stripe) {
   dsm_fetch_or_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, DSM_PENDING_RELEASE);
 }
 
@@ -47,6 +47,6 @@ dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe
     if (run.pages == pages && run.kind == kind) return DSM_OK;
     DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
   }
-  owe_settling(call, stripe);
+  owe_release(call, stripe);
   return dsm_arena_take(call, node, stripe, kind, pages, &copy->reserved);
 }

@@ -43,10 +43,10 @@ dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint6
   *key = (dsm_key){bytes + header->key_offset, header->key_bytes, header->key_kind, header->region,
                    hash};
   const uint8_t *value = bytes + header->value_offset;
-  uint64_t settled =
+  uint64_t checksum =
       header->flags & DSM_OBJECT_LAZY ? dsm_load_relaxed_u64(dsm_object_value_hash(object)) : 0;
   if (dsm_object_sound(header, hash, value) &&
-      (settled == 0 || settled == dsm_value_hash(value, header->value_bytes)))
+      (checksum == 0 || checksum == dsm_value_hash(value, header->value_bytes)))
     return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "object's checksum differs", (int)node, stripe,
                   dsm_slot_offset(slot), header->version);

@@ -182,8 +182,8 @@ dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, 
   return status;
 }
 
-static dsm_status settle_locked(dsm_call *call, const dsm_sync *sync, uint32_t place,
-                                uint64_t receipt, bool done) {
+static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t place,
+                                  uint64_t receipt, bool done) {
   uint64_t state = 0, taken;
   bool ok = dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS);
   /* What does not verify may be a block that has gone to other use: it is ours no more either. */
@@ -193,21 +193,21 @@ static dsm_status settle_locked(dsm_call *call, const dsm_sync *sync, uint32_t p
   if (!done) {
     dsm_sync_set(call->space, &dsm__queue_place(call->space, place)->state,
                  with_state(state, DSM__PLACE_BACK));
-    DSM_CRASH_POINT("sync.queue.settled");
+    DSM_CRASH_POINT("sync.queue.completed");
     DSM_TRY(dsm__queue_again_add(call, sync, place));
     return add(call, sync, DSM__QUEUE_AGAIN, 1);
   }
   DSM_TRY(free_place(call, sync, place, state));
-  DSM_CRASH_POINT("sync.queue.settled");
+  DSM_CRASH_POINT("sync.queue.completed");
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
-static dsm_status settle(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t receipt,
-                         bool done) {
+static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t receipt,
+                           bool done) {
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = settle_locked(call, sync, place, receipt, done);
+  dsm_status status = complete_locked(call, sync, place, receipt, done);
   dsm_lock_drop(&sync->record->lock);
   if (status != DSM_OK) return status;
   if (done)
@@ -219,12 +219,12 @@ static dsm_status settle(dsm_call *call, const dsm_sync *sync, uint32_t place, u
 
 dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
                                       uint64_t receipt) {
-  return settle(call, sync, place, receipt, true);
+  return complete(call, sync, place, receipt, true);
 }
 
 dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
                                     uint64_t receipt) {
-  return settle(call, sync, place, receipt, false);
+  return complete(call, sync, place, receipt, false);
 }
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {

@@ -1,6 +1,6 @@
 # Finding, making, replacing and removing arrays: csrc/array/array_directory.h under Python.
 #
-# Waits are sliced as in array.pyx. Whoever became the worker of an entry settles it in any case, so
+# Waits are sliced as in array.pyx. Whoever became the worker of an entry always completes it, so
 # that nothing half-made outlives an exception.
 from libc.string cimport memset
 
@@ -156,7 +156,7 @@ cdef object create_segments(ArrayMap made, uint32_t entry, uint64_t segment_numb
 
 
 cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
-    # Patient in any case: what is not settled would lie about until this process ends.
+    # Patient in any case: what is incomplete would lie about until this process ends.
     cdef dsm_call call
     cdef dsm_status status = DSM_LOCK_TIMEOUT
     while status == DSM_LOCK_TIMEOUT:

@@ -1,4 +1,4 @@
-# Mirrors of csrc/node/event.h, report.h and starter.h.
+# Mirrors of csrc/node/event.h, report.h and spawner.h.
 from libc.stdint cimport int32_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from dsm_native._native.core cimport (

@@ -1,5 +1,5 @@
 # What happened to the members of a cluster, and doing it to them. The rules are csrc/node/event.h,
-# report.h and starter.h; dsm_native/cluster/nodes.py gives the records names.
+# report.h and spawner.h; dsm_native/cluster/nodes.py gives the records names.
 #
 # Reading takes no lock. A Reader holds the mapping and not the handle, so that a subscription whose
 # cluster was dropped ends by itself; in a forked child it reads nothing more.

@@ -1,7 +1,7 @@
 # Reading one region's objects: the half of a region that changes nothing.
 # One class, longer than 400 lines.
 #
-# A small value is mostly found by a peek, inlined here; whatever else it is, the long way finds out
+# A small value is mostly found by the inlined fast read; whatever else, the long way finds out
 # (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL, longer ones are
 # pinned and copied without it. Nothing here takes a lock or waits for a writer.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -56,7 +56,7 @@ def missing():
     return MISSING
 
 
-cdef struct Peeked:
+cdef struct FastRead:
     dsm_key key
     dsm_fast_read found
     unsigned char scratch[8]
@@ -300,7 +300,7 @@ cdef class RegionReader:
     cdef int get_batch(self, list asked, list result, Py_ssize_t first,
                        Py_ssize_t count) except -1:
         # Each step is taken for all keys, so that their misses overlap.
-        cdef Peeked encoded[BATCH]
+        cdef FastRead encoded[BATCH]
         cdef const dsm_space *space
         cdef Py_ssize_t i
         cdef uint64_t version

@@ -156,7 +156,7 @@ class _Trial:
                 self.tell(f"{time.monotonic() - began:8.3f} s  {done}")
             self._wait(victim, min(self.draw.expovariate(1 / self.plan.gap), 4 * self.plan.gap))
             if victim.is_damaged and self._is_whole(victim):
-                self._mend(victim)
+                self._repair(victim)
 
     def _wait(self, victim: Victim, seconds: float) -> None:
         """Sleeps, and lets the paused go on whose time is over."""
@@ -183,7 +183,7 @@ class _Trial:
     def _is_whole(self, victim: Victim) -> bool:
         return len(victim.alive()) == len(self.cluster.nodes) and not victim.paused
 
-    def _mend(self, victim: Victim) -> None:
+    def _repair(self, victim: Victim) -> None:
         """Damage that nobody met is found and repaired by a check; a second finds nothing."""
         self.report.repaired += self.cluster.check(repair=True).repaired
         report = self.cluster.check()
@@ -202,7 +202,7 @@ class _Trial:
             self._wait(victim, POLL_S)
         self.report.healed_s = time.monotonic() - began
         if victim.is_damaged:  # when nodes were missing, so that it had to wait
-            self._mend(victim)
+            self._repair(victim)
 
     def _judge(self, hurt_at: int) -> None:
         for line in load.journal_lines(self.folder, "stalls"):

@@ -2,7 +2,7 @@
 
 The owner (who calls `Cluster(...)`) creates the segments and starts the nodes; the nodes end with
 it. Other processes join by `attach(name)` or by unpickling a handle. All of them read and write the
-segments directly; the node processes serve as workers, watch for deaths and settle checksums.
+segments directly; the node processes serve as workers, watch for deaths and fill in checksums.
 
 The class is the package's public face; most of its methods come by kind, from files of their own.
 """

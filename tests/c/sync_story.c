@@ -337,7 +337,7 @@ static void judge_acknowledged(sync_world *world, fixture *by, const char *last)
   dsm_sync_queue_counts counts;
   must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
   bool gone = counts.waiting == STORY_ITEMS - 1;
-  if (!last || is(last, "sync.queue.settled")) must(gone, "what was acknowledged is done");
+  if (!last || is(last, "sync.queue.completed")) must(gone, "what was acknowledged is done");
   if (is(last, "lock.taken") || is(last, "sync.queue.taken")) must(!gone, "what was not, is not");
   must(take_all(world, by, gone, &times) == STORY_ITEMS, "no other item is lost");
 }
