@@ -1,7 +1,7 @@
 /* Looking for damage in what nobody reads: one stripe at one node at a time.
  *
  * Objects are verified as a reader does, without the lock and with their checksums, large ones
- * pinned. Then the structure is verified under the stripe's lock, for a bounded time: values are not
+ * pinned. Then the structure is verified under the stripe's lock, for a short time: values are not
  * hashed again, and a table of more than DSM_SCRUB_SLOTS slots is left to check(). A stripe whose
  * lock somebody holds is left to the next round. What is found is repaired (repair.h).
  */

@@ -196,11 +196,6 @@ dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route) {
   return dsm_stripe_take(call, stripe, route); /* a node that was missed is there */
 }
 
-dsm_status dsm_stripe_take_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
-                                   dsm_route *route) {
-  return take(call, stripe, lost, route);
-}
-
 /* Who changes a stripe without a pause would take its lock again before who sleeps on it is awake.
  * One pause per request; one that a dead mover left costs no more than that. */
 static void give_way(dsm_lock_shm *lock) {

@@ -11,11 +11,8 @@
 
 /* Takes the stripe's lock and reads its route. Blocks as dsm_lock_take. */
 dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route);
-/* The same where some nodes of the route are lost: a bit per node that is not to be touched. Only
- * for who will publish another route: the nodes given may be absent. */
-dsm_status dsm_stripe_take_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
-                                   dsm_route *route);
-/* The same for a mover: who holds the lock again and again lets it in. */
+/* The same for a mover: who holds the lock again and again lets it in. `lost`: a bit per node of
+ * the route that is not to be touched, and may be absent. */
 dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost,
                                     dsm_route *route);
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,

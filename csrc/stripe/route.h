@@ -4,7 +4,7 @@
  * there. Node headers hold copies, so that the control segment is no single point (I-7); a kill
  * between the store and the copies is made good by the next taker of the lock.
  *
- * Leftovers: a bit per node whose copy of this stripe may hold more than its place in the route says,
+ * Leftovers: a bit per node whose copy of this stripe may hold more than the route says,
  * or something without being named at all. A bit is set before a move first touches such a copy and
  * taken back once the copy is exact; so whoever resumes knows where to look. Bit 63 is the parity
  * of the others: a damaged word means every node, which costs a look and loses nothing.

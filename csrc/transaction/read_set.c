@@ -24,6 +24,10 @@ dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out)
   return status;
 }
 
+bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) {
+  return !passing(space, sight->read.stripe) && dsm_read_valid(space, &sight->read);
+}
+
 dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                               uint64_t *present) {
   if (DSM_UNLIKELY(passing(call->space, sight->read.stripe)))

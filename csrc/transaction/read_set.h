@@ -1,4 +1,4 @@
-/* Snapshots: what a transaction has read so far was there at one instant.
+/* Read sets: what a transaction has read so far was there at one instant.
  *
  * Each read remembers the generation of its stripe. When another one is added, the earlier ones are
  * looked at again: a stripe whose generation is the same has not changed, for the others the key's
@@ -23,6 +23,8 @@ typedef struct dsm_sight {
 
 /* Looks at the key: DSM_OK, DSM_NOT_FOUND, DSM_CORRUPT; DSM_LOCK_TIMEOUT: a commit is passing. */
 dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out);
+/* Whether nothing of that copy of the stripe has changed since, nor is being committed. */
+bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight);
 /* Looks at one earlier read again. DSM_OK, DSM_ABORTED (*present: the version now),
  * DSM_LOCK_TIMEOUT: a commit is passing. */
 dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,

@@ -6,7 +6,6 @@ from typing_extensions import Buffer, disjoint_base
 DISK_BLOCK_BYTES: int
 FRAME_HEAD_BYTES: int
 FRAME_PAYLOAD_MAX: int
-MARK_BYTES: int
 
 def hash64(data: Buffer, seed: int = 0) -> int: ...
 def random_number() -> int: ...

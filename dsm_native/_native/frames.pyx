@@ -28,7 +28,6 @@ cdef enum:
 DISK_BLOCK_BYTES = BLOCK_BYTES
 FRAME_HEAD_BYTES = sizeof(dsm_frame)
 FRAME_PAYLOAD_MAX = DSM_FRAME_BYTES_MAX
-MARK_BYTES = sizeof(dsm_mark)
 
 
 def hash64(data, uint64_t seed=0):

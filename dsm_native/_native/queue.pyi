@@ -5,7 +5,6 @@ from typing_extensions import disjoint_base
 from dsm_native._native.handle import Handle
 from dsm_native._native.sync import SyncCore
 
-ITEM_BYTES: int
 
 @disjoint_base
 class QueueCore(SyncCore):

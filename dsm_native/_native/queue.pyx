@@ -24,7 +24,6 @@ import os
 
 from dsm_native.exceptions import ForkedError, QueueEmptyError, QueueFullError, UsageError
 
-ITEM_BYTES = DSM_SYNC_ITEM_BYTES
 
 cdef enum:
     PUT = 0

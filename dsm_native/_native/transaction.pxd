@@ -1,6 +1,6 @@
 # Mirrors of csrc/transaction/transaction.h and csrc/transaction/read_set.h.
 from dsm_native._native.core cimport (
-    dsm_call, dsm_key, dsm_read, dsm_status, dsm_value, uint32_t, uint64_t,
+    dsm_call, dsm_key, dsm_read, dsm_space, dsm_status, dsm_value, uint32_t, uint64_t,
 )
 
 
@@ -25,6 +25,7 @@ cdef extern from "transaction/read_set.h" nogil:
         dsm_read read
         uint64_t version
     dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
+    bint dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) noexcept
     dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                                   uint64_t *present) noexcept
     dsm_status dsm_read_set_wait(dsm_call *call, uint32_t stripe) noexcept

@@ -11,6 +11,9 @@ MISSING: object
 class Access: ...
 
 @disjoint_base
+class StripeReads(list[Access]): ...
+
+@disjoint_base
 class TransactionCore:
     def __new__(cls, handle: Handle, timeout: float | None = None) -> Self: ...
     @property

@@ -25,7 +25,8 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.transaction cimport (
     DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_sight,
-    dsm_read_set_again, dsm_read_set_look, dsm_read_set_wait, dsm_transaction_commit,
+    dsm_read_set_again, dsm_read_set_look, dsm_read_set_stands, dsm_read_set_wait,
+    dsm_transaction_commit,
 )
 
 from dsm_native.exceptions import (
@@ -34,6 +35,7 @@ from dsm_native.exceptions import (
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # commits and copies of this size run without the GIL
+    FEW_READS = 256  # are looked at again one by one; further ones stripe by stripe
 
 MISSING = object()  # what a look-up returns for an absent key
 
@@ -87,6 +89,12 @@ cdef class Access:
         return decode_object(self.raw.value.codec, bytearray(self.buffer))
 
 
+cdef class StripeReads(list):
+    """The accesses that have read one stripe; internal."""
+    cdef dsm_sight first  # as it was before the others were looked at again …
+    cdef bint covered  # … all of them at the same copy: while it stands, they do
+
+
 @cython.freelist(8)
 cdef class TransactionCore:
     """Reads and buffered writes of one transaction. Use `Region.transaction` instead."""
@@ -94,7 +102,8 @@ cdef class TransactionCore:
     cdef readonly Handle handle
     cdef dict views  # region index → accesses of that region, by key
     cdef list touched  # all accesses
-    cdef list seen  # accesses that were read, in order
+    cdef list seen  # the first FEW_READS accesses that were read
+    cdef dict stripes  # stripe → StripeReads, of the others
     cdef uint32_t participant
     cdef unsigned long thread
     cdef readonly str state  # "open", "committed", "discarded", "aborted"
@@ -107,6 +116,7 @@ cdef class TransactionCore:
         self.views = {}
         self.touched = []
         self.seen = []
+        self.stripes = {}
         self.participant = handle.space.participant
         self.thread = PyThread_get_thread_ident()
         self.state = "open"
@@ -157,13 +167,32 @@ cdef class TransactionCore:
             raise fault_error(status, &call.fault, access.key, self.limit)
         return 0
 
-    cdef int look_again(self) except -1:
+    cdef int note_read(self, Access latest) except -1:
         # What was read before was there when the latest was read.
+        cdef StripeReads reads
+        cdef Access access
+        self.look_again(self.seen)
+        if len(self.seen) < FEW_READS:
+            self.seen.append(latest)
+            return 0
+        for reads in self.stripes.values():
+            if not (reads.covered and dsm_read_set_stands(self.handle.space, &reads.first)):
+                self.look_again(reads)
+                reads.first = (<Access>reads[0]).sight
+                reads.covered = True
+                for access in reads:
+                    reads.covered &= access.sight.read.node == reads.first.read.node
+        reads = self.stripes.setdefault(latest.sight.read.stripe, StripeReads())
+        reads.covered = False
+        reads.append(latest)
+        return 0
+
+    cdef int look_again(self, object accesses) except -1:
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef Access access
         cdef uint64_t present = 0, start = 0
         cdef dsm_status status
-        for item in self.seen:
+        for item in accesses:
             access = <Access>item
             while True:
                 status = dsm_read_set_again(&call, &access.raw.key, &access.sight, &present)
@@ -246,9 +275,7 @@ cdef class TransactionCore:
                 self.abort(access, access.sight.version)
             return result
         access.raw.expected = access.sight.version
-        if self.seen:
-            self.look_again()
-        self.seen.append(access)
+        self.note_read(access)
         return result
 
     # ---- the end --------------------------------------------------------------------------------
@@ -260,6 +287,7 @@ cdef class TransactionCore:
             self.views = {}
             self.touched = []
             self.seen = []
+            self.stripes = {}
 
     cdef dsm_status commit_patiently(self, dsm_call *call, dsm_access **raw, uint32_t count,
                                      dsm_access **culprit) except *:
@@ -339,7 +367,8 @@ cdef class TransactionCore:
     def reads(self):
         """(region name, key) → version, of what was read so far; 0: it was absent."""
         cdef Access access
-        return {(access.region.name, access.key): access.raw.expected for access in self.seen}
+        return {(access.region.name, access.key): access.raw.expected
+                for reads in (self.seen, *self.stripes.values()) for access in reads}
 
     @property
     def versions(self):

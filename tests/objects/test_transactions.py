@@ -368,3 +368,16 @@ def test_many_keys_come_and_go_in_one_stripe(name):
                 for _ in range(draw.randrange(1, 6)):
                     tx[draw.randrange(10**6)] = step
         assert cluster.check().clean
+
+
+@pytest.mark.parametrize("changed", [0, 300, 5_000, 9_999])
+def test_of_many_reads_each_is_watched(region, changed):
+    region.put_many(dict.fromkeys(range(10_000), 1))
+    tx = region.transaction()
+    assert sum(tx[key] for key in range(10_000)) == len(tx.reads) == 10_000
+    region.put_many(dict.fromkeys(range(-5_000, 0), 1))  # its neighbours do not matter
+    assert "absent" not in tx
+    region[changed] = 2
+    with pytest.raises(dsm.TransactionAbortedError) as caught:
+        tx.get("another")
+    assert caught.value.key == changed
