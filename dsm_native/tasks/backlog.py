@@ -22,7 +22,7 @@ class Backlog:
         self.bound: list[deque[Task]] = []  # by node id
 
     def __bool__(self) -> bool:
-        return bool(self.common or any(self.bound) or self.nested())
+        return bool(self.common or any(self.bound) or (self._nested and self.nested()))
 
     @property
     def has_nested(self) -> bool:

@@ -100,6 +100,11 @@ class Dispatcher:
 
     def balance(self) -> None:
         """Takes back for idle nodes what others have not begun."""
+        for channel in self._channels:
+            if channel.in_flight > 1:
+                break
+        else:
+            return  # as after each single task, whose round trip pays for all below
         serving = self._serving()
         if self._backlog.common or all(channel.in_flight for channel in _moving(serving)):
             return

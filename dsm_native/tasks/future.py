@@ -28,8 +28,12 @@ class TaskFuture(futures.Future[Any]):
     """
 
     def __init__(self, backend: Scheduler, pool: ClusterExecutor) -> None:
-        super().__init__()
+        # The base class's fields; its own constructor would make a condition only to drop it.
         self._condition = Condition()
+        self._state = "PENDING"
+        self._result = self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Callable[[futures.Future[Any]], object]] = []
         self._backend = backend
         self._pool = pool
         self._task: Task | None = None
@@ -83,7 +87,7 @@ class TaskFuture(futures.Future[Any]):
 
     def call_back(self) -> None:
         """Makes the calls of add_done_callback; for `complete`."""
-        for call in self._done_callbacks:  # type: ignore[attr-defined]
+        for call in self._done_callbacks:
             guarded(call, self)
 
     def _await(self, timeout: float | None) -> None:

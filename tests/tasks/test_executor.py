@@ -295,3 +295,7 @@ def test_a_map_with_a_buffer_begins_when_it_is_called(shared):
     with shared.executor() as executor:
         results = executor.map(abs, [-1, -2], buffersize=4)
     assert list(results) == [1, 2]
+
+
+def test_a_future_has_all_fields_of_its_base_class(shared):
+    assert vars(futures.Future()).keys() <= vars(shared.submit(abs, 1)).keys()
