@@ -52,11 +52,11 @@ class CounterOverflowError(DSMError, OverflowError):
 
 
 class ClockOffsetError(DSMError, ValueError):
-    """A timestamp is further ahead of this node's clock than the clock allows; it was refused."""
+    """No longer raised, since all processes share one clock; the name stays for one version."""
 
 
 class ClockOverflowError(DSMError, OverflowError):
-    """A clock or counter of events has reached the end of its range; it was left unchanged."""
+    """No longer raised, since all processes share one clock; the name stays for one version."""
 
 
 class VersionConflictError(DSMError):
