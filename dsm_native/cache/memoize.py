@@ -10,10 +10,13 @@ import contextlib
 import functools
 import hashlib
 import inspect
-import io
+import os
 import pickle
+import threading
+import warnings
 from collections.abc import Callable
 from functools import partial
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from dsm_native import attached
@@ -25,7 +28,8 @@ from dsm_native.cache.opening import open_cache
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 _PLAIN = (str, int, bytes, float, bool, type(None))  # equal only if they are written alike
-_WRITTEN_MAX = 200  # characters of a call
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+_WRITTEN_MAX = 240  # characters of a call
 _MISSING: Any = missing()
 
 
@@ -55,15 +59,45 @@ class _ByValue(pickle.Pickler):
         return None
 
 
-def _digest(value: Any) -> str:
-    file = io.BytesIO()
-    pickler = _ByValue(file, 4)  # 5 tells arrays that are read-only from others
-    pickler.fast = True
+class _ByDefinition(_ByValue):
+    """The same for functions, with whatever they enclose or default to."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.seen: list[FunctionType] = []
+
+    def persistent_id(self, value: Any) -> Any:
+        if isinstance(value, ModuleType):
+            return value.__name__
+        if isinstance(value, _LOCKS):  # no result depends on which
+            return "lock"
+        if isinstance(value, CodeType):
+            return value.co_code, value.co_consts, value.co_names
+        if not isinstance(value, FunctionType):
+            return super().persistent_id(value)
+        if value.__globals__.get("__name__") == __name__:  # it is memoized itself
+            return (vars(value).get("__wrapped__"),)
+        if value in self.seen:
+            return self.seen.index(value)
+        self.seen.append(value)
+        bound = [value.__code__, value.__defaults__, value.__kwdefaults__]
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # empty as yet
+                bound.append(cell.cell_contents)
+        return _name(value), bound
+
+
+def _digest(value: Any, by: type[_ByValue] = _ByValue, fast: bool = True) -> str:
+    digest = hashlib.blake2b(digest_size=16)
+    pickler = by(SimpleNamespace(write=digest.update), 4)  # 5 tells read-only arrays from others
+    pickler.fast = fast
     try:
         pickler.dump(value)
     except (ValueError, RecursionError):  # it contains itself
-        file = io.BytesIO(pickle.dumps(value, 4))
-    return hashlib.blake2b(file.getbuffer(), digest_size=16).hexdigest()
+        if not fast:
+            raise
+        return _digest(value, by, False)
+    return digest.hexdigest()
 
 
 def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
@@ -81,26 +115,25 @@ def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
         raise KeyTypeError(f"{prefix}: arguments must be picklable to be told apart") from error
 
 
-def _identity(function: Callable[..., Any]) -> str:
-    """By which all processes know the function. Those that one `def` makes differ in the plain
-    values that they enclose or default to, and methods in their objects."""
-    named = getattr(function, "__qualname__", "<lambda>")
-    if named.endswith("<lambda>"):
-        raise UsageError(
-            "memoize knows functions by module and name, so that all processes mean the same: "
-            f"define one by `def` in place of {function!r}"
-        )
+def _name(function: Callable[..., Any]) -> str:
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
-    inner = inspect.unwrap(function)
-    bound = [*(getattr(inner, "__defaults__", None) or ())]
-    bound += (getattr(inner, "__kwdefaults__", None) or {}).values()
-    for cell in getattr(inner, "__closure__", None) or ():
-        with contextlib.suppress(ValueError):  # empty as yet
-            bound.append(cell.cell_contents)
-    bound = [one for one in bound if type(one) in _PLAIN]
-    if inspect.ismethod(function):
-        bound.append(function.__self__)
-    return _key(f"{module}.{named} of ", tuple(bound), {}) if bound else f"{module}.{named}"
+    return f"{module}.{function.__qualname__}"
+
+
+def _identity(function: Callable[..., Any], otherwise: str) -> str:
+    """By which all processes know the function. Those that one `def` makes differ in what they
+    enclose or default to, and methods in their objects."""
+    plain = inspect.unwrap(function, stop=lambda f: inspect.isfunction(f) or inspect.ismethod(f))
+    try:
+        return f"{_name(function)}@{_digest(plain, _ByDefinition)}"
+    except Exception as error:
+        warnings.warn(
+            f"memoize cannot compare what {_name(function)} encloses ({error}), so a process that "
+            f"defines it again shares no results with this one; make that object a global",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return f"{_name(function)}@{otherwise}"
 
 
 def memoize(
@@ -121,8 +154,8 @@ def memoize(
     name: of the cache, which functions may share, with its bound. ttl, fresh, maxsize, max_bytes,
     live: as for `Cluster.cache`. cluster: its name, if the process has several open. Errors are
     raised and not kept. `async def` works too. Arguments are told apart by value; those that are no
-    str, bytes or number by their pickle. The function is known by its module and name, and by the
-    numbers and texts that it encloses. As with `functools.lru_cache`, it has
+    str, bytes or number by their pickle. The function is known by its module, name and code, and by
+    what it encloses or defaults to when it is first called. As with `functools.lru_cache`, it has
     `cache_info()`, `cache_clear()` and `__wrapped__`.
     """
     if not isinstance(name, str):
@@ -134,9 +167,19 @@ def memoize(
 def _memoized(
     function: Callable[..., Any], place: _Place, ttl: float | None, fresh: float | None
 ) -> Callable[..., Any]:
-    prefix = _identity(function)
-    calls = Calls()
+    if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):
+        raise UsageError(
+            "memoize knows functions by module and name, so that all processes mean the same: "
+            f"define one by `def` in place of {function!r}"
+        )
+    calls, unique = Calls(), os.urandom(16).hex()
     at_hand = calls.found
+    known: list[str] = []
+
+    def prefix() -> str:
+        if not known:  # not before the first call: what it encloses may be set after its `def`
+            known.append(_identity(function, unique))
+        return known[0]
 
     def called(*arguments: Any, **named: Any) -> Any:
         if not named and (found := at_hand(arguments)) is not _MISSING:
@@ -145,7 +188,7 @@ def _memoized(
 
     def ask(arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
         cache = place.open()
-        key = _key(prefix, arguments, named)
+        key = _key(prefix(), arguments, named)
         found = cache.at_hand(key)
         if found is _MISSING:
             found = obtain(cache, key, partial(function, *arguments, **named), ttl, fresh)
@@ -154,7 +197,7 @@ def _memoized(
         return found
 
     async def awaited(*arguments: Any, **named: Any) -> Any:
-        key = _key(prefix, arguments, named)
+        key = _key(prefix(), arguments, named)
         cache = place.open()
         found = cache.at_hand(key)
         if found is _MISSING:
@@ -170,7 +213,7 @@ def _memoized(
         """Forgets the results of this function, in all processes; counts from zero here."""
         cache = place.open()
         cache.hits = cache.misses = 0
-        cache.invalidate(*(key for key in cache.stored_keys() if str(key).startswith(prefix + "(")))
+        cache.invalidate(*(key for key in cache.stored_keys() if str(key).startswith(prefix())))
 
     made = functools.wraps(function)(awaited if inspect.iscoroutinefunction(function) else called)
     made.cache_info = cache_info  # type: ignore[attr-defined]

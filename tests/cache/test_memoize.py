@@ -196,3 +196,25 @@ def test_several_arguments_keep_their_types():
 
     for given in [(), (None,), (1, 2), ((1, 2),), (True, 2), (1.0, 2), (1, None), ("1", 2)] * 3:
         assert written(*given) == repr(given)
+
+
+def enclosing(held, read=repr):
+    @dsm.memoize("results")
+    def told(again=True):
+        calls.append(again)
+        return told(False) if again else read(late)
+
+    late = held
+    return told
+
+
+def test_whatever_a_function_encloses_tells_it_from_others():
+    given = [[1], [2], {"a": 1}, Fraction(1, 2), Fraction(1, 3), time, asyncio]
+    assert [enclosing(one)() for one in given * 2] == [*map(repr, given * 2)]
+    assert len(calls) == 2 * len(given)  # equal ones share
+    assert [enclosing(3, read)() for read in (lambda n: n + 1, lambda n: n - 1)] == [4, 2]
+
+
+def test_what_cannot_be_compared_is_never_taken_for_the_same():
+    with pytest.warns(RuntimeWarning, match="make that object a global"):
+        assert [enclosing(memoryview(text), bytes)() for text in (b"a", b"b")] == [b"a", b"b"]
