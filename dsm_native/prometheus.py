@@ -299,7 +299,7 @@ def generate_latest(cluster: Cluster | None = None) -> bytes:
     if cluster is None:
         cluster = attached.only(None, "generate_latest()")
     text = exposition(cluster.stats())
-    if _REGION in cluster._handle.region_names():
+    if _REGION in cluster._handle.region_numbers():
         text += "".join(_families(_metrics_of(cluster)))
     return text.encode()
 

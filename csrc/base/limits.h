@@ -15,7 +15,7 @@
 #define DSM_PARTICIPANTS_MAX 256u     /* slots: owner, nodes, attached processes */
 #define DSM_CLIENTS_FIRST 64u         /* slots below are those of the owner and of all node ids */
 #define DSM_REGIONS_MIN 512u          /* namespaces that every cluster can have, copies included */
-#define DSM_REGIONS_MAX 4096u         /* the same with segments of 64 MiB: a 64th is for records */
+#define DSM_REGIONS_MAX 65536u        /* 16 bits in the object header; with segments of 1 GiB */
 #define DSM_FIRST_COPY 2u             /* from a replicated region to that of its first copy */
 #define DSM_SEATS_MAX 5u              /* copies of a replicated region that follow its logs */
 #define DSM_ARRAYS_MAX 1024u          /* names in the directory of arrays */

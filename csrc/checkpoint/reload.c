@@ -35,7 +35,7 @@ static dsm_status put_lost(dsm_call *call, dsm_reload *reload, const dsm_key *ke
 
 dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                              const uint8_t *key, const uint8_t *value) {
-  if (record->region >= DSM_REGIONS_MAX || reload->replicas[record->region] == 0)
+  if (reload->replicas[record->region] == 0)
     return dsm_fail(call, DSM_CORRUPT, "record of an unknown region", -1, reload->stripe,
                     record->region, record->version);
   if (reload->replicas[record->region] == DSM_RELOAD_SKIPPED) return DSM_OK;

@@ -155,7 +155,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
   dsm_header header;
   uint64_t hash;
   DSM_TRY(dsm_slot_object(call, node, scan->stripe, slot, &header, &hash));
-  if (header.version > scan->gen || scan->hidden[header.region % DSM_REGIONS_MAX]) return DSM_OK;
+  if (header.version > scan->gen || scan->hidden[header.region]) return DSM_OK;
   source object = source_at(call->space, node, slot, &header, hash);
   const char *what = "object's checksum differs";
   if (header.version <= scan->after) {

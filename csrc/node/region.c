@@ -11,10 +11,10 @@
 #include "../repair/repair.h"
 #include "../object/repair.h"
 
-/* Index of the region of that name, or `count` if there is none. */
+/* Index of the region of that name from *region on, or `count` if there is none. */
 static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, uint64_t count,
                        uint32_t *region) {
-  for (*region = 0; *region < count; ++*region) {
+  for (; *region < count; ++*region) {
     const dsm_region_shm *record = dsm_region_record(call->space, *region);
     if (!record)
       return dsm_fail(call, DSM_CORRUPT, "neither the region's record nor a copy verifies", -1, -1,
@@ -87,6 +87,7 @@ static dsm_status open_locked(dsm_call *call, const char *name, uint32_t name_by
                               dsm_region_settings *actual) {
   uint64_t count;
   DSM_TRY(dsm_region_count(call, &count));
+  *region = settings->first <= count ? settings->first : 0;
   DSM_TRY(find(call, name, name_bytes, count, region));
   if (*region == count) {
     dsm_nodes_catch_up(call); /* every node is to have a copy of the record */

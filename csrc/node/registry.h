@@ -54,6 +54,7 @@ typedef struct dsm_region_settings {
   uint8_t seat_nodes[DSM_SEATS_MAX];
   uint8_t protocol;
   char chooser[DSM_CHOOSER_BYTES];
+  uint32_t first; /* the caller knows that the regions before this one have other names */
 } dsm_region_settings;
 
 /* Opens or creates the region. DSM_USAGE with the other setting in the fault if they conflict. */

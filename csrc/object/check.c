@@ -157,6 +157,7 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *co
     if (verify->claimed[node] && dsm_space_present(space, node)) status = check_node(verify, node);
   for (uint32_t node = 0; node < space->node_count; node++) free(verify->claimed[node]);
   free(verify->extents);
+  free(verify->regions);
   free(verify);
   return status;
 }

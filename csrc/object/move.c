@@ -1,8 +1,11 @@
 /* The order of a move: fill, publish, tidy. */
 #include "move.h"
 
+#include <stdlib.h>
+
 #include "../base/crash.h"
 #include "../mem/nodes.h"
+#include "../mem/region_record.h"
 #include "../repair/repair.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
@@ -101,24 +104,30 @@ static dsm_status raise_generations(dsm_call *call, const dsm_move *self, const 
   return log.count ? dsm_log_commit(&log) : log.status;
 }
 
-/* What the lost primary alone had is gone, so the regions have what the source has. */
-static dsm_status recount(dsm_call *call, const dsm_move *self) {
-  dsm_space *space = call->space;
-  uint64_t objects[DSM_REGIONS_MAX] = {0};
+static dsm_status count_objects(dsm_call *call, const dsm_move *self, uint64_t regions,
+                                uint32_t *objects) {
   dsm_table table;
-  bool ok;
   DSM_TRY(dsm_table_read(call, self->source, self->stripe, &table));
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     dsm_header header;
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &hash));
-    if (header.region < DSM_REGIONS_MAX) objects[header.region]++;
+    if (header.region < regions) objects[header.region]++;
   }
-  const dsm_atomic_u64 *word = &dsm_space_control(space)->region_count;
-  uint64_t regions = dsm_unseal(dsm_load_acquire_u64(word),
-                                dsm_space_locator(space, DSM_CONTROL_SEGMENT, word), &ok);
-  for (uint32_t region = 0; region < regions && region < DSM_REGIONS_MAX; region++) {
+  return DSM_OK;
+}
+
+/* What the lost primary alone had is gone, so the regions have what the source has. */
+static dsm_status recount(dsm_call *call, const dsm_move *self) {
+  dsm_space *space = call->space;
+  uint64_t regions;
+  if (dsm_region_count(call, &regions) != DSM_OK) regions = 0;
+  uint32_t *objects = calloc(regions + 1, sizeof *objects);
+  if (!objects) return dsm_fail(call, DSM_OS, "no memory to count objects", -1, self->stripe, 0, 0);
+  dsm_status status = count_objects(call, self, regions, objects);
+  for (uint32_t region = 0; region < regions && status == DSM_OK; region++) {
+    bool ok;
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, self->stripe);
     uint64_t counted = dsm_unseal(dsm_load_relaxed_u64(count),
                                   dsm_space_locator(space, DSM_CONTROL_SEGMENT, count), &ok);
@@ -128,8 +137,9 @@ static dsm_status recount(dsm_call *call, const dsm_move *self) {
     dsm_store_release_u64(
         count, dsm_seal(objects[region], dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
   }
+  free(objects);
   DSM_CRASH_POINT("move.recounted");
-  return DSM_OK;
+  return status;
 }
 
 static dsm_status publish(dsm_call *call, dsm_move *self, const dsm_route *route) {

@@ -58,14 +58,16 @@ static bool values_damaged(dsm_call *call, unsigned node, uint32_t stripe, uint6
   return false;
 }
 
-static bool structure_damaged(dsm_call *call, uint32_t stripe) {
+static bool structure_damaged(dsm_call *call, uint32_t stripe, uint64_t *bytes) {
   dsm_check_report report = {0};
   dsm_verify verify = {.call = call, .report = &report, .shallow = true, .stripe = stripe};
   uint32_t unsound;
   if (dsm_stripe_take(call, stripe, &verify.route) != DSM_OK) return false;
   bool sound = dsm_verify_stripe(&verify, &unsound);
   dsm_stripe_drop(call, stripe, &verify.route);
+  *bytes += verify.region_count * sizeof(dsm_region_shm);
   free(verify.extents);
+  free(verify.regions);
   return !sound;
 }
 
@@ -80,7 +82,7 @@ uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, bool *
     return bytes;
   *damaged = values_damaged(call, node, stripe, &bytes, &slots);
   if (!*damaged && route.nodes[0] == node && slots <= DSM_SCRUB_SLOTS)
-    *damaged = structure_damaged(call, stripe);
+    *damaged = structure_damaged(call, stripe, &bytes);
   if (*damaged) {
     DSM_CRASH_POINT("scrub.found");
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);

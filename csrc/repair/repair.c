@@ -2,27 +2,30 @@
 #include "repair.h"
 
 #include <stdlib.h>
-#include <string.h>
 
 #include "../base/crash.h"
 #include "../mem/region_record.h"
 #include "../stripe/stripe.h"
 #include "verify.h"
 
-static void read_regions(dsm_verify *verify) {
-  const dsm_space *space = verify->call->space;
+static bool read_regions(dsm_verify *verify) {
   uint64_t count;
-  verify->region_count = dsm_region_count(verify->call, &count) == DSM_OK ? (uint32_t)count : 0;
-  for (uint32_t i = 0; i < verify->region_count; i++) {
-    const dsm_region_shm *record = dsm_region_record(space, i);
-    verify->region_replicas[i] = record ? record->replicas : DSM_REPLICAS_MAX;
+  if (dsm_region_count(verify->call, &count) != DSM_OK) count = 0;
+  dsm_verify_region *regions = realloc(verify->regions, (count + 1) * sizeof *regions);
+  if (!regions) verify->starved = true;
+  if (!regions) return false;
+  verify->regions = regions;
+  verify->region_count = (uint32_t)count;
+  for (uint32_t i = 0; i < count; i++) {
+    const dsm_region_shm *record = dsm_region_record(verify->call->space, i);
+    regions[i] = (dsm_verify_region){.replicas = record ? record->replicas : DSM_REPLICAS_MAX};
   }
+  return true;
 }
 
 bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound) {
   *unsound = 0;
-  read_regions(verify);
-  memset(verify->region_objects, 0, verify->region_count * sizeof *verify->region_objects);
+  if (!read_regions(verify)) return true;
   for (uint32_t replica = 0; replica < verify->route.count; replica++) {
     if (!dsm_verify_copy(verify, verify->route.nodes[replica])) *unsound |= 1u << replica;
   }
@@ -59,6 +62,7 @@ dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *
   else
     sound = dsm_verify_repaired(&verify, unsound);
   free(verify.extents);
+  free(verify.regions);
   if (sound) return DSM_OK;
   if (verify.starved)
     return dsm_fail(call, DSM_OS, "no memory to examine a stripe", -1, stripe, 0, 0);

@@ -28,7 +28,7 @@ static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *whole) 
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE || !dsm_verify_object(verify, source, slot, &header, &key))
       continue;
-    if (header.region < verify->region_count && to >= verify->region_replicas[header.region])
+    if (header.region < verify->region_count && to >= verify->regions[header.region].replicas)
       continue;
     dsm_status status = dsm_table_find(verify->call, target, verify->stripe, &key, &found);
     if (status == DSM_OK && found.offset && found.header.version >= header.version) continue;
@@ -61,7 +61,7 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
             DSM_OK ||
         found.offset)
       continue;
-    uint32_t copies = key.region < verify->region_count ? verify->region_replicas[key.region]
+    uint32_t copies = key.region < verify->region_count ? verify->regions[key.region].replicas
                                                         : verify->route.count;
     if (dsm_put_counted(verify->call, &key, &nothing, &verify->route, copies) != DSM_OK) continue;
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(verify->call->space)->objects_lost, 1);
@@ -72,7 +72,8 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
 /* Corrects the counters from what the primary holds; more counted than held means lost keys. */
 static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
   dsm_space *space = verify->call->space;
-  uint32_t objects[DSM_REGIONS_MAX] = {0};
+  dsm_verify_region *regions = verify->regions;
+  for (uint32_t region = 0; region < verify->region_count; region++) regions[region].objects = 0;
   unsigned primary = verify->route.nodes[0];
   dsm_table table;
   bool repaired = false;
@@ -83,19 +84,19 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
     if (slot > DSM_SLOT_TOMBSTONE &&
         dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &hash) == DSM_OK &&
-        header.region < DSM_REGIONS_MAX && header.codec != DSM_CODEC_ABSENT)
-      objects[header.region]++;
+        header.region < verify->region_count && header.codec != DSM_CODEC_ABSENT)
+      regions[header.region].objects++;
   }
   for (uint32_t region = 0; region < verify->region_count; region++) {
     bool ok;
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
     dsm_locator locator = dsm_space_locator(space, DSM_CONTROL_SEGMENT, count);
     uint64_t counted = dsm_unseal(dsm_load_relaxed_u64(count), locator, &ok);
-    if (ok && counted == objects[region]) continue;
-    if (ok && counted > objects[region]) missing += counted - objects[region];
+    if (ok && counted == regions[region].objects) continue;
+    if (ok && counted > regions[region].objects) missing += counted - regions[region].objects;
     if (!ok && repair->unknown) missing++;
     if (missing) dsm_losses_set(space, verify->stripe, before + missing);
-    dsm_store_release_u64(count, dsm_seal(objects[region], locator));
+    dsm_store_release_u64(count, dsm_seal(regions[region].objects, locator));
     DSM_CRASH_POINT("repair.recounted");
     repaired = true;
   }

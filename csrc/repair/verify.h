@@ -12,6 +12,10 @@ typedef struct dsm_verify_extent {
   uint64_t offset, bytes;
 } dsm_verify_extent;
 
+typedef struct dsm_verify_region {
+  uint32_t replicas, objects; /* objects: in the stripe under examination */
+} dsm_verify_region;
+
 typedef struct dsm_verify {
   dsm_call *call;
   dsm_check_tell *tell;
@@ -23,12 +27,11 @@ typedef struct dsm_verify {
   dsm_verify_extent *extents;       /* small extents that the copy refers to, sorted */
   uint64_t extent_count, extent_room;
   bool starved; /* we have no memory to go on: nothing is wrong by that, and nothing is repaired */
-  uint32_t region_replicas[DSM_REGIONS_MAX];
+  dsm_verify_region *regions; /* freed by who made this, as the extents are */
   uint32_t region_count;
   /* of the stripe under examination */
   uint32_t stripe;
   dsm_route route;
-  uint32_t region_objects[DSM_REGIONS_MAX];
 } dsm_verify;
 
 /* Reports a problem; the fault is made from the arguments. Returns false for `return dsm_verify_…`.

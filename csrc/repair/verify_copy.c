@@ -86,8 +86,8 @@ static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_
   if (node == verify->route.nodes[0]) {
     verify->report->objects++;
     verify->report->value_bytes += header.value_bytes;
-    if (header.region < DSM_REGIONS_MAX && header.codec != DSM_CODEC_ABSENT)
-      verify->region_objects[header.region]++;
+    if (header.region < verify->region_count && header.codec != DSM_CODEC_ABSENT)
+      verify->regions[header.region].objects++;
   }
   uint64_t offset = dsm_slot_offset(slot);
   if (header.flags & DSM_OBJECT_ALIGNED)

@@ -4,7 +4,7 @@
 
 static uint32_t replicas_of(const dsm_verify *verify, uint16_t region) {
   uint32_t wanted =
-      region < verify->region_count ? verify->region_replicas[region] : verify->route.count;
+      region < verify->region_count ? verify->regions[region].replicas : verify->route.count;
   return wanted < verify->route.count ? wanted : verify->route.count;
 }
 
@@ -48,9 +48,9 @@ static bool verify_counters(dsm_verify *verify) {
     const dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
     uint64_t value = dsm_unseal(dsm_load_relaxed_u64(count),
                                 dsm_space_locator(space, DSM_CONTROL_SEGMENT, count), &ok);
-    if (!ok || value != verify->region_objects[region])
+    if (!ok || value != verify->regions[region].objects)
       sound = dsm_verify_problem(verify, "count of the region differs", verify->route.nodes[0],
-                                 value, verify->region_objects[region]);
+                                 value, verify->regions[region].objects);
   }
   return sound;
 }

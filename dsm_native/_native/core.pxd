@@ -295,6 +295,7 @@ cdef extern from "node/registry.h" nogil:
         uint8_t seat_nodes[5]
         uint8_t protocol
         char chooser[128]
+        uint32_t first
     dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes,
                                const dsm_region_settings *settings, cbool match,
                                uint32_t *region, dsm_region_settings *actual) noexcept

@@ -40,6 +40,7 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
         raise UsageError(f"a function's name takes at most {sizeof(settings.chooser)} bytes, not "
                          f"{chooser!r}")
     memset(&settings, 0, sizeof(settings))
+    settings.first = handle.region_numbers().get(name, len(handle.regions))
     settings.replicas = replicas
     settings.allow_pickle = allow_pickle
     settings.level = <uint8_t>level

@@ -13,6 +13,7 @@ cdef class Handle:
     cdef uint32_t fork_slot
     cdef dict named        # how many objects here have which record of synchronisation open
     cdef list dropped      # records that none has open any more, to be closed
+    cdef dict regions      # their numbers by name, which never change
     cdef int opening       # threads that are opening one
     cdef readonly dict kept  # by name, what Python code has for this attachment and opens once
     cdef object __weakref__

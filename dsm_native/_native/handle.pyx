@@ -66,7 +66,7 @@ cdef class Handle:
 
     def __cinit__(self):
         self.cluster = NULL
-        self.fork_slot = DSM_NOBODY
+        self.fork_slot, self.regions = DSM_NOBODY, {}
         self.lock_timeout, self.named, self.dropped, self.kept = 10.0, {}, [], {}
 
     def __dealloc__(self):
@@ -294,6 +294,7 @@ cdef class Handle:
         cdef const char *text = encoded
         cdef uint32_t length = <uint32_t>len(encoded), region = 0
         memset(&settings, 0, sizeof(settings))
+        settings.first = self.region_numbers().get(name, len(self.regions))
         settings.replicas = replicas
         settings.allow_pickle = allow_pickle
         with nogil:
@@ -302,17 +303,20 @@ cdef class Handle:
             raise fault_error(status, &call.fault, name, self.lock_timeout)
         return region, actual.replicas, bool(actual.allow_pickle)
 
-    def region_names(self):
-        """Names of all regions, in order of creation."""
+    def region_numbers(self):
+        """By name, for look-ups: the same dict each time, which any thread's call may extend."""
         self.refuse()
         cdef char text[64]
         cdef uint32_t length = 0, i
-        names = []
-        for i in range(DSM_REGIONS_MAX):
+        for i in range(len(self.regions), DSM_REGIONS_MAX):
             if not dsm_region_name(self.space, i, text, &length):
                 break
-            names.append(text[:length].decode())
-        return names
+            self.regions[text[:length].decode()] = i
+        return self.regions
+
+    def region_names(self):
+        """Names of all regions, in order of creation."""
+        return list(self.region_numbers())
 
     def participants(self, bint clients=True):
         """One dict per attached process: index, kind, node, pid, incarnation, alive, …
@@ -381,20 +385,10 @@ NAME_BYTES_MAX = DSM_CLUSTER_NAME_BYTES - 1
 REGION_NAME_BYTES_MAX = DSM_REGION_NAME_BYTES
 
 
-def _before_fork():
-    for handle in list(handles):
-        handle.prepare_fork()
+def _for_each(method):
+    return lambda: [method(handle) for handle in list(handles)]
 
 
-def _after_fork_in_child():
-    for handle in list(handles):
-        handle.adopt_pins()
-
-
-def _after_fork_in_parent():
-    for handle in list(handles):
-        handle.forget_fork()
-
-
-os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child,
-                    after_in_parent=_after_fork_in_parent)
+os.register_at_fork(before=_for_each(Handle.prepare_fork),
+                    after_in_child=_for_each(Handle.adopt_pins),
+                    after_in_parent=_for_each(Handle.forget_fork))

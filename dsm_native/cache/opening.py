@@ -69,7 +69,7 @@ def open_cache(
         raise UsageError(
             f"write must be 'through' or 'back', with a store= or save= to write to, not {write!r}"
         )
-    known = handle.region_names()
+    known = handle.region_numbers()
     if write != "back" and MARKS + name in known:
         raise UsageError(f"cache {name!r} exists with write='back', not {write!r}")
     index, has, pickles = handle.open_region(PREFIX + name, handle.replicas, True, False)
@@ -121,14 +121,14 @@ def _bound(cache: Cache, max_bytes: int | str | None, maxsize: int | None) -> Bo
 
 def expiring_regions(handle: Handle) -> list[str]:
     """Names of the regions that were made with `ttl=` or `max_bytes=`."""
-    return sorted(kept_region(handle, EXPIRING)) if EXPIRING in handle.region_names() else []
+    return sorted(kept_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
 
 
 def expiring_settings(
     handle: Handle, name: str, ttl: float | None, max_bytes: int | str | None
 ) -> dict[str, Any]:
     """Those of such a region: who comes first says which. UsageError if the given ones differ."""
-    if name in handle.region_names():
+    if name in handle.region_numbers():
         raise UsageError(f"region {name!r} exists without ttl and max_bytes")
     asked = {
         "ttl": None if ttl in (None, math.inf) else check_seconds("ttl", ttl),

@@ -90,10 +90,10 @@ def copies_up_to_date(handle: Handle) -> Iterator[None]:
             copy.join(number, 0)
             copy.catch_up()
             agreed += [copy] if protocol else []
-    used = DECISIONS in handle.region_names()
+    used = DECISIONS in handle.region_numbers()
     with held(handle, agreed) if used else nullcontext():
         yield
-    if not used and DECISIONS in handle.region_names():
+    if not used and DECISIONS in handle.region_numbers():
         raise LockTimeoutError("the first transaction over agreed regions came just now; try again")
 
 

@@ -50,7 +50,7 @@ def open_region(
     choice = chooser_name(conflict)
     if conflict is not None and consistency not in (None, "eventual", "causal"):
         raise UsageError(f"a {consistency} region has one order of all changes, and no conflicts")
-    if choice and consistency is None and not agreed and name not in handle.region_names():
+    if choice and consistency is None and not agreed and name not in handle.region_numbers():
         raise UsageError(f'conflict={conflict!r} is for regions with consistency="eventual"')
     if choice and consistency == "causal":
         raise UsageError(

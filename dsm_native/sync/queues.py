@@ -149,7 +149,7 @@ class Queue(QueueCore):
         Nothing is removed unless the queue is seen empty after the dead were found out: a dead
         producer refers to nothing any more, and an empty queue to nothing at all.
         """
-        if REGION not in self.handle.region_names():
+        if REGION not in self.handle.region_numbers():
             return 0
         region = self._items()
         if len(region) == 0 or self._in_use():

@@ -53,7 +53,7 @@ class _Shared:
         self._region: RegionCore | None = None
 
     def region(self, make: bool = False) -> RegionCore | None:
-        if self._region is None and (make or REGION in self.handle.region_names()):
+        if self._region is None and (make or REGION in self.handle.region_numbers()):
             self._region = hidden_region(self.handle, REGION)
         return self._region
 

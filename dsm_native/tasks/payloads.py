@@ -341,6 +341,6 @@ class Payloads:
                 self.drop((key.encode(),))
 
     def _keys(self) -> list[str]:
-        if REGION not in self._handle.region_names():
+        if REGION not in self._handle.region_numbers():
             return []
         return [key.decode() for key in self.region]

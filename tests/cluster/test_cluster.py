@@ -112,17 +112,20 @@ def test_settings_that_no_region_has_are_refused(cluster):
         cluster.region("wide", replication_factor=3)
 
 
-def test_the_table_of_regions_has_an_end(cluster, tmp_path):
-    last = "region 4094".ljust(63, ".")
-    for number in range(4095):
-        cluster.region(f"region {number}".ljust(63, "."))
-    with pytest.raises(dsm.LimitError, match="4096"):
-        cluster.region("one more")
-    cluster.region(last)["key"] = 1
-    assert cluster.check().clean
-    cluster.checkpoint(tmp_path)
+def test_there_are_as_many_regions_as_an_object_can_name(name, tmp_path):
+    last = "region 65534".ljust(63, ".")
+    with dsm.Cluster(2, name=name, stripes=2, segment_bytes=1 << 30) as cluster:
+        for number in range(65535):
+            cluster.region(f"region {number}".ljust(63, "."))
+        with pytest.raises(dsm.LimitError, match="65536"):
+            cluster.region("one more")
+        with cluster.region(last).transaction() as changes:
+            changes["key"] = 1
+        assert len(cluster.region(last)) == 1
+        assert cluster.check().clean
+        cluster.checkpoint(tmp_path)
     with dsm.restore(tmp_path) as again:
-        assert len(again.regions) == 4096
+        assert len(again.regions) == 65536
         assert again.region(last)["key"] == 1
 
 
