@@ -26,6 +26,8 @@ from dsm_native._native.pickles cimport pickle_holds
 from dsm_native._native.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport Patience
 
+import warnings
+
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 cdef enum:
@@ -41,6 +43,8 @@ class Missing:
 
 
 cdef object MISSING = Missing()
+cdef str NO_PIN = ("view() returns a copy: this process has 131,072 views, or shared memory is "
+                   "full; drop views that are done with, or store fewer and larger values")
 LEVELS = ("strong", "sequential", "causal", "eventual")
 
 
@@ -346,7 +350,7 @@ cdef class RegionReader:
 
         It shows the object as it is now and stays valid and unchanged after overwrite, delete,
         close() and the death of the node. It pins the memory as long as anything of it lives;
-        values below a page and views beyond the 4,096th of this process are private copies instead.
+        values below a page are copies, as are, with a RuntimeWarning, views beyond the 131,072nd.
         What has no buffers (numbers, text, a list) is what get() returns. Checksums are compared
         but for the buffers (get() does). Raises KeyNotFoundError.
         """
@@ -386,6 +390,8 @@ cdef class RegionReader:
                 copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
                 status = dsm_read_copy(&call, &found, PyBytes_AS_STRING(copy))
                 if status == DSM_OK:
+                    if found.header.value_bytes > SMALL_BYTES:
+                        warnings.warn(NO_PIN, RuntimeWarning)
                     return self.view_of(found.header.codec, copy)
             if status != DSM_RETRY and status != DSM_CORRUPT:
                 raise fault_error(status, &call.fault, key, 0)

@@ -172,7 +172,9 @@ def test_beyond_the_pin_table_views_are_copies(region, shared):
     most = 131_072  # docs/limits.md
     region["k"] = np.arange(3000)
     first = region.view("k").ctypes.data
-    views = [region.view("k") for _ in range(most + 100)]
+    with pytest.warns(RuntimeWarning, match="returns a copy") as told:
+        views = [region.view("k") for _ in range(most + 100)]
+    assert [one.filename for one in told if "a copy" in str(one.message)] == [__file__] * 100
     assert sum(view.ctypes.data == first for view in views) == most
     region["k"] = np.zeros(3000, int)
     assert all(view[2999] == 2999 for view in views[::5000])
