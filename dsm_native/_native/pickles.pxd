@@ -7,3 +7,4 @@ cdef object unpickled(object data, object buffers)
 cdef object unpickled_in_place(object buffer)
 # Whether what stands before the buffers is as it was stored, and may be loaded.
 cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept
+cpdef bint needs_reducers(bytes pickled, bint large=*)

@@ -14,6 +14,7 @@ import io
 import pickle
 import struct
 import sys
+from functools import partial
 from importlib import import_module
 
 cdef object pickled_by_name = None  # of definitions.py, once a class of `__main__` was met
@@ -21,6 +22,9 @@ cdef object pickled_by_name = None  # of definitions.py, once a class of `__main
 
 cdef extern from "base/hash.h" nogil:
     uint64_t dsm_hash64(const void *data, size_t length, uint64_t seed) noexcept
+
+cdef extern from "string.h":
+    void *memmem(const void *text, size_t length, const void *part, size_t part_length) noexcept
 
 cdef extern from "Python.h":
     const Py_buffer *PyPickleBuffer_GetBuffer(object buffer) except NULL
@@ -65,20 +69,40 @@ def make_writable(buffer):
 
 
 def reduce_array(array):
-    """As numpy does, but dates, slices and registered dtypes are no part of the pickle either."""
-    contiguous = array.flags.c_contiguous or array.flags.f_contiguous
-    if (array.nbytes < LARGE_BYTES or array.dtype.hasobject or array.dtype.num < 0
-            or contiguous and array.dtype.num < NUMPY_VOID):
+    """As numpy does, but dates, slices, registered dtypes and numpy's subclasses are no part of the
+    pickle either; nor is what is big-endian, which would come back from there in native order."""
+    numpy, dtype = sys.modules["numpy"], array.dtype
+    if dtype.hasobject or dtype.num < 0 or array.nbytes < LARGE_BYTES and dtype.byteorder != ">":
         return array.__reduce_ex__(5)
-    numpy = sys.modules["numpy"]
+    if type(array).__name__ == "MaskedArray":
+        made = partial(type(array), keep_mask=False, fill_value=array._fill_value)
+        return made, (array.data, array.mask)
+    if type(array) is not numpy.ndarray:
+        return numpy.ndarray.view, (numpy.asarray(array), type(array))
+    if (array.flags.c_contiguous or array.flags.f_contiguous) and dtype.num < NUMPY_VOID:
+        return array.__reduce_ex__(5)
     again = numpy.zeros(1).__reduce_ex__(5)[0]
     order = "F" if array.flags.f_contiguous else "C"
     laid = array.ravel(order).view("u1")
-    return again, (pickle.PickleBuffer(laid), array.dtype, array.shape, order)
+    return again, (pickle.PickleBuffer(laid), dtype, array.shape, order)
 
 
-cdef dict reducers():
-    return {sys.modules["numpy"].ndarray: reduce_array, **copyreg.dispatch_table}
+def reducers():
+    """A pickler's dispatch table, once numpy is imported."""
+    numpy = sys.modules["numpy"]
+    masked = getattr(sys.modules.get("numpy.ma"), "MaskedArray", numpy.ndarray)
+    kinds = numpy.ndarray, numpy.recarray, numpy.matrix, numpy.memmap, masked
+    return {**dict.fromkeys(kinds, reduce_array), **copyreg.dispatch_table}
+
+
+cdef inline bint has(bytes pickled, bytes part) noexcept:
+    return memmem(<char *>pickled, len(pickled), <char *>part, len(part)) != NULL
+
+
+cpdef bint needs_reducers(bytes pickled, bint large=False):
+    """Whether an array's elements may be within it that are big-endian or, if `large`, any."""
+    return (has(pickled, b"reconstruct") and "numpy" in sys.modules
+            and (large or has(pickled, b"\x8c\x01>")))
 
 
 cdef bytes pickled_with(object value, list buffers, dict table):
@@ -106,11 +130,9 @@ cdef bytes pickled_with(object value, list buffers, dict table):
 
 
 cdef bytes pickled_object(object value, list buffers):
-    if not str(type(value).__module__).startswith("pandas"):
+    if not str(type(value).__module__).startswith(("pandas", "numpy.")):
         pickled = pickled_with(value, buffers, None)
-        # That function of numpy's is named for an array whose elements are within the pickle.
-        if (len(pickled) < COPIED_BYTES_MAX or "numpy" not in sys.modules
-                or b"_reconstruct" not in pickled):
+        if not needs_reducers(pickled, len(pickled) >= COPIED_BYTES_MAX):
             return pickled
         pickled = None
         buffers.clear()

@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle  # type: ignore[import-untyped]
 
+from dsm_native._native.pickles import needs_reducers, reducers
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.import_guard import being_imported
 from dsm_native.tasks import namespaces
@@ -52,7 +53,7 @@ def pickled(
     if cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
             data = pickle.dumps(value, 5, buffer_callback=keep)
-            special = b"main__" in data or b"multiprocessing" in data
+            special = b"main__" in data or b"multiprocessing" in data or needs_reducers(data)
             if not special and not (_marks and any(mark in data for mark in _marks)):
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
@@ -158,6 +159,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if type(value) is FunctionType and value.__code__ is _DISPATCH and not is_importable(value):
             return _dispatching, (dict(vars(value)["registry"]),)
+        arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
+        if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
+            return reducer(value)
         reduction: Any = sys.modules.get("multiprocessing.reduction")
         if reduction is not None:
             reducer = reduction.ForkingPickler._extra_reducers.get(type(value))

@@ -107,3 +107,26 @@ def _seen(labels):
 def test_shared_arrays_refuse_what_others_would_see_as_something_else(shared, label):
     with pytest.raises(dsm.UsageError, match="dtype"):
         shared.array("refused", 3, PICKLED[label])
+
+
+@pytest.mark.parametrize("count", [0, 4, 2000, 20_000])
+def test_byte_order_stays_where_numpy_s_pickles_would_change_it(shared, region, count):
+    numbers = np.arange(count).astype(">i4")
+    for array in (numbers[::2], numbers.astype(">M8[s]"), np.ma.masked_less(numbers, 2)):
+        for sent in (array, [array]):
+            region["k"] = sent
+            for back in (region["k"], region.view("k"), shared.submit(_itself, sent).result(60)):
+                assert same(back if sent is array else back[0], array)
+
+
+def test_masked_arrays_and_records_are_viewed_in_place(region):
+    numbers = np.arange(20_000)
+    records = np.rec.fromarrays([numbers, numbers / 2], names="a,b")
+    masked = [np.ma.masked_equal(numbers, 7), np.ma.array(numbers)[::2], np.ma.array(records)]
+    for array in (records, *masked):
+        region["k"], region["nested"] = array, [array]
+        for view in (lambda: region.view("k"), lambda: region.view("nested")[0]):
+            assert same(view(), array)
+            assert np.shares_memory(view(), view())
+            assert getattr(view(), "fill_value", 0) == getattr(array, "fill_value", 0)
+        region["k"][0] = array[7]  # a copy is the reader's own
