@@ -38,6 +38,8 @@ _MADE: dict[str, Callable[[str], Any]] = {
     "datetime": datetime.datetime.fromisoformat,
     "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
     "UUID": uuid.UUID,
+    "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
+    "timedelta64": lambda text: import_module("numpy").timedelta64(int(text), "ns"),
 }
 
 
@@ -54,6 +56,8 @@ def encoded(key: Any) -> tuple[int, Any]:
         return OTHER, _member(key)
     numpy: Any = sys.modules.get("numpy")
     if numpy is not None and isinstance(key, numpy.generic):
+        if key.dtype.kind in "mM":
+            return _time(key)
         plain = key.item() if key.dtype.kind in "biufSU" else key
         if type(plain) is not kind:
             return encoded(plain) if isinstance(plain, bool | float) else (0, plain)
@@ -64,10 +68,12 @@ def encoded(key: Any) -> tuple[int, Any]:
             if base is float:
                 return _real(float.__float__(key))  # type: ignore[arg-type]
             return OTHER, f"{base.__name__} {_TEXTS[base](key)}".encode()
-    if isinstance(key, datetime.datetime):  # a Timestamp of pandas, unless it has nanoseconds
+    if isinstance(key, datetime.datetime):  # a Timestamp of pandas
         moment = datetime.datetime.combine(key, datetime.datetime.timetz(key))
         if key == moment:
             return encoded(moment)
+    if hasattr(kind, "asm8") and getattr(key, "tzinfo", None) is None:  # times of pandas
+        return _time(key.asm8)
     raise KeyTypeError(
         f"a key must be a str, bytes, number, None, Enum member, date, datetime, timedelta, UUID "
         f"or a tuple of these, not {kind.__module__}.{kind.__qualname__}; convert it first, for "
@@ -84,6 +90,18 @@ def _real(key: float) -> tuple[int, Any]:
     if key != key:
         raise KeyTypeError("nan cannot be a key: it equals nothing, so nobody would find it again")
     return (SHOWN_AS_FLOAT, int(key)) if key.is_integer() else (REAL, struct.pack("<d", key))
+
+
+def _time(key: Any) -> tuple[int, Any]:
+    """Of numpy: the same whatever its unit, and that of `datetime` where this can tell it."""
+    kind, unit = key.dtype.kind, sys.modules["numpy"].datetime_data(key.dtype)[0]
+    if kind == "M" or unit not in ("Y", "M", "generic"):  # such spans have no length
+        coarse = key.astype(f"{kind}8[us]")
+        if coarse.astype(key.dtype) == key and type(coarse.item()) is not int:
+            return encoded(coarse.item())
+        if unit == "ns" and key == key:
+            return OTHER, f"{type(key).__name__} {key.astype(f'{kind}8[ns]').item()}".encode()
+    raise KeyTypeError(f"{key!r} cannot be a key; convert it first, for example with str()")
 
 
 def _in_utc(at: datetime.datetime) -> datetime.datetime:

@@ -96,7 +96,7 @@ def test_they_come_back_as_the_rules_say_and_are_those_of_a_dict(mapping):
 
 
 @pytest.mark.parametrize(
-    "key", [2j, math.nan, object(), print, Stubborn("a"), pd.NaT, pd.Timestamp(1), (1, math.nan)]
+    "key", [2j, math.nan, object(), print, Stubborn("a"), pd.NaT, np.datetime64(), (1, math.nan)]
 )
 def test_what_can_be_no_key_is_absent_and_cannot_be_stored(mapping, key):
     assert key not in mapping
@@ -155,3 +155,20 @@ def test_two_are_one_exactly_if_they_are_equal(one, other):
     assert back == one
     assert hash(back) == hash(one)
     assert type(back) is type(one)
+
+
+def test_times_of_numpy_are_one_key_whatever_their_unit(region):
+    day, span = np.datetime64("2024-02-29"), np.timedelta64(2, "h")
+    for first, *others in [
+        (datetime.datetime(2024, 2, 29), day, day.astype("M8[ns]"), pd.Timestamp(day)),
+        (datetime.timedelta(hours=2), span, span.astype("m8[ns]"), pd.Timedelta(span)),
+        (np.datetime64(1, "ns"), pd.Timestamp(1)),
+        (np.timedelta64(-1, "ns"), pd.Timedelta(-1)),
+    ]:
+        for key in others:
+            region[key] = 1
+            assert repr(list(region)) == repr([first])
+            del region[first]
+    for key in (np.timedelta64(1, "M"), np.datetime64(10**15, "D"), np.datetime64("NaT", "ns")):
+        with pytest.raises(dsm.KeyTypeError):
+            region[key] = 1
