@@ -27,12 +27,11 @@ uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which) {
   return value;
 }
 
-/* A place of the participant's in which this thread's wait is told; NULL: all are taken. */
-static dsm_atomic_u32 *tell_wait(const dsm_space *space, const dsm_sync *sync) {
+dsm_atomic_u32 *dsm_sync_tell_wait(const dsm_space *space, uint32_t was, uint32_t is) {
   dsm_participant_shm *self = dsm_space_participant(space, space->participant);
   for (unsigned i = 0; i < DSM_AWAITS_MAX; i++) {
-    uint32_t nothing = 0;
-    if (dsm_cas_acq_rel_u32(&self->awaits[i], &nothing, sync->index + 1)) return &self->awaits[i];
+    uint32_t expected = was;
+    if (dsm_cas_acq_rel_u32(&self->awaits[i], &expected, is)) return &self->awaits[i];
   }
   return NULL;
 }
@@ -44,7 +43,7 @@ void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which
     if (dsm_load_relaxed_u32(word) != prepared) return;
     dsm_cpu_relax();
   }
-  dsm_atomic_u32 *told = tell_wait(space, sync);
+  dsm_atomic_u32 *told = dsm_sync_tell_wait(space, 0, sync->index + 1);
   dsm_os_word_wait(word, prepared, wait_us);
   if (told) dsm_store_relaxed_u32(told, 0);
 }

@@ -17,7 +17,11 @@ from dsm_native._native.sync cimport (
     DSM_SYNC_QUEUE, dsm_sync_queue_count, dsm_sync_queue_counts,
 )
 
+import os
+
 from dsm_native.exceptions import LockTimeoutError
+
+cdef tuple known_self = (0, 0)
 
 
 cdef extern from "stripe/change_notify.h" nogil:
@@ -25,6 +29,10 @@ cdef extern from "stripe/change_notify.h" nogil:
     uint32_t dsm_change_notify_arm(dsm_space *space, uint32_t stripe) noexcept
     void dsm_change_notify_wait(dsm_space *space, uint32_t stripe, uint32_t armed,
                                 uint32_t wait_us) noexcept
+
+
+cdef extern from "sync/sync.h" nogil:
+    void *dsm_sync_tell_wait(const dsm_space *space, uint32_t was, uint32_t now) noexcept
 
 
 cdef extern from "os/os.h" nogil:
@@ -139,6 +147,30 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
         PyErr_CheckSignals()
 
 
+cdef class Awaited:
+    """Within its block, `index` is among what this participant `awaits`: for who looks."""
+
+    cdef Handle handle
+    cdef readonly uint32_t index  # beyond those of objects by name
+    cdef bint told
+
+    def __cinit__(self, region, key):
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        self.handle = region.handle
+        handle_ready(self.handle)
+        _keep = encode_key(key, scratch, self.handle.space, region.index, &encoded)
+        self.index = <uint32_t>1 << 31 | <uint32_t>encoded.hash >> 2
+
+    def __enter__(self):
+        handle_ready(self.handle)
+        self.told = dsm_sync_tell_wait(self.handle.space, 0, self.index + 1) != NULL
+
+    def __exit__(self, *_exception):
+        if self.told and self.handle.cluster != NULL:
+            dsm_sync_tell_wait(self.handle.space, self.index + 1, 0)
+
+
 def wake_all(Handle handle):
     """Has everybody who waits for a key look again."""
     handle_ready(handle)
@@ -148,12 +180,16 @@ def wake_all(Handle handle):
 def process_self():
     """(pid, start time in clock ticks since boot) of this process. SystemCallError: with another
     time, the others would take it for dead."""
+    global known_self
     cdef dsm_os_process process
     cdef dsm_fault fault
-    cdef dsm_status status = dsm_os_process_self(&process)
-    if status != DSM_OK:
-        raise fault_error(status, &fault, "this process", 0)
-    return process.pid, process.start_ticks
+    cdef dsm_status status
+    if known_self[0] != os.getpid():  # asked of the kernel once, and again after a fork
+        status = dsm_os_process_self(&process)
+        if status != DSM_OK:
+            raise fault_error(status, &fault, "this process", 0)
+        known_self = process.pid, process.start_ticks
+    return known_self
 
 
 def process_alive(uint32_t pid, uint64_t start_ticks):

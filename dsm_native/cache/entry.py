@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 from typing import Any, TypeAlias
 
 from dsm_native._native.region import RegionCore
@@ -32,15 +31,11 @@ LOAD, STORE, CHANGE = range(3)  # purposes; CHANGE: somebody changes the storage
 NOTHING: Entry = (UNKNOWN, None, 0.0, 0.0, ())
 
 _serial = itertools.count()
-_self = (0, 0)
 
 
 def holder(purpose: int) -> Holder:
     """A new holder of this process."""
-    global _self
-    if _self[0] != os.getpid():
-        _self = process_self()  # asked of the kernel once, and again after a fork
-    return (purpose, *_self, next(_serial))
+    return (purpose, *process_self(), next(_serial))
 
 
 def look(region: RegionCore, key: Any) -> tuple[Entry, int]:

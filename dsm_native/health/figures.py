@@ -22,9 +22,8 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
     """{"queues": {name: …}, "locks": [{"kind", "name", "region", "holder", "state", "waiting"}]}.
 
     Locks are those that are held or waited for, locks of keys included (`name` is then the key's
-    repr and `region` its region's name; who waits for one is not known); of the other kinds, what
-    is waited for. holder: a pid; state: the kernel's letter for it, "T" being stopped. waiting:
-    pids, one for each thread that waits.
+    repr and `region` its region's name); of the other kinds, what is waited for. holder: a pid;
+    state: the kernel's letter for it, "T" being stopped. waiting: pids, one for each that waits.
     """
     waiting: dict[int, list[int]] = {}
     for entry in participants:
@@ -47,8 +46,8 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
             }
         elif state or waits:
             locks.append(_lock(kind, name, None, state, waits))
-    for region_name, key, holder in held_locks(region, KEY_LOCKS_MAX):
-        locks.append(_lock("key", repr(key), region_name, holder, []))
+    for region_name, key, holder, index in held_locks(region, KEY_LOCKS_MAX):
+        locks.append(_lock("key", repr(key), region_name, holder, waiting.get(index, [])))
     return {"queues": queues, "locks": locks}
 
 

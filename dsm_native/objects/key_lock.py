@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.completion import Taken
 from dsm_native._native.sync import give_by, take_by
-from dsm_native._native.waiting import process_alive, process_self, process_state, wait_version
+from dsm_native._native.waiting import (
+    Awaited,
+    process_alive,
+    process_self,
+    process_state,
+    wait_version,
+)
 from dsm_native.exceptions import (
     DSMError,
     ForkedError,
@@ -42,17 +48,6 @@ _HOLDER = struct.Struct("<IQQ")  # pid, start in clock ticks, thread
 _SLICE_S = 0.05
 
 
-_self = (0, 0)
-
-
-def _identity() -> tuple[int, int]:
-    """(pid, start) of this process; asked of the kernel once, and again after a fork."""
-    global _self
-    if _self[0] != os.getpid():
-        _self = process_self()
-    return _self
-
-
 def _text(holder: bytes) -> str:
     pid, start, thread = _HOLDER.unpack(holder)
     state = process_state(pid, start)
@@ -60,13 +55,13 @@ def _text(holder: bytes) -> str:
     return text + f" (stopped; continue it with `kill -CONT {pid}`)" * (state in "Tt")
 
 
-def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, str]]]:
-    """(region's name, key, (pid, letter of its state)) of locks that living processes hold.
+def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, str], int]]:
+    """(region's name, key, (pid, letter of its state), what its waiters await) of held locks.
 
     Of all regions of the region's cluster, as of about now, at most `limit`.
     """
     names = region.handle.region_names()
-    held: list[tuple[str, Any, tuple[int, str]]] = []
+    held: list[tuple[str, Any, tuple[int, str], int]] = []
     if _REGION not in names:
         return held
     locks = kept_region(region.handle, _REGION)
@@ -76,7 +71,8 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
             continue
         pid, start, _thread = _HOLDER.unpack(holder)
         if process_alive(pid, start):
-            held.append((names[index], key, (pid, process_state(pid, start))))
+            awaited = Awaited(locks, (index, key)).index
+            held.append((names[index], key, (pid, process_state(pid, start)), awaited))
             if len(held) == limit:
                 break
     return held
@@ -129,7 +125,8 @@ class KeyLock(Taken):
             if left <= 0:
                 return False
             if version:
-                await wait_version_async(locks, name, version, min(left, _SLICE_S))
+                with Awaited(locks, name):
+                    await wait_version_async(locks, name, version, min(left, _SLICE_S))
         return True
 
     async def __aenter__(self) -> KeyLock:
@@ -143,7 +140,7 @@ class KeyLock(Taken):
         """None once the lock is taken; its holder if the time is over."""
         locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
         thread = threading.get_ident()
-        mine = _HOLDER.pack(*_identity(), thread)
+        mine = _HOLDER.pack(*process_self(), thread)
         while True:
             holder, version = self._look(locks, name)
             if holder == mine and not among_tasks:
@@ -156,7 +153,8 @@ class KeyLock(Taken):
                     if left <= 0:
                         return holder
                     watch_holder(locks.handle, pid)
-                    wait_version(locks, name, version, min(left, _SLICE_S), True)
+                    with Awaited(locks, name):
+                        wait_version(locks, name, version, min(left, _SLICE_S), True)
                     continue
                 died = pid
             try:

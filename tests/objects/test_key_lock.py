@@ -295,3 +295,20 @@ def test_a_task_gives_up_in_time_and_when_it_is_cancelled(region):
         assert await region.lock("a").acquire_async(timeout=20)
 
     asyncio.run(work())
+
+
+def test_who_waits_is_told(shared, region):
+    def waiting():
+        locks = [one for one in shared.stats()["locks"] if one["region"] == region.name]
+        return {one["name"]: set(one["waiting"]) for one in locks}
+
+    with (
+        region.lock(1),
+        region.lock(2),
+        Child(lambda _: region.lock(1).acquire()) as one,
+        Child(lambda _: asyncio.run(region.lock(2).acquire_async())) as other,
+    ):
+        eventually(lambda: waiting() == {"1": {one.pid}, "2": {other.pid}}, "both are seen")
+        one.kill()
+        other.kill()
+        eventually(lambda: waiting() == {"1": set(), "2": set()}, "the dead wait no more")
