@@ -7,15 +7,20 @@
 from cpython.dict cimport PyDict_GetItemWithError
 from cpython.ref cimport PyObject
 from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
-from dsm_native._native.codec cimport encode_ascii_key, encode_key, encode_sought_key
+from dsm_native._native.codec cimport (
+    CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_object, encode_ascii_key, encode_key,
+    encode_sought_key,
+)
 from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_cluster_running, dsm_key, dsm_os_monotonic_ns,
-    dsm_os_recent_ns, uint32_t, uint64_t,
+    dsm_os_recent_ns, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
 from dsm_native._native.region cimport RegionCore
 from dsm_native._native.transaction cimport dsm_read_set_again, dsm_read_set_look, dsm_sight
+
+import struct
 
 from dsm_native._native.reader import missing
 
@@ -151,6 +156,28 @@ cdef class NearReader(RegionCore):
             self.forget(next(iter(self.copies)))
         self.copied += copy.size
         self.copies[key] = copy
+
+
+cdef class Skimmer(RegionCore):
+    """Reads a cache's entries (cache/entry.py) with None for values that would be unpickled: state
+    and times are the first and last items of a tuple, so they stand at the ends of its pickle."""
+
+    cdef object decode(self, uint8_t codec, object buffer):
+        start, length = 0, len(buffer)
+        if codec == CODEC_PICKLE_BUFFERS:
+            count, length = struct.unpack_from("<I4xq", buffer)
+            start = 16 + 8 * count
+        elif codec != CODEC_PICKLE:
+            return None
+        end = start + length
+        start += 11 if buffer[start + 2] == 0x95 else 2  # PROTO, and perhaps FRAME
+        if buffer[start] != 0x28:  # no MARK, so no tuple of five
+            return None
+        if end - start > 25 and buffer[start + 1] == 0x4B:  # BININT1
+            first, fresh, second, expires, rest = struct.unpack_from(">cdcd4s", buffer, end - 22)
+            if first + second + rest == b"GG)t\x94.":  # two floats, (), TUPLE, MEMOIZE, STOP
+                return buffer[start + 2], None, fresh, expires, ()
+        return decode_object(codec, buffer)  # it has holders, or a frame ends just there
 
 
 cdef inline object call_of(tuple arguments):

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from dsm_native._native.near import NearReader
+from dsm_native._native.near import NearReader, Skimmer
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import ABSENT, NOTHING, PRESENT, UNKNOWN, Entry, look, value_of
 from dsm_native.cache.keeping import Bound
@@ -210,9 +210,10 @@ class CacheReader(NearReader, Region):
         return RegionCore.__len__(self)
 
     def __iter__(self) -> Iterator[Any]:
-        keys = super().__iter__()
+        entries = Skimmer(self.handle, self.name, self.index, self.replication_factor, True)
+        keys = iter(entries)
         while some := list(islice(keys, BATCH)):
-            for key, value in zip(some, super().get_many(some, NO_VALUE), strict=True):
+            for key, value in zip(some, entries.get_many(some, NO_VALUE), strict=True):
                 if type(value) is tuple:
                     if value[0] == PRESENT and self.usable(key, value):
                         yield key

@@ -145,3 +145,18 @@ def test_messages_tell_what_other_processes_do(shared, label):
             ("invalidate", "before"),
             ("broadcast", {"release": 2}),
         ]
+
+
+class Unreadable:
+    def __reduce__(self):
+        return int, ("no number",)
+
+
+def test_counting_and_listing_unpickle_no_value(shared):
+    cache = shared.cache("counted")
+    values = [Unreadable(), (Unreadable(), bytes(100_000)), [Unreadable(), np.arange(9000)]]
+    for number, value in enumerate(values):
+        for ttl in (None, 3600, 0.001):
+            cache.put((number, ttl), value, ttl=ttl)
+    eventually(lambda: len(cache) == 6, "three have expired")
+    assert {ttl for _, ttl in cache} == {None, 3600}
