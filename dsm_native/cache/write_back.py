@@ -137,17 +137,22 @@ class WriteBackCache(Cache):
             _if_unchanged(self.marks.delete, key, if_version=version)
 
     def ensure_standby(self) -> None:
-        """By the cluster's owner: has a process wait to save for it, if the storage can travel."""
+        """By the cluster's owner: has a process wait to save for it, or warns that none does."""
         if STANDBY + self.name in self.handle.kept or isinstance(self._settings["store"], dict):
             return
-        try:
-            settings = pickled(self._settings)
-        except Exception:  # a connection, say
-            return
         program = os.path.join(os.path.dirname(__file__), "standby.py")
-        self.handle.kept[STANDBY + self.name] = start_heir(
-            self.handle, program, settings, self.name
-        )
+        try:
+            standby = start_heir(self.handle, program, pickled(self._settings), self.name)
+        except Exception as error:  # of whatever is pickled, or of the kernel
+            need = "a new process" if isinstance(error, OSError) else "a storage that pickles"
+            warnings.warn(
+                f"cache {self.name!r}: if this process is killed, nobody saves what is not written "
+                f"back yet ({error}); that takes {need}, or write='through'",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+        else:
+            self.handle.kept[STANDBY + self.name] = standby
 
     def end(self) -> None:
         """Saves what there is, before the cluster is left."""

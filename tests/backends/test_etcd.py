@@ -96,6 +96,9 @@ def test_what_stays_on_a_host_says_so(application):
     application.host.queue("jobs").put(1)
     with pytest.raises(dsm.UsageError, match="this host"):
         application.region("a").view("a")
+    for bound in ({"ttl": 5}, {"max_bytes": "1M"}):
+        with pytest.raises(dsm.UsageError, match=r"put\(ttl="):
+            application.region("a", **bound)
 
 
 def test_another_host_sees_what_it_was_told_of(application, other):

@@ -130,3 +130,15 @@ def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
     cache.clear()
     assert cache.get_many([*items, "gone"], "none") == [*items.values(), "none"]
     assert pickle.loads(client.get("another's")) == {"a": 1}
+
+
+def test_who_gets_no_standby_is_told(shared, monkeypatch):
+    def refuse(_name):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    local = threading.Lock()
+    with pytest.warns(RuntimeWarning, match="nobody saves.*storage that pickles"):
+        shared.cache("unpicklable", save=lambda *_: local, write="back")
+    monkeypatch.setattr(os, "memfd_create", refuse)
+    with pytest.warns(RuntimeWarning, match="nobody saves.*Too many open files"):
+        shared.cache("no descriptors", save=print, write="back")
