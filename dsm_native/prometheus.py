@@ -45,6 +45,9 @@ BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0,
 # ("", name): what it is, as JSON, and when that was said; (name, mark, field, *labels): a number
 # that was counted by the definition of that mark.
 _REGION = OWN_REGIONS + "counted"
+_WHEN = ".when"  # ends the field that tells when a process has changed its own
+_FOLDS: dict[str, Callable[[Iterable[float]], float]] = {"sum": sum, "min": min, "max": max}
+_MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all", *_FOLDS)]
 _NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
 _LABEL = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*")
 
@@ -193,22 +196,26 @@ class Counter(_Metric):
 class Gauge(_Metric):
     """Goes up and down.
 
-    One number for all processes; with multiprocess_mode="livesum" each has its own, and the sum of
-    the living is told: what a killed worker had under way does not count for ever.
+    One number for all processes. With multiprocess_mode "sum", "min", "max" or "all" (by the label
+    `pid`) each has its own, and that of them is told. With "live" before these or "mostrecent" only
+    the living count: what a killed worker had under way does not stay for ever.
     """
 
     kind = "gauge"
 
     def __init__(self, *arguments: Any, multiprocess_mode: str = "mostrecent", **more: Any) -> None:
-        if multiprocess_mode not in ("mostrecent", "livesum"):
-            raise UsageError(
-                f"multiprocess_mode is 'mostrecent' or 'livesum', not {multiprocess_mode!r}"
-            )
-        super().__init__(*arguments, **more)
-        self._own = multiprocess_mode == "livesum"
+        if multiprocess_mode not in _MODES:
+            raise UsageError(f"multiprocess_mode is one of {_MODES}, not {multiprocess_mode!r}")
+        self.reserved = ("pid",) if multiprocess_mode.endswith("all") else ()
+        super().__init__(*arguments, mode=multiprocess_mode, **more)
+        self._mode = multiprocess_mode
 
     def _field(self) -> str:
-        return "{}.{}".format(*process_self()) if self._own else ""
+        """The one that is about to be changed."""
+        field = "" if self._mode == "mostrecent" else "{}.{}".format(*process_self())
+        if self._mode == "livemostrecent":
+            self._region().put(self._key(field + _WHEN), time.monotonic())
+        return field
 
     def inc(self, amount: float = 1) -> None:
         """Adds."""
@@ -315,21 +322,34 @@ def _families(region: RegionCore) -> Iterator[str]:
             definitions[key[1]] = json.loads(value)[:-1]
             continue
         name, mark, field, *labels = key
-        if "." in field and not process_alive(*(int(part) for part in field.split("."))):
-            with suppress(KeyNotFoundError):  # two may be asked at once
-                region.delete(key)
-        else:
-            values.setdefault((name, mark), {}).setdefault(tuple(labels), {})[field] = value
+        values.setdefault((name, mark), {}).setdefault(tuple(labels), {})[field] = value
     for name, about in sorted(definitions.items()):
         text, kind, labelnames, more = about
         samples: list[Sample] = []
         for given, fields in sorted(values.get((name, _mark_of(about)), {}).items()):
+            mode = more.get("mode", "sum")
+            for field in [*fields] if mode.startswith("live") else ():
+                if not process_alive(*map(int, field.split(".")[:2])):
+                    del fields[field]
+                    with suppress(KeyNotFoundError):  # two may be asked at once
+                        region.delete((name, _mark_of(about), field, *given))
             labels_of = dict(zip(labelnames, given, strict=True))
             if kind == "histogram":
                 samples += _histogram(labels_of, fields, more["buckets"])
-            else:
-                samples.append(("", labels_of, sum(fields.values())))
+            elif fields:
+                samples += _folded(labels_of, fields, mode.removeprefix("live"))
         yield family(name, kind, text, samples)
+
+
+def _folded(labels: dict[str, str], fields: dict[str, float], mode: str) -> list[Sample]:
+    if mode in _FOLDS:
+        return [("", labels, _FOLDS[mode](fields.values()))]
+    if mode == "all":  # of processes that had the same pid, the latest
+        owners = sorted((*map(int, field.split(".")), value) for field, value in fields.items())
+        latest = {str(pid): value for pid, _, value in owners}
+        return [("", {**labels, "pid": pid}, value) for pid, value in latest.items()]
+    told = [(fields.get(own + _WHEN, 0), fields[own]) for own in fields if _WHEN not in own]
+    return [("", labels, max(told)[1])] if told else []
 
 
 def _histogram(

@@ -178,3 +178,26 @@ def test_any_kind_of_number_is_told_as_one(shared):
     loss.remove(0)
     assert set(found) - set(told(shared)["loss"]) == {("0",)}
     assert told(shared)["spread_bucket"] == {("1.0",): 1, ("+Inf",): 4}
+
+
+def test_gauges_have_the_modes_of_the_usual_client(shared):
+    wanted = {"sum": 14, "min": 2, "max": 9, "mostrecent": 9}
+    wanted |= {"livesum": 5, "livemin": 2, "livemax": 3, "livemostrecent": 2}
+    modes = [*wanted, "all", "liveall"]
+    gauges = [Gauge(mode, "A gauge.", multiprocess_mode=mode, cluster=shared.name) for mode in modes]
+
+    def setting(value):
+        return lambda say: (say([gauge.set(value) for gauge in gauges]), os.read(os.pipe()[0], 1))
+
+    with Child(setting(3)) as alive:
+        alive.hears()
+        for gauge in gauges:
+            gauge.set(2)
+        with Child(setting(9)) as killed:
+            killed.hears()
+            killed.kill()
+            killed.ends()
+        metrics = told(shared)
+    assert {mode: metrics[mode][()] for mode in wanted} == wanted
+    assert metrics["liveall"] == {(str(alive.pid),): 3, (str(os.getpid()),): 2}
+    assert metrics["all"] == {**metrics["liveall"], (str(killed.pid),): 9}
