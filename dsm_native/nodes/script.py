@@ -14,6 +14,7 @@ class Script(NamedTuple):
 
     name: str  # file or module; "" for notebooks, `python -c` and standard input
     process: int
+    file: str | None
 
 
 renewed = 0  # how often something was defined again here that nodes knew
@@ -26,7 +27,7 @@ def served() -> Script:
         return _served
     main: Any = sys.modules["__main__"]
     spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
-    return Script(spec.name if spec else os.path.realpath(file) if file else "", os.getpid())
+    return Script(spec.name if spec else os.path.realpath(file) if file else "", os.getpid(), file)
 
 
 def serve(script: Script, changes: int) -> None:
@@ -36,6 +37,9 @@ def serve(script: Script, changes: int) -> None:
     main = sys.modules["__main__"]
     if isinstance(main, MainModule):
         main.forget()
+        vars(main).pop("__file__", None)
+        if script.file is not None:
+            main.__file__ = script.file
 
 
 class MainModule(ModuleType):

@@ -279,3 +279,14 @@ with dsm.Cluster(nodes=1) as cluster:
 
 def test_a_class_is_as_it_was_when_the_task_was_submitted(tmp_path):
     assert run_script(CHANGED, folder=tmp_path) == "6"
+
+
+def test_a_node_s_main_has_the_file_of_the_script_or_none(tmp_path):
+    source = """
+import sys, dsm_native as dsm
+def file(): return getattr(sys.modules["__main__"], "__file__", None)
+with dsm.Cluster(1, stripes=64) as cluster: assert cluster.submit(file).result() == file()
+"""
+    (tmp_path / "script.py").write_text(source)
+    for words in (["script.py"], ["-m", "script"], ["-c", source]):
+        subprocess.run([sys.executable, *words], env=environment(), cwd=tmp_path, check=True)
