@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import pickle
 import threading
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native.backends.application import revisions, see_all
@@ -17,7 +18,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import each_of, start_map
 from dsm_native.tasks.outcomes import failure, failure_of
-from dsm_native.tasks.pickling import pickled
+from dsm_native.tasks.pickling import Pickled, pickled
 
 NAME = "DSM_HOST"  # variable that names the host's cluster; for several "hosts" on one machine
 LINGER_S = 60  # a cluster outlives the workers that engines end between two chunks
@@ -33,33 +34,20 @@ class Settings(NamedTuple):
     initializer: bytes | None
 
 
-class Call:
-    """A function as bytes, which a node unpickles when it calls it first.
-
-    What its caller has seen in etcd comes with it, and what it has seen goes with its outcome.
-    """
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-        self._function: Any = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Call, (self._data,)
-
-    def __call__(self, arguments: bytes) -> bytes:
-        try:
-            if self._function is None:
-                self._function = pickle.loads(self._data)
-            args, kwargs, seen = pickle.loads(arguments)
-            see_all(seen)
-            return pickled((True, self._function(*args, **kwargs), revisions()))
-        except BaseException as error:  # sys.exit() would end the engine's worker
-            return pickle.dumps((False, failure(error), revisions()))
+def call(function: Any, arguments: Any) -> bytes:
+    """On a node. What its caller has seen in etcd comes with the arguments, pickled or not, and
+    what it has seen goes with its outcome."""
+    try:
+        args, kwargs, seen = pickle.loads(arguments) if type(arguments) is bytes else arguments
+        see_all(seen)
+        return pickled((True, function(*args, **kwargs), revisions()))
+    except BaseException as error:  # sys.exit() would end the engine's worker
+        return pickle.dumps((False, failure(error), revisions()))
 
 
-def initialize(data: bytes) -> None:
+def initialize(initializer: tuple[Any, Any]) -> None:
     """Runs an initializer on a node."""
-    function, arguments = pickle.loads(data)
+    function, arguments = initializer
     function(*arguments)
 
 
@@ -93,14 +81,17 @@ def _opened(
         retries=retries,
         task_timeout=task_timeout,
         initializer=None if initializer is None else initialize,
-        initargs=() if initializer is None else (initializer,),
+        initargs=() if initializer is None else (Pickled(initializer),),
     )
 
 
 def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
     """Runs a function with each of the pickled arguments on the host's nodes; the outcomes."""
     pool = _pool(settings)
-    outcomes = each_of(pool, start_map(pool, Call(function), pickle.loads(calls)))
+    items = pickle.loads(calls)
+    if pickle.loads(settings).initializer:  # what the node itself unpickles shares its globals
+        items = map(Pickled, items)
+    outcomes = each_of(pool, start_map(pool, partial(call, Pickled(function)), items))
     return pickle.dumps(
         [
             # Of a call that never ended, as its node was killed, the host's cluster tells.

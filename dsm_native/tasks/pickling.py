@@ -45,12 +45,14 @@ def pickled(
     value: Any,
     keep: Callable[[pickle.PickleBuffer], Any] | None = None,
     begin_again: Callable[[], None] = lambda: None,
+    arrays: Callable[[Any], Any] | None = None,
 ) -> bytes:
     """The value's pickle; `keep` is asked for each buffer whether it stays in (true) or not.
 
-    `begin_again` is called when what was kept so far is void.
+    `begin_again` is called when what was kept so far is void. `arrays` is asked first how each
+    array of numpy is reduced, and may return None.
     """
-    if cloudpickle.list_registry_pickle_by_value() <= _unimportable:
+    if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
             data = pickle.dumps(value, 5, buffer_callback=keep)
             special = b"main__" in data or b"multiprocessing" in data or needs_reducers(data)
@@ -64,7 +66,9 @@ def pickled(
         _send_by_value(MAIN[1])
     with io.BytesIO() as file:
         try:
-            _Pickler(file, 5, buffer_callback=keep).dump(value)
+            pickler = _Pickler(file, 5, buffer_callback=keep)
+            pickler.arrays = arrays
+            pickler.dump(value)
         except Exception as error:
             _name_global(value, error)
             if _marks:
@@ -75,6 +79,20 @@ def pickled(
                 )
             raise
         return file.getvalue()
+
+
+class Pickled:
+    """A pickle with the buffers that it lacks; sent on, it arrives as the value."""
+
+    def __init__(self, data: bytes, *buffers: pickle.PickleBuffer) -> None:
+        self._parts = pickle.PickleBuffer(data), *buffers
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickled, self._parts
+
+
+def _unpickled(data: bytes, *buffers: Any) -> Any:
+    return pickle.loads(data, buffers=buffers)
 
 
 def _name_global(function: Any, error: Exception) -> None:
@@ -152,6 +170,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     A manager's proxy takes its key along: whoever gets it may use it.
     """
 
+    arrays: Callable[[Any], Any] | None
     dispatch_table = ChainMap(
         {**MADE_OF_FUNCTIONS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
     )
@@ -161,7 +180,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _dispatching, (dict(vars(value)["registry"]),)
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
         if isinstance(value, arrays) and (reducer := reducers().get(type(value))):
-            return reducer(value)
+            return (self.arrays and self.arrays(value)) or reducer(value)
         reduction: Any = sys.modules.get("multiprocessing.reduction")
         if reduction is not None:
             reducer = reduction.ForkingPickler._extra_reducers.get(type(value))

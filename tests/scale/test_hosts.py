@@ -269,3 +269,11 @@ def test_a_large_function_outlives_the_host_that_had_it(pool, hosts, tmp_path):
     hosts.kill(*os.listdir(tmp_path))
     (tmp_path / "go on").touch()
     assert list(results) == [0]
+
+
+def test_tasks_see_the_globals_of_their_initializer(pool):
+    script = {"__name__": "__main__", "model": None}
+    exec("def load(it):\n global model\n model = it\ndef use(): return model", script)
+    with pool.executor(initializer=script["load"], initargs=(7,)) as prepared:
+        assert prepared.submit(script["use"]).result() == 7
+        assert list(prepared.map(lambda given: given(), [script["use"]] * 3)) == [7] * 3
