@@ -235,11 +235,11 @@ class _Counted:
     """A call after which its process makes room for another, if it was one too many."""
 
     def __init__(self, function: Call, limit: int) -> None:
-        self._function, self._limit = function, limit
+        self.function, self._limit = function, limit
 
     def __call__(self, /, *args: Any, **kwds: Any) -> Any:
         try:
-            return self._function(*args, **kwds)
+            return self.function(*args, **kwds)
         finally:
             if next(_begun) >= self._limit:
                 leave_soon()

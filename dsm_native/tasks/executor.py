@@ -112,12 +112,12 @@ class ClusterExecutor(futures.Executor):
             raise
         return future
 
-    def _entry(self, function: Any) -> Function:
+    def _entry(self, function: Any, mapped: bool = False) -> Function:
         functions = self._functions
         if functions is None:
             with self._lock:
                 functions = self._functions = self._functions or self._own_functions()
-        entry = functions.entry(function)
+        entry = functions.entry(function, mapped)
         self._backend.forget_surplus()
         self._backend.follow(entry)
         return entry

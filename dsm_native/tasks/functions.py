@@ -12,11 +12,13 @@ import threading
 import types
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from dsm_native._native.payload import living
 from dsm_native._native.worker_channel import Function
 from dsm_native.objects.region import Region
+from dsm_native.tasks.namespaces import Afresh, name_of
 from dsm_native.tasks.payloads import Encoded
 from dsm_native.tasks.pickling import is_importable, tasks_are_submitted
 
@@ -74,6 +76,18 @@ def _names(code: types.CodeType) -> set[str]:
     return names
 
 
+def _has_state(value: Any) -> bool:
+    """Whether a callable brings objects along that a call may change, beside what functions do."""
+    if type(value) is partial:
+        return any(map(_has_state, (value.func, *value.args, *value.keywords.values())))
+    if isinstance(value, types.MethodType | types.BuiltinMethodType):
+        return _has_state(value.__self__)
+    if type(value).__module__.startswith("dsm_native."):  # handles, and what wraps a function
+        return _has_state(getattr(value, "__dict__", {}).get("function"))
+    plain = type(value) in _ATOMS or isinstance(value, (type, types.FunctionType, *_CONSTANT))
+    return not plain and not is_importable(value)
+
+
 class Functions:
     """The functions of one process, or of one executor that has an initializer.
 
@@ -98,11 +112,14 @@ class Functions:
         own = Functions(self._encode)
         own.gone, own._numbers, own._large = self.gone, self._numbers, self._large
         call = (initializer, arguments)
-        own._setup = own._new(self._encode(call), None, _name(initializer))
+        own._setup = own._new(self._encode(call), None, name_of(initializer))
         return own
 
-    def entry(self, function: Any) -> Function:
-        """The function's number and bytes; what cannot be pickled raises here."""
+    def entry(self, function: Any, mapped: bool = False) -> Function:
+        """The function's number and bytes; what cannot be pickled raises here.
+
+        An object begins each task as it is now; if `mapped`, the first of the map on each node.
+        """
         known = self._by_identity.get(id(function))
         if known is not None and known[0] is function:
             printed = known[1]
@@ -110,7 +127,11 @@ class Functions:
                 return known[2]
         tasks_are_submitted()
         printed = True if is_importable(function) else fingerprint(function)
-        entry = self._numbered(self._encode(function), _name(function))
+        if printed is None and type(function) is not types.FunctionType and _has_state(function):
+            if mapped:
+                return self._new(self._encode(function), self._setup, name_of(function))
+            return self._numbered(self._encode(Afresh(function)), name_of(function))
+        entry = self._numbered(self._encode(function), name_of(function))
         if printed is not None and not entry.payloads:
             self._by_identity[id(function)] = function, printed, entry
             self._keep(id(function), entry)
@@ -145,7 +166,3 @@ class Functions:
     def rest(self) -> None:
         """Nothing is under way: what takes much memory is not kept for a next call."""
         self._large.clear()
-
-
-def _name(function: Any) -> str:
-    return str(getattr(function, "__qualname__", None) or type(function).__qualname__)

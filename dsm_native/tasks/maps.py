@@ -51,7 +51,7 @@ def _supply(pool: ClusterExecutor, function: Any, items: Iterable[Any], at_once:
     nodes = max(1, len(backend.channels))
     limits = (ALL, ALL) if at_once else (AHEAD_LEAST * nodes, AHEAD_MOST * nodes)
     map_results = MapResults(*limits, pool._unfinished_maps)
-    entry = pool._entry(function)
+    entry = pool._entry(function, mapped=True)
     return Supply(entry, map_results, iter(items), backend.payloads, pool._retries, pool._timeout)
 
 

@@ -23,6 +23,24 @@ SENT = "__dsm_sent__"  # among shared globals: the values that came last, whatev
 Globals = dict[str, Any]
 
 
+class Afresh:
+    """Around a callable that is unpickled again for each task, since one may change it."""
+
+    def __init__(self, function: Any) -> None:
+        self.function = function
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _afresh, (), vars(self)
+
+
+def _afresh() -> Afresh:
+    """Called before what it holds is unpickled. Without an initializer, the first copy takes the
+    place of one: so globals and classes keep what tasks leave there, as those of a function do."""
+    if _here.loading is not None and not _here.loading.owned:
+        _here.loading.initialized = False
+    return Afresh(None)
+
+
 class _Here(threading.local):
     loading: Namespaces | None = None
     running: Namespaces | None = None
@@ -69,6 +87,7 @@ class Namespaces:
         self.own_names: set[tuple[int, str]] = set()
         self.own_classes: dict[type, _Attributes] = {}
         self.initialized = True
+        self.owned = False  # whether it was said what is the worker's own
 
     def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """What is decoded; its functions live here."""
@@ -81,6 +100,12 @@ class Namespaces:
     def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """The same for what is kept, and called again when others have brought other values."""
         function, brought = self.load(lambda: (decode(*encoded), _here.brought))
+        named = function.function if type(function) is Afresh else function
+        if named is not function:
+            function = partial(self._call_afresh, [function], (decode, *encoded))
+            function.__qualname__ = name_of(named)
+            if not self.owned:
+                self._own()
         brought += [attributes.restore for attributes in self.own_classes.values()]
         if not brought:
             return function
@@ -94,16 +119,26 @@ class Namespaces:
             finally:
                 _here.running = None
 
-        call.__qualname__ = str(getattr(function, "__qualname__", type(function).__qualname__))
+        call.__qualname__ = name_of(named)
         return call
+
+    def _call_afresh(self, unused: list[Afresh], how: Any, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            copy = unused.pop()
+        except IndexError:
+            copy = None
+        return (copy or self.load(*how)).function(*args, **kwargs)
 
     def initialize(self, decode: Callable[..., Any], *encoded: Any) -> None:
         """Runs the initializer."""
         self.initialized = False
         initializer, arguments = self.load(decode, *encoded)
         initializer(*arguments)
+        self._own()
+
+    def _own(self) -> None:
         self.own_names = {(at, name) for at, names in self.shared.items() for name in [*names]}
-        self.initialized = True
+        self.initialized = self.owned = True
 
     def update(self, namespace: Globals, values: Globals) -> None:
         """Takes over what the script has changed, unless it is the worker's."""
@@ -113,6 +148,13 @@ class Namespaces:
                 if (namespace[ORIGIN], name) not in self.own_names:
                     namespace[name] = value
                 sent[name] = value
+
+
+def name_of(function: Any) -> str:
+    """What a callable is called in messages and on the dashboard: not by what wraps it."""
+    if type(function) is partial and not hasattr(function, "__qualname__"):
+        return name_of(function.func)
+    return str(getattr(function, "__qualname__", None) or type(function).__qualname__)
 
 
 def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:

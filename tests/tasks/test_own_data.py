@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -114,3 +115,24 @@ def test_memory_comes_back_with_the_last_part_of_a_result(shared):
     assert part[0] == 2
     del part
     eventually(lambda: pins() == 0, "the result is let go of")
+
+
+def test_what_a_task_does_to_its_callable_no_other_call_sees(shared):
+    class Tally:
+        ever = 0
+
+        def __init__(self):
+            self.seen = np.zeros(5000)
+
+        def __call__(self, *_):
+            self.seen += 1
+            Tally.ever += 1
+            return self.seen[0], Tally.ever
+
+    for function in (Tally(), Tally().__call__, partial(Tally.__call__, Tally())):
+        found = [shared.submit(function, 0, node=0).result() for _ in range(3)]
+        assert found == [(1, 1), (1, 2), (1, 3)]  # the class is the worker's, as a module's is
+        assert [shared.map(function, [0])[0][0] for _ in range(5)] == [1] * 5
+        with shared.executor(initializer=int) as pool:
+            assert [next(pool.map(function, [0], [0]))[0] for _ in range(5)] == [1] * 5
+            assert [pool.submit(function).result()[0] for _ in range(5)] == [1] * 5
