@@ -20,6 +20,11 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
+from joblib._memmapping_reducer import (
+    ArrayMemmapForwardReducer,
+    TemporaryResourcesManager,
+    has_shareable_memory,
+)
 from joblib.parallel import (
     AutoBatchingMixin,
     FallbackToBackend,
@@ -28,13 +33,17 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from dsm_native._native.pickles import make_writable
 from dsm_native.attached import only
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.preparation import THREADS
+from dsm_native.settings import NODES_MAX
 from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.pickling import Pickled, pickled
 
 BLAS = "OPENBLAS_NUM_THREADS"
+USUAL = (1 << 20, "r")  # joblib's max_nbytes and mmap_mode
 SETTINGS = ("initializer", "initargs", "retries", "task_timeout")
 
 
@@ -67,11 +76,48 @@ def _threads(threads: dict[str, str]) -> Iterator[None]:
                 os.environ[name] = count
 
 
+class Memmaps:
+    """Arrays that lie in files go by reference, as with joblib's own processes. With other settings
+    than its default, so do those over `max_nbytes`: in files that joblib's code writes."""
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        limit, mode = settings.get("max_nbytes"), settings.get("mmap_mode")
+        self._limit = None if (limit, mode) == USUAL or mode is None else limit
+        self._files: Any = None
+        if self._limit is not None:
+            self._files = TemporaryResourcesManager(settings.get("temp_folder"))
+        folder = self._files and self._files.resolve_temp_folder_name
+        self._reducer = ArrayMemmapForwardReducer(self._limit, folder, mode, False, prewarm=False)
+        self._lock = threading.Lock()  # nobody is to be told of a file that is half written
+
+    def sent(self, function: Callable[[], Any]) -> Pickled:
+        """What arrives as the batch of calls."""
+        buffers: list[Any] = []
+
+        def keep(buffer: Any) -> None:
+            make_writable(buffer)
+            buffers.append(buffer)
+
+        return Pickled(pickled(function, keep, buffers.clear, self._reduce), *buffers)
+
+    def _reduce(self, array: Any) -> Any:
+        large = self._limit is not None and array.nbytes > self._limit and not array.dtype.hasobject
+        if type(array).__name__ in ("ndarray", "memmap") and (large or has_shareable_memory(array)):
+            with self._lock:
+                return self._reducer(array)
+        return None
+
+    def close(self) -> None:
+        """Removes the files."""
+        if self._files is not None:
+            self._files._clean_temporary_resources(force=True)
+
+
 class Turns:
     """An executor of which at most `limit` tasks run at once; the others wait here."""
 
-    def __init__(self, executor: ClusterExecutor, limit: int, threads: dict[str, str]) -> None:
-        self._executor, self._threads = executor, threads
+    def __init__(self, submit: Callable[[Any], Future[Any]], limit: int) -> None:
+        self._submit = submit
         self._free = limit
         self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._lock = threading.Lock()
@@ -97,7 +143,7 @@ class Turns:
             self._free -= 1
             future, function = self._waiting.popleft()
         try:
-            task = self._executor.submit(_call, self._threads, function)
+            task = self._submit(function)
         except BaseException as error:
             future.set_exception(error)
             self._begin(1)
@@ -125,6 +171,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._named = cluster
         self._executor: ClusterExecutor | None = None
         self._turns: Turns | None = None
+        self._taken = contextlib.ExitStack()  # nodes and files, for one call or block
 
     @property
     def cluster(self) -> Cluster:
@@ -134,7 +181,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return self._named
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """How many tasks run at once: what was asked for, at most the number of nodes.
+        """How many tasks run at once: what was asked for, if there can be so many nodes.
 
         Below zero, so many less than all nodes: -1 is all, -2 all but one.
         """
@@ -143,7 +190,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         nodes = self.cluster.node_count
         if n_jobs is None:
             return 1
-        return min(n_jobs, nodes) if n_jobs > 0 else max(nodes + 1 + n_jobs, 1)
+        most = NODES_MAX if isinstance(self.cluster, Cluster) else nodes  # hosts are not added
+        return min(n_jobs, most) if n_jobs > 0 else max(nodes + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:
         """Begins a call of Parallel, or a block of them. One job at a time runs in this process."""
@@ -154,10 +202,16 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self.inner_max_num_threads is not None and not find_spec("threadpoolctl"):
             raise UsageError("inner_max_num_threads needs threadpoolctl: pip install threadpoolctl")
         given = {name: settings[name] for name in SETTINGS if name in settings}
-        self._executor = self.cluster.executor(**self._settings | given)
+        executor = self._executor = self.cluster.executor(**self._settings | given)
         variables = self._prepare_worker_env(jobs)
         threads = {name: variables[name] for name in THREADS if name in variables}
-        self._turns = Turns(self._executor, jobs, threads)
+        submit = partial(executor.submit, _call, threads)
+        if isinstance(self.cluster, Cluster):
+            self._taken.enter_context(self.cluster._at_least(jobs))
+            memmaps = self._taken.enter_context(contextlib.closing(Memmaps(settings)))
+            self._turns = Turns(lambda function: submit(memmaps.sent(function)), jobs)
+        else:  # other hosts do not have our files
+            self._turns = Turns(submit, jobs)
         return jobs
 
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
@@ -172,10 +226,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return future.result()
 
     def terminate(self) -> None:
-        """Ends a call of Parallel; the nodes stay."""
+        """Ends a call of Parallel; the nodes that were there stay."""
         if self._executor is not None:
             self._executor.shutdown(wait=False)
             self._executor = self._turns = None
+        self._taken.close()
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

@@ -11,7 +11,7 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +29,7 @@ from dsm_native._native.nodes import (
     set_pace,
     weigh_node,
 )
-from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
+from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes, leave_soon, note_surroundings
 from dsm_native.nodes.preparation import environment
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 LOOK_S = 0.005
 PROMPT_S = 0.5  # for a node that has nothing to do
+LEAVE_S = 2.0  # for nodes that were added for a while; then they go unawaited
 PACE_MAX = 1 << 50
 NO_STRIPE = (1 << 32) - 1
 
@@ -111,6 +112,22 @@ class Elastic:
                 f"{self.rebalancing.stripes_left} stripes are still to be moved"
                 f"{'; ' + why if why else ''}{_absent_coordinator(handle)}. The removal goes on"
             )
+
+    @contextlib.contextmanager
+    def _at_least(self, count: int) -> Iterator[None]:
+        """So many nodes run tasks within the block; those that it adds get hardly any objects."""
+        handle, added = self._handle, set()
+        try:
+            for _ in range(count - sum(entry[0] == "up" for entry in node_table(handle).values())):
+                added.add(add_node(handle, 1))
+            _wait(lambda: not added or added <= _serving_pids(handle).keys(), START_TIMEOUT_S)
+            yield
+        finally:
+            with contextlib.suppress(ClosedError):
+                for node in added:
+                    with contextlib.suppress(UsageError):  # somebody has removed it, or others
+                        drain_node(handle, node)
+                _wait(lambda: added.isdisjoint(node_table(handle)), LEAVE_S)
 
     def restart_nodes(self, *, timeout: float | None = None) -> None:
         """Gives every node a new process, which imports edited modules anew and has the working

@@ -102,7 +102,7 @@ def test_so_many_jobs_as_were_asked_for(configured):
     assert max(Parallel(n_jobs=2, batch_size=1)(delayed(work)() for _ in range(50))) == 2
     assert Parallel(n_jobs=1)(delayed(os.getpid)() for _ in range(2)) == [os.getpid()] * 2
     jobs = [joblib.effective_n_jobs(n_jobs) for n_jobs in (-1, -2, 2, 9)]
-    assert jobs == [3, 2, 2, 3]
+    assert jobs == [3, 2, 2, 9]
 
 
 def test_settings_of_the_executor(configured):
@@ -125,3 +125,38 @@ def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkey
     assert configured.submit(numeric_threads, node=0).result() == usual
     (_, told), *_ = Parallel(n_jobs=2)(delayed(numeric_threads)() for _ in range(2))
     assert told == str(max(joblib.cpu_count() // 2, 1))  # n_jobs share the processors
+
+
+def test_more_jobs_than_nodes_run_at_once(cluster):
+    together = cluster.barrier("together", 5, timeout=90)
+
+    def work():
+        together.wait()
+        return np.full(600_000, os.getpid())
+
+    with joblib.parallel_config("dsm_native", cluster=cluster):
+        found = Parallel(n_jobs=5, batch_size=1)(delayed(work)() for _ in range(5))
+        eventually(lambda: len(cluster.nodes) == 3, "the added nodes have left")
+        with pytest.raises(ZeroDivisionError):
+            Parallel(n_jobs=4)(delayed(divmod)(1, 0) for _ in range(5))
+    eventually(lambda: len(cluster.nodes) == 3, "they leave after an error too")
+    assert len({pids[-1] for pids in found}) == 5
+
+
+def test_max_nbytes_says_what_arrives_as_a_memmap(configured, tmp_path):
+    def arrived(**settings):
+        look = delayed(lambda array: (type(array), array.flags.writeable))
+        arrays = np.frombuffer(bytes(80)), np.frombuffer(bytes(2 << 20))
+        return Parallel(temp_folder=str(tmp_path), **settings)(map(look, arrays))
+
+    own = (np.ndarray, True)
+    assert arrived() == arrived(max_nbytes=None) == arrived(max_nbytes="3M") == [own, own]
+    assert arrived(max_nbytes="1K") == [own, (np.memmap, False)]
+    assert arrived(mmap_mode="c") == [own, (np.memmap, True)]
+    assert not list(tmp_path.iterdir())
+
+
+def test_tasks_write_into_a_memmap(configured, tmp_path):
+    output = np.memmap(tmp_path / "output", int, "w+", shape=(4, 2))
+    Parallel()(delayed(np.copyto)(output[row], row) for row in range(4))
+    assert output.tolist() == [[row, row] for row in range(4)]
