@@ -147,11 +147,6 @@ def test_messages_tell_what_other_processes_do(shared, label):
         ]
 
 
-class Unreadable:
-    def __reduce__(self):
-        return int, ("no number",)
-
-
 def test_counting_and_listing_unpickle_no_value(shared):
     cache = shared.cache("counted")
     values = [Unreadable(), (Unreadable(), bytes(100_000)), [Unreadable(), np.arange(9000)]]

@@ -112,12 +112,12 @@ def test_settings_that_no_region_has_are_refused(cluster):
         cluster.region("wide", replication_factor=3)
 
 
-def test_there_are_as_many_regions_as_an_object_can_name(name, tmp_path):
-    last = "region 65534".ljust(63, ".")
-    with dsm.Cluster(2, name=name, stripes=2, segment_bytes=1 << 30) as cluster:
-        for number in range(65535):
+def test_the_number_of_regions_grows_with_the_segments(name, tmp_path):
+    last = "region 5118".ljust(63, ".")
+    with dsm.Cluster(2, name=name, stripes=2, segment_bytes=80 << 20) as cluster:
+        for number in range(5119):
             cluster.region(f"region {number}".ljust(63, "."))
-        with pytest.raises(dsm.LimitError, match="65536"):
+        with pytest.raises(dsm.LimitError, match="5120"):
             cluster.region("one more")
         with cluster.region(last).transaction() as changes:
             changes["key"] = 1
@@ -125,7 +125,7 @@ def test_there_are_as_many_regions_as_an_object_can_name(name, tmp_path):
         assert cluster.check().clean
         cluster.checkpoint(tmp_path)
     with dsm.restore(tmp_path) as again:
-        assert len(again.regions) == 65536
+        assert len(again.regions) == 5120
         assert again.region(last)["key"] == 1
 
 

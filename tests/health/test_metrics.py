@@ -184,7 +184,9 @@ def test_gauges_have_the_modes_of_the_usual_client(shared):
     wanted = {"sum": 14, "min": 2, "max": 9, "mostrecent": 9}
     wanted |= {"livesum": 5, "livemin": 2, "livemax": 3, "livemostrecent": 2}
     modes = [*wanted, "all", "liveall"]
-    gauges = [Gauge(mode, "A gauge.", multiprocess_mode=mode, cluster=shared.name) for mode in modes]
+    gauges = [
+        Gauge(mode, "A gauge.", multiprocess_mode=mode, cluster=shared.name) for mode in modes
+    ]
 
     def setting(value):
         return lambda say: (say([gauge.set(value) for gauge in gauges]), os.read(os.pipe()[0], 1))

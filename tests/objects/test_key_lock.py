@@ -12,6 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from children import Child
 from processes import eventually, run, said, started
 
 import dsm_native as dsm
