@@ -45,8 +45,8 @@ polyline { fill: none; stroke: var(--c0); stroke-width: 1.5; vector-effect: non-
 #stream > svg { display: block; width: 100% } svg text { fill: var(--soft); font-size: 11px }
 svg .lane { fill: var(--ink); font-size: 12px } .tick { stroke: var(--line) } text.tick {
   stroke: none } .idle { fill: var(--idle) } .short { fill: var(--short) }
-.waits, .dead { fill: var(--red) } .dead { opacity: .85 } .running { fill: var(--short) }
-.failed { stroke: var(--red); stroke-width: 4 }
+.waits { fill: var(--red) } .dead { fill: var(--ink) } .running { fill: var(--short) }
+.failed { stroke: var(--ink); stroke-width: 4 }
 .c0 { fill: var(--c0) } .c1 { fill: var(--c1) } .c2 { fill: var(--c2) } .c3 { fill: var(--c3) }
 .c4 { fill: var(--c4) } .c5 { fill: var(--c5) } .c6 { fill: var(--c6) } .c7 { fill: var(--c7) }
 .legend { display: flex; flex-wrap: wrap; gap: 4px 16px; margin-top: 8px; font-size: 12px;
@@ -118,6 +118,7 @@ class Page:
                     ("Nodes", _nodes(stats)),
                     ("Locks and who waits", _locks(stats)),
                     ("Queues", _queues(stats)),
+                    ("Largest regions", _regions(stats)),
                     ("Copies of replicated regions", _copies(stats)),
                     ("Views and pins", _pins(stats)),
                     ("Deaths and losses", _failures(history)),
@@ -130,7 +131,11 @@ class Page:
             dict.fromkeys(bar.name for lane in history.lanes.values() for bar in lane.bars)
         )
         entries = [(f"c{self._stream.colour(name)}", name) for name in names[:ROWS_MAX]]
-        entries += [("short", "short tasks, or still running"), ("waits", "waiting, or no process")]
+        entries += [("short", "short tasks, or still running"), ("idle", "idle")]
+        entries += [
+            ("waits", "waiting for a lock, input or a processor"),
+            ("dead", "died, or raised"),
+        ]
         return (
             '<div class="legend">'
             + "".join(
@@ -203,18 +208,33 @@ def _locks(stats: dict[str, Any]) -> str:
         name = f"{lock['kind']} {lock['name']}"
         if lock["region"] is not None:
             name += f" of region {lock['region']}"
-        holder = "–" if lock["holder"] is None else f"pid {lock['holder']}"
+        holder = "–" if lock["holder"] is None else _who(stats, [lock["holder"]])
         stopped = " (stopped)" if lock["state"] in ("T", "t") else ""
-        rows.append((name, holder + stopped, pids_text(lock["waiting"])))
+        rows.append((name, holder + stopped, _who(stats, lock["waiting"])))
     return _table(("name", "held by", "waited for by"), rows, "nobody holds one, nobody waits")
 
 
 def _queues(stats: dict[str, Any]) -> str:
     rows = [
-        (name, _number(entry["length"]), _number(entry["unfinished"]), pids_text(entry["waiting"]))
+        (
+            name,
+            _number(entry["length"]),
+            _number(entry["unfinished"]),
+            _who(stats, entry["waiting"]),
+        )
         for name, entry in stats["queues"].items()
     ]
     return _table(("queue", "items", "not done", "waited for by"), rows, "there are none")
+
+
+def _who(stats: dict[str, Any], pids: list[int]) -> str:
+    """Nodes as the task stream calls them."""
+    return pids_text(pids, {entry["pid"]: f"node {at}" for at, entry in stats["nodes"].items()})
+
+
+def _regions(stats: dict[str, Any]) -> str:
+    largest = sorted(stats["regions"].items(), key=lambda entry: -(entry[1] or 0))
+    return _table(("region", "objects"), [(name, _number(n)) for name, n in largest], "none")
 
 
 def _copies(stats: dict[str, Any]) -> str:

@@ -1,6 +1,6 @@
 """The task stream as SVG: a lane per node, time running to the right, the present at its end.
 
-A task is a bar in the colour of its function. The red part of its height is the share of its time
+A task is a bar in the colour of its function. Its lower half is red by the share of its time
 that it had no processor: it waited for a lock, a disk, another task, or for others to be done with
 the processor. White is idle. What is narrower than a few pixels is summed up: the height of a grey
 column is the share of the time that was spent in short tasks. Pure text; every name is escaped.
@@ -24,7 +24,7 @@ WIDTH, LEFT, HEIGHT, GAP, AXIS = 1000, 62, 22, 8, 18
 SCALE = (WIDTH - LEFT) / SPAN_S
 COLUMN = 4.0  # pixels; narrower bars are summed up
 COLOURS = 8
-STRIPE = 5
+STRIPE = 11
 TOLD_SHARE = 0.05  # less waiting than that is not worth red
 
 
@@ -83,6 +83,7 @@ class Stream:
 
     def _bar(self, bar: Bar, now: float, top: int) -> str:
         x, width = _place(bar.start, bar.end, now)
+        width -= 1  # a gap tells it from the next
         if width <= 0:
             return ""
         kind = f"c{self.colour(bar.name)}" if bar.name else "running"
@@ -162,6 +163,6 @@ def line(series: Iterable[tuple[float, float]], now: float, kind: str) -> str:
         for when, value in points
     )
     return (
-        f'<svg viewBox="0 0 200 40" class="{kind}" aria-hidden="true">'
+        f'<svg viewBox="0 0 200 40" class="{kind}" aria-hidden="true" preserveAspectRatio="none">'
         f'<polyline points="{drawn}"/></svg>'
     )

@@ -6,6 +6,7 @@ Read from shared memory, as of about now, without taking a lock that anybody els
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import asdict, is_dataclass
 from typing import Any
 
@@ -109,7 +110,7 @@ def lag_text(lag: Lag) -> str:
     return f"lacks {lag.records:,} ({lag.seconds * 1000:,.1f} ms)" if lag.records else "has all"
 
 
-def pids_text(waiting: list[int]) -> str:
+def pids_text(waiting: list[int], names: dict[int, str] | None = None) -> str:
     """Who waits: each process once, with the number of its threads if there are several."""
-    times = [(pid, waiting.count(pid)) for pid in dict.fromkeys(waiting)]
-    return ", ".join(f"pid {pid}" + f" ({n} threads)" * (n > 1) for pid, n in times) or "–"
+    times = Counter((names or {}).get(pid, f"pid {pid}") for pid in waiting)
+    return ", ".join(who + f" ({n} threads)" * (n > 1) for who, n in times.items()) or "–"

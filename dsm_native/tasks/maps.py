@@ -175,7 +175,7 @@ def _run(
         if supply.more and map_results.hungry():
             backend.submit(supply)
         else:
-            backend.wait_until(news, None)
+            backend.wait_until(news, TOLD_S)
         if map_results.failure is not None:
             _end(backend, map_results)
             pool.result_of(map_results.failure)

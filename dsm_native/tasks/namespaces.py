@@ -100,14 +100,15 @@ class Namespaces:
     def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """The same for what is kept, and called again when others have brought other values."""
         function, brought = self.load(lambda: (decode(*encoded), _here.brought))
-        named = function.function if type(function) is Afresh else function
-        if named is not function:
+        name = name_of(function)
+        if type(function) is Afresh:
             function = partial(self._call_afresh, [function], (decode, *encoded))
-            function.__qualname__ = name_of(named)
             if not self.owned:
                 self._own()
         brought += [attributes.restore for attributes in self.own_classes.values()]
         if not brought:
+            if _wrapped(function) is not None:
+                function.__qualname__ = name
             return function
 
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -119,7 +120,7 @@ class Namespaces:
             finally:
                 _here.running = None
 
-        call.__qualname__ = name_of(named)
+        call.__qualname__ = name
         return call
 
     def _call_afresh(self, unused: list[Afresh], how: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -150,10 +151,16 @@ class Namespaces:
                 sent[name] = value
 
 
+def _wrapped(function: Any) -> Any:
+    if type(function).__module__.startswith("dsm_native."):
+        return getattr(function, "function", None)
+    return function.func if type(function) is partial else None
+
+
 def name_of(function: Any) -> str:
     """What a callable is called in messages and on the dashboard: not by what wraps it."""
-    if type(function) is partial and not hasattr(function, "__qualname__"):
-        return name_of(function.func)
+    while (inner := _wrapped(function)) is not None:
+        function = inner
     return str(getattr(function, "__qualname__", None) or type(function).__qualname__)
 
 

@@ -14,11 +14,13 @@ import socketserver
 import subprocess
 import threading
 import time
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
 from processes import eventually
 
+from dsm_native._native.mailbox import Mailbox, progress
 from dsm_native.dashboard.history import Bar, Lane, Load
 from dsm_native.dashboard.server import CONNECTIONS_MAX
 from dsm_native.dashboard.stream import Stream
@@ -215,3 +217,25 @@ def test_a_notebook_shows_the_link(shared):
     shown = shared._repr_html_()
     assert urlsplit(shared.dashboard().url).query in shown
     assert "3 of 3 nodes alive" in shown
+
+
+def test_tasks_have_the_name_of_the_user_s_function_whatever_wraps_it(cluster):
+    with cluster.executor() as pool:
+        list(pool.map(time.sleep, [0.01] * 2, chunksize=2))
+        pool.submit(partial(time.sleep, 0.01)).result()
+
+    def names():
+        return [task[0] for at in range(3) for task in Mailbox(cluster._handle, at).traced(0)[1]]
+
+    eventually(lambda: names() == ["sleep"] * 2, "both are traced")
+
+
+def test_progress_goes_on_while_the_first_item_is_slow(cluster):
+    def work(number):
+        def told():
+            return [*progress(cluster._handle).values()] == [(1, 2)]
+
+        if number == 0:
+            eventually(told, "the second is told as done")
+
+    cluster.map(work, range(2))
