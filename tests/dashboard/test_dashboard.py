@@ -139,7 +139,6 @@ def test_long_tasks_are_traced_with_the_time_that_they_waited(cluster):
     cluster.map(time.sleep, [0.05])
     with pytest.raises(ValueError, match="^$"):
         cluster.map(fail, [1])
-    from dsm_native._native.mailbox import Mailbox
 
     def traced():
         return [task for node in range(3) for task in Mailbox(cluster._handle, node).traced(0)[1]]

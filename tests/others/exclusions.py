@@ -9,7 +9,6 @@ NAMES = "ours tell their names, not their addresses"
 OWNERS = "a lock has an owner, so that it is given back when that dies: no other thread releases it"
 WORKERS = "the workers are the cluster's nodes: an executor neither counts nor starts them"
 SUBMIT = "what cannot be pickled raises in submit(), not in result()"
-MEMMAP = "arrays are seen in shared memory, without files, as numpy.ndarray"
 ALL = "without n_jobs, all nodes work"
 ALONE = "the error is the one of that task, and the executor works on: theirs is broken by it"
 HANDLES = "a copy of a handle is of the same cache"
@@ -69,9 +68,7 @@ EXCLUDED = {
     "joblib.py::test_backend_context_manager*": PRIVATE,
     "joblib.py::test_backend_hinting_and_constraints[[]*": ALL,
     "joblib.py::test_error_capture*": PRIVATE,
-    "joblib.py::test_auto_memmap_on_arrays_from_generator*": MEMMAP,
     "joblib.py::test_initializer_not_reused*": "it runs once per executor and node",
-    "joblib.py::test_memmapping_leaks*": MEMMAP,
     "joblib.py::test_nested_backend_in_sequential*": ALL,
     "joblib.py::test_nested_parallelism_limit*": PRIVATE,
     "joblib.py::test_parallel_pickling": "what an argument's __reduce__ raises is raised as it is",
