@@ -122,7 +122,7 @@ def test_what_a_task_does_to_its_callable_no_other_call_sees(shared):
         ever = 0
 
         def __init__(self):
-            self.seen = np.zeros(5000)
+            self.seen = np.zeros(1)
 
         def __call__(self, *_):
             self.seen += 1
