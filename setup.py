@@ -23,6 +23,7 @@ PROCESSORS = len(os.sched_getaffinity(0))
 FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
 CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
 SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
+HOT = ("/reader.pyx", "/region.pyx", "/near.pyx", "/replica_reader.pyx")  # worth the time of -O3
 
 
 def current(target: str, notes: str) -> bool:
@@ -81,7 +82,7 @@ def skin(path: str) -> Extension:
         include_dirs=["csrc"],
         libraries=["pthread", "rt", "m"],
         depends=glob("csrc/*/*.h"),
-        extra_compile_args=SKIN_FLAGS,
+        extra_compile_args=[*SKIN_FLAGS, "-O3"] if path.endswith(HOT) else SKIN_FLAGS,
     )
 
 

@@ -29,6 +29,7 @@ RESULTS = Path(__file__).parent / "results" / "instructions.json"
 LENGTHS = (2_000, 10_000)
 ACTIONS = ("loop", "dict get", "get", "get_many", "dict put", "put", "put_many")
 KEYS_FILE = "keys"
+SEGMENT_BYTES = 1 << 28  # valgrind has no addresses for segments as large as the memory
 FUNCTIONS_SHOWN = 24
 LISTED = re.compile(r"^ *([\d,]+) \([^)]*\)  \S+?:(\S+)", re.MULTILINE)
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "OPENBLAS_NUM_THREADS": "1"}
@@ -110,9 +111,7 @@ def measure(output: Path, replication_factor: int) -> None:
     name = f"bench.instructions.{os.getpid()}"
     with (
         tempfile.TemporaryDirectory() as folder,
-        dsm_native.Cluster(
-            nodes=NODES, replication_factor=replication_factor, name=name
-        ) as cluster,
+        dsm_native.Cluster(NODES, replication_factor, name, segment_bytes=SEGMENT_BYTES) as cluster,
     ):
         population = Population()
         keys = population.fresh(population.shuffled())

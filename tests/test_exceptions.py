@@ -107,8 +107,7 @@ def test_checkers_raise_errors_of_the_same_family(error, builtin):
 
 def test_all_is_sorted_and_complete():
     assert dsm.__all__ == sorted(dsm.__all__)
-    public = {name for name in vars(dsm) if not name.startswith("_")}
-    public |= {"Manager", "Pool"}  # imported when they are first asked for
+    public = {name for name in dir(dsm) if not name.startswith("_")}
     modules = {name for name in public if inspect.ismodule(getattr(dsm, name))}
     modules -= {"stores"}  # the one module that is part of the public face
     # `open` is for dsm.open(...): `from dsm_native import *` leaves Python's own alone.

@@ -7,6 +7,7 @@
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromLongLong
+from cpython.memoryview cimport PyMemoryView_FromObject, PyMemoryView_GET_BUFFER
 from cpython.unicode cimport PyUnicode_DecodeUTF8
 from dsm_native._native.core cimport (
     DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
@@ -351,20 +352,21 @@ cdef tuple array_head(const unsigned char *text, uint64_t length):
 
 
 cdef object decode_array(object buffer):
-    cdef const unsigned char[::1] window = buffer
-    cdef uint64_t length = <uint64_t>window.shape[0]
-    cdef bytes key = (<const char *>&window[0])[:min(length, <uint64_t>ALIGNMENT)]
+    window = PyMemoryView_FromObject(buffer)  # a typed one costs a fifth of a view()
+    cdef const unsigned char *start = <const unsigned char *>PyMemoryView_GET_BUFFER(window).buf
+    cdef uint64_t length = <uint64_t>PyMemoryView_GET_BUFFER(window).len
+    cdef bytes key = start[:min(length, <uint64_t>ALIGNMENT)]
     load_numpy()
     # Most heads fit 64 bytes, and arrays of a kind share them: what they say is kept.
     known = heads.get(key)
     if known is None:
-        known = array_head(&window[0], length)
+        known = array_head(start, length)
         if known[2] == <uint64_t>ALIGNMENT and len(heads) < 1000:
             heads[key] = known
     dtype = known[1]
     if dtype.names is not None:  # its own, since fields can be renamed in place
         dtype = dtype.newbyteorder("|")
-    return numpy.ndarray(known[0], dtype, buffer, known[2], None, known[3])
+    return numpy.ndarray(known[0], dtype, window, known[2], None, known[3])
 
 
 cdef object decode_object(uint8_t codec, object buffer):

@@ -5,7 +5,6 @@ from typing_extensions import disjoint_base
 from dsm_native._native.handle import Handle
 from dsm_native._native.sync import SyncCore
 
-
 @disjoint_base
 class QueueCore(SyncCore):
     def __init__(self, handle: Handle, name: str, maxsize: int, acknowledge: bool) -> None: ...
