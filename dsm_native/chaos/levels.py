@@ -27,7 +27,6 @@ from dsm_native.objects.agreed import PROTOCOLS
 from dsm_native.objects.kinds import open_region
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion
-from dsm_native.objects.sessions import Session
 from dsm_native.settings import OWN_REGIONS
 from dsm_native.testing import (
     Recorder,
@@ -43,6 +42,7 @@ from dsm_native.testing.verdict import Verdict
 AGREED = PROTOCOLS[1:]  # whose regions are linearizable
 LEVELS = ("sequential", "causal", "eventual", *AGREED)
 KEYS = "xyz"
+KINDS = 60 * ("get",) + 40 * ("put",) + ("delete",)
 ROUND_S = 0.25
 MOVES = 0.03  # of calls that are made from another home
 REFUSED = (KeyNotFoundError, UnreachableError, LockTimeoutError)  # nothing was changed
@@ -92,13 +92,15 @@ class LevelSession:
         folder.mkdir(parents=True, exist_ok=True)
         self._round, self._serial = number, self._serial + 1
         self._recorder = Recorder(folder, f"{self._name}-{self._serial}")
-        self._session = self._drawn_session()
+        self._move()
 
-    def _drawn_session(self, after: bytes | None = None) -> Session:
+    def _move(self, after: bytes | None = None) -> None:
         while True:
             home = self._draw.choice(open_level(self._cluster, self._level).members)
             with contextlib.suppress(UsageError):  # that node was removed just now
-                return self._cluster.session(home=home, after=after)
+                self._session = self._cluster.session(home=home, after=after)
+                break
+        self._region = self._session.region(region_name(self._level))
 
     def step(self, _key: str = "") -> None:
         """One call."""
@@ -106,11 +108,9 @@ class LevelSession:
         if number != self._round or self._recorder is None:
             self._begin(number)
         elif self._draw.random() < MOVES:
-            self._session = self._drawn_session(after=self._session.token())
+            self._move(after=self._session.token())
         assert self._recorder is not None
-        region = self._session.region(region_name(self._level))
-        key = self._draw.choice(KEYS)
-        kind = self._draw.choices(("get", "put", "delete"), (60, 40, 1))[0]
+        region, key, kind = self._region, self._draw.choice(KEYS), self._draw.choice(KINDS)
         if kind == "delete" and not self._may_delete(key):
             kind = "get"
         self._serial += 1

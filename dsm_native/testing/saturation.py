@@ -46,7 +46,7 @@ def saturate(
         if order.cycle:
             return order
         found = _consequences(items, order, sources, writes, askers)
-        if found <= extra:
+        if not found:
             return order
         extra |= found
 
@@ -110,4 +110,4 @@ def _consequences(
         for later in numbers:
             for earlier in latest_before(later):
                 found |= {(read, later) for read in askers.get(earlier, ()) if read != later}
-    return found
+    return {edge for edge in found if not order.holds(*edge)}

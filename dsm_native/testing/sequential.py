@@ -75,11 +75,14 @@ def check_sequential(
 def _refute(items: list[Operation], initial: Mapping[Plain, Plain], effort_max: int) -> str | None:
     """Why no order explains the history, or None when one does."""
     registers, steps = _compile(items, initial, merges_unseen=False)
+    known = {
+        key: {step.writes for step in register.steps} | {register.initial}
+        for key, register in registers.items()
+    }
     for number, step in steps.items():
         if step.accepts is not None and not items[number].is_open:
-            register = registers[items[number].key]
-            known = {other.writes for other in register.steps} | {register.initial}
-            if not register.has_sums and not step.accepts & known:
+            key = items[number].key
+            if not registers[key].has_sums and not step.accepts & known[key]:
                 return f"nobody wrote what {items[number].describe()} found"
     order = saturate(items, steps, registers)
     if order.cycle:

@@ -2,11 +2,15 @@
 
     python replica_clients.py CLUSTER FOLDER LEVEL SEED
 
-Says "ready", then works until the file "go on" is gone from the folder, or it is killed.
+Says its pid, then works until the file "go on" is gone from the folder. If it is killed, a
+successor is forked: new interpreters would take longer to begin than the next kill to come.
 """
 
 from __future__ import annotations
 
+import itertools
+import os
+import signal
 import sys
 from pathlib import Path
 
@@ -16,12 +20,22 @@ from dsm_native.chaos.levels import LevelSession
 LOCK_TIMEOUT_S = 0.5  # who is cut off goes on soon
 
 
-def main(name: str, folder: str, level: str, seed: str) -> None:
+def work(name: str, folder: Path, level: str, seed: int) -> None:
     with dsm.attach(name, lock_timeout=LOCK_TIMEOUT_S) as cluster:
-        session = LevelSession(cluster, Path(folder), level, int(seed))
-        print("ready", flush=True)
-        while (Path(folder) / "go on").exists():
+        session, go_on = LevelSession(cluster, folder, level, seed), folder / "go on"
+        print(os.getpid(), flush=True)
+        while go_on.exists():
             session.step()
+
+
+def main(name: str, folder: str, level: str, seed: str) -> None:
+    for own_seed in itertools.count(int(seed), 100):
+        if os.fork() == 0:
+            work(name, Path(folder), level, own_seed)
+            return
+        status = os.waitstatus_to_exitcode(os.wait()[1])
+        if status != -signal.SIGKILL:
+            sys.exit(f"a client ended with {status}" if status else 0)
 
 
 if __name__ == "__main__":

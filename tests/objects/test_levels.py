@@ -8,9 +8,9 @@ until so many operations were judged. DSM_KILL_SEED repeats the faults of a run.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -43,29 +43,27 @@ def stop(victim: injuries.Victim) -> None:
 @contextlib.contextmanager
 def clients(*words):
     """At work meanwhile; yields what kills one and starts another."""
-    seeds = itertools.count()
 
-    def start():
-        command = [sys.executable, CLIENTS, *words, str(next(seeds))]
+    def start(seed):
+        command = [sys.executable, CLIENTS, *words, str(seed)]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(command, env=environment(), text=True, **pipes)
 
     def kill(draw):
-        victim = running.pop(draw.randrange(AT_ONCE))
-        victim.kill()
-        assert victim.communicate()[1] == ""
-        running.append(start())
-        return victim.pid
+        which = draw.randrange(AT_ONCE)
+        os.kill(killed := pids[which], signal.SIGKILL)
+        pids[which] = int(running[which].stdout.readline())
+        return killed
 
     (go_on := words[1] / "go on").touch()
-    running = [start() for _ in range(AT_ONCE)]
+    running = [start(seed) for seed in range(AT_ONCE)]
     try:
-        assert [each.stdout.readline() for each in running] == ["ready\n"] * AT_ONCE
+        pids = [int(each.stdout.readline()) for each in running]
         yield kill
     finally:
         go_on.unlink()
         told = [each.communicate(timeout=60)[1] for each in running]
-    assert not any(told), "".join(told)
+        assert not any(told), "".join(told)
 
 
 @contextlib.contextmanager
