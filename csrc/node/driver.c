@@ -11,6 +11,7 @@
 
 #define MEMBERS_MAX DSM_REGIONS_MAX
 #define LOOK_US 20000u       /* between looks at who sits where */
+#define ALERT_US 500000u     /* after news we wake for these looks; later they wait for us */
 #define TAKE_OVER_US 3000u   /* until others know as well that a process has ended */
 #define REOPEN_US 1000000u   /* until a member that could not begin tries again */
 #define HUNG_NS 100000000ull /* so old is a request that its own member does not look after */
@@ -29,7 +30,7 @@ struct dsm_driver {
   bool custom;
   uint64_t self; /* what a seat's word says if we drive it */
   int socket, poller;
-  uint64_t look_us;
+  uint64_t look_us, alert_us;
   dsm_post *post;
   uint32_t member_count;
   dsm_member *members[MEMBERS_MAX];
@@ -172,6 +173,7 @@ static void look_at_seats(dsm_driver *self) {
           member_at(self, (uint16_t)region, seat))
         continue;
       dsm_group whole;
+      self->alert_us = now_us() + ALERT_US;
       if (dsm_group_open(&call, (uint16_t)region, &whole) == DSM_OK) take_seat(self, &whole, seat);
     }
   }
@@ -264,7 +266,7 @@ static void tell_death(dsm_driver *self, uint32_t participant) {
 
 static uint32_t sleep_ms(const dsm_driver *self) {
   uint64_t now = now_us(), until = now + IDLE_MS * 1000;
-  if (self->member_count && self->look_us < until) until = self->look_us;
+  if (now < self->alert_us && self->look_us < until) until = self->look_us;
   for (uint32_t i = 0; i < self->member_count; i++) {
     const dsm_member *member = self->members[i];
     if (!member->state) continue;
@@ -296,6 +298,7 @@ static void run(void *argument) {
     if (!busy) {
       unsigned count = dsm_os_poller_wait(self->poller, tags, DSM_NODES_MAX, sleep_ms(self));
       for (unsigned i = 0; i < count; i++) {
+        if (tags[i] != DSM_POST_INBOX) self->alert_us = now_us() + ALERT_US;
         if (tags[i] == SOCKET) dsm_os_wakeup_socket_clear(self->socket);
         if (tags[i] >= DSM_POST_PEERS) tell_death(self, tags[i] - DSM_POST_PEERS);
       }
@@ -331,11 +334,15 @@ dsm_driver *dsm_driver_open(dsm_cluster *cluster, unsigned node, bool custom) {
   return NULL;
 }
 
+void dsm_driver_wake(const dsm_driver *driver) {
+  uint64_t socket = dsm_driver_socket(driver->space, driver->space->participant, driver->custom);
+  dsm_os_wakeup_socket_wake(&socket, 1);
+}
+
 void dsm_driver_close(dsm_driver *driver) {
   if (!driver) return;
   dsm_store_release_u32(&driver->background.stop, 1);
-  uint64_t socket = dsm_driver_socket(driver->space, driver->space->participant, driver->custom);
-  dsm_os_wakeup_socket_wake(&socket, 1);
+  dsm_driver_wake(driver);
   dsm_background_stop(&driver->background);
   dispose(driver);
 }

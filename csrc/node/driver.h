@@ -29,5 +29,7 @@ bool dsm_driver_wanted(const dsm_space *space, bool custom, uint64_t *regions);
 dsm_driver *dsm_driver_open(dsm_cluster *cluster, unsigned node, bool custom);
 /* Joins the thread. */
 void dsm_driver_close(dsm_driver *driver);
+/* Has it look soon at who sits where. */
+void dsm_driver_wake(const dsm_driver *driver);
 
 #endif

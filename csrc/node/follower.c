@@ -113,15 +113,19 @@ static void run(void *argument) {
   dsm_follower *self = argument;
   const dsm_space *space = &self->cluster->space;
   const dsm_atomic_u32 *word = &dsm_space_control(space)->followers;
+  bool applied = false;
   while (!dsm_background_stopping(&self->background)) {
     uint32_t wait_us = NAP_US;
+    bool was_busy = applied;
     find_groups(self);
-    if (dsm_cluster_running(self->cluster) && follow(self, &wait_us)) continue;
+    applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
+    if (applied) continue;
     tidy(self);
-    if (self->count && wait_us == NAP_US && writers_go_on(self)) continue;
+    if (was_busy && wait_us == NAP_US && writers_go_on(self)) continue;
     uint32_t resting = dsm_followers_rest(space);
     wait_us = self->count ? NAP_US : LONG_NAP_US;
-    if (dsm_cluster_running(self->cluster) && follow(self, &wait_us)) continue;
+    applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
+    if (applied) continue;
     if (!dsm_background_stopping(&self->background)) dsm_os_word_wait(word, resting, wait_us);
   }
 }

@@ -26,7 +26,7 @@ struct dsm_service {
   dsm_integrity_worker *integrity;
   dsm_follower *follower; /* of a node */
   dsm_driver *drivers[2]; /* of a node, once there is an agreed region; [1]: in Python … */
-  uint64_t regions[2];    /* … which these are not */
+  uint64_t regions[2];    /* … and how many regions they know of */
   dsm_liveness *liveness;
   dsm_watch watch;
 };
@@ -80,9 +80,14 @@ static void replace(struct dsm_service *self, uint64_t now_ns) {
 /* Who makes an agreed region wakes us (registry.h). */
 static void drive(struct dsm_service *self) {
   for (unsigned custom = 0; custom < 2; custom++)
-    if (self->node >= 0 && !self->drivers[custom] &&
-        dsm_driver_wanted(&self->cluster->space, custom, &self->regions[custom]))
-      self->drivers[custom] = dsm_driver_open(self->cluster, (unsigned)self->node, custom);
+    while (self->node >= 0 &&
+           dsm_driver_wanted(&self->cluster->space, custom, &self->regions[custom])) {
+      if (!self->drivers[custom])
+        self->drivers[custom] = dsm_driver_open(self->cluster, (unsigned)self->node, custom);
+      if (!self->drivers[custom]) break;
+      dsm_driver_wake(self->drivers[custom]);
+      self->regions[custom]++;
+    }
 }
 
 static bool wait_for_news(struct dsm_service *self) {
