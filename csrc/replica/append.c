@@ -82,14 +82,14 @@ dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log
   if (DSM_UNLIKELY(left != 0)) DSM_TRY(dsm_payload_drop(call, group, left));
   if (DSM_LIKELY(dsm_op_fits(record))) {
     if (left) dsm_oplog_announce(group, log, tail, 0);
-    return dsm_oplog_write(call, group, log, record);
+    return dsm_prepared_overwrite(call, group, log, tail, record);
   }
   record->flags |= DSM_OP_ELSEWHERE;
   record->payload = dsm_clock_draw(call->space);
   dsm_oplog_announce(group, log, tail, record->payload);
   DSM_CRASH_POINT("submit.announced");
   DSM_TRY(dsm_payload_put(call, group, record));
-  return dsm_oplog_write(call, group, log, record);
+  return dsm_prepared_overwrite(call, group, log, tail, record);
 }
 
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,

@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../object/scan.h"
 #include "../mem/lock.h"
+#include "append.h"
 #include "clock.h"
 #include "graves.h"
 #include "link.h"
@@ -128,6 +129,18 @@ static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t 
   return DSM_OK;
 }
 
+/* What the copy has lost it may get from one that is behind it: the logs have the difference. */
+static dsm_status make_up(dsm_call *call, const dsm_group *group, uint32_t *sources, unsigned to) {
+  uint64_t slowest[DSM_SEATS_MAX];
+  unsigned who;
+  for (unsigned log = 0; log < group->log_count; log++)
+    DSM_TRY(dsm_oplog_slowest(call, group, log, DSM_PLACE_LOST, &slowest[log], &who));
+  DSM_TRY(take_objects(call, group, sources, to));
+  for (unsigned log = 0; log < group->log_count; log++)
+    DSM_TRY(dsm_seat_replay(call, group, to, log, slowest[log]));
+  return DSM_OK;
+}
+
 static dsm_status join(dsm_call *call, const dsm_group *group, unsigned seat) {
   dsm_seat_shm *state = group->seats[seat].state;
   uint32_t sources = dsm_load_relaxed_u32(&state->closed);
@@ -136,7 +149,7 @@ static dsm_status join(dsm_call *call, const dsm_group *group, unsigned seat) {
     if (round == ROUNDS) return dsm_fail(call, DSM_RETRY, "copies that go on", -1, -1, seat, 0);
     for (unsigned from = 0; from < group->seat_count; from++)
       if (sources >> from & 1) DSM_TRY(take_places(call, group, from, seat));
-    DSM_TRY(take_objects(call, group, &sources, seat));
+    DSM_TRY(make_up(call, group, &sources, seat));
     DSM_CRASH_POINT("join.moved");
     dsm_follow all = DSM_FOLLOW_ALL;
     all.any_link = true;

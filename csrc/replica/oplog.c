@@ -45,7 +45,7 @@ static void fill(dsm_op_shm *slot, const dsm_op *record) {
 }
 
 uint64_t dsm_oplog_payload(const dsm_group *group, unsigned log, uint64_t tail) {
-  return dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, tail)->payload);
+  return dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, tail)->payload) & ~DSM_OP_AWAITED;
 }
 
 void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload) {

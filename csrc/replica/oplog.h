@@ -31,6 +31,8 @@ typedef enum dsm_op_kind {
 #define DSM_OP_COUNTED 2u   /* the sums that it has seen come before the key */
 #define DSM_OP_CONDITION 4u /* only if the key has the version `argument`; 0: if it is absent */
 
+#define DSM_OP_AWAITED 1ull /* in a slot's `payload`: its writer has yet to read the outcome */
+
 typedef struct dsm_op_shm {
   uint64_t check; /* over `stamp` and all that follows */
   /* What came of it, the same at every copy: a dsm_status and one value. Of the ordered log. */
@@ -46,6 +48,7 @@ typedef struct dsm_op_shm {
 } dsm_op_shm;
 _Static_assert(sizeof(dsm_op_shm) == DSM_OPLOG_SLOT_BYTES, "four lines");
 
+#define DSM_OP_ARRIVED 1u /* as sent_ns */
 #define DSM_OPLOG_SLOTS 1024u
 
 /* A record as who writes or applies it has it. Pointers are borrowed. */
@@ -59,7 +62,9 @@ typedef struct dsm_op {
   dsm_part own_parts[3]; /* of one that was read */
   uint64_t payload;      /* with ELSEWHERE: its number */
   uint64_t total;        /* of an addition: what its home has by then */
+  uint64_t sent_ns;      /* to an ordered log, by an emulated link; 0 at first */
   uint64_t position;
+  dsm_status outcome; /* once this process has applied it */
   uint8_t operation, home, flags, log;
   dsm_op_shm copy; /* of the slot; what key and value point to */
 } dsm_op;

@@ -1,6 +1,7 @@
 /* The word that decides, and the writes of a record. */
 #include "prepared.h"
 
+#include "../mem/lock.h"
 #include "../mem/region_record.h"
 #include "../object/decide.h"
 #include "../object/read.h"
@@ -101,7 +102,7 @@ bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out) {
   return true;
 }
 
-void dsm_prepared_forget(dsm_call *call, const dsm_op *record) {
+static void forget(dsm_call *call, const dsm_op *record) {
   uint64_t word = 0, version, place = record->seen[DSM_PREPARED_WORDS] >> 16 & 63;
   dsm_key key = key_of(call->space, record);
   dsm_status status;
@@ -115,4 +116,16 @@ void dsm_prepared_forget(dsm_call *call, const dsm_op *record) {
     status = word ? dsm_put(call, &key, &value, condition, &version)
                   : dsm_delete(call, &key, condition, &version);
   } while (status == DSM_VERSION_CONFLICT);
+}
+
+dsm_status dsm_prepared_overwrite(dsm_call *call, const dsm_group *group, unsigned log,
+                                  uint64_t tail, dsm_op *record) {
+  dsm_op before;
+  if (DSM_LIKELY(log != 0 || dsm_oplog_slot(group, 0, tail)->operation != DSM_OP_TRANSACTION) ||
+      dsm_oplog_read(group, 0, tail - DSM_OPLOG_SLOTS, &before) != DSM_OK)
+    return dsm_oplog_write(call, group, log, record);
+  DSM_TRY(dsm_oplog_write(call, group, log, record));
+  dsm_call patient = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
+  forget(&patient, &before);
+  return DSM_OK;
 }

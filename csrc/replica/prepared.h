@@ -1,4 +1,4 @@
-/* Transactions over several agreed regions: two-phase commit, with its maker as the coordinator.
+/* Transactions over several ordered regions: two-phase commit, with its maker as the coordinator.
  *
  *   begin     a word "undecided" under the transaction's number, an object of a hidden region
  *   prepare   region after region a record with all that is to be written there enters the ordered
@@ -47,7 +47,9 @@ dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *
 /* The write at *at of a committed record, as a record of its own; false at the end. */
 bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out);
 
-/* The record's slot has gone to another. Who is killed before leaves some bytes. */
-void dsm_prepared_forget(dsm_call *call, const dsm_op *record);
+/* dsm_oplog_write; a transaction whose slot is taken by it is forgotten. Who is killed in between
+ * leaves some bytes. */
+dsm_status dsm_prepared_overwrite(dsm_call *call, const dsm_group *group, unsigned log,
+                                  uint64_t tail, dsm_op *record);
 
 #endif

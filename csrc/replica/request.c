@@ -154,7 +154,9 @@ static void tell(dsm_op_shm *slot, uint64_t said) {
 static void settle(const dsm_space *space, const dsm_group *group, const dsm_op *moved) {
   uint64_t position = moved->seen[0] - 1;
   dsm_op_shm *slot = dsm_oplog_slot(group, DSM_REQUESTS(moved->home), position);
-  dsm_store_relaxed_u64(&slot->payload, 0); /* the ordered log names it by now */
+  if (moved->flags & DSM_OP_ELSEWHERE)
+    dsm_oplog_announce(group, 0, moved->position, moved->payload);
+  dsm_store_release_u64(&slot->payload, 0); /* the ordered log names it by now */
   if (moved->operation != DSM_OP_NONE) {
     dsm_store_relaxed_u64(&slot->result, moved->position);
     tell(slot, moved->stamp | MOVED);
@@ -178,13 +180,11 @@ static dsm_status settle_last(dsm_call *call, const dsm_group *group) {
 
 static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t position) {
   uint64_t tail;
-  dsm_op request, before;
+  dsm_op request;
   unsigned log = DSM_REQUESTS(seat);
   dsm_op_shm *slot = dsm_oplog_slot(group, log, position);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   DSM_TRY(dsm_oplog_has_room(call, group, 0, tail));
-  bool forgets = dsm_oplog_slot(group, 0, tail)->operation == DSM_OP_TRANSACTION &&
-                 dsm_oplog_read(group, 0, tail - DSM_OPLOG_SLOTS, &before) == DSM_OK;
   bool whole = dsm_oplog_read(group, log, position, &request) == DSM_OK;
   if (!whole) { /* damaged: its place is kept, so that all members count alike */
     request.flags = 0;
@@ -196,15 +196,11 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   request.home = (uint8_t)seat;
   request.seen[0] = position + 1;
   uint64_t left = dsm_oplog_payload(group, 0, tail);
-  uint64_t payload = request.flags & DSM_OP_ELSEWHERE ? request.payload : 0;
-  if (left != payload) { /* else a killed one had come as far */
-    if (left) DSM_TRY(dsm_payload_drop(call, group, left));
-    dsm_oplog_announce(group, 0, tail, payload);
-  }
+  if (left) DSM_TRY(dsm_payload_drop(call, group, left));
+  dsm_oplog_announce(group, 0, tail, 0); /* not ours yet: after a kill another may take the slot */
   DSM_CRASH_POINT("request.announced");
-  DSM_TRY(dsm_oplog_write(call, group, 0, &request));
+  DSM_TRY(dsm_prepared_overwrite(call, group, 0, tail, &request));
   settle(call->space, group, &request);
-  if (forgets) dsm_prepared_forget(call, &before);
   return DSM_OK;
 }
 

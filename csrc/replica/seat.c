@@ -75,6 +75,7 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   if (status != DSM_OK) return status;
   note(&group->seats[seat], &self);
   *result = self.merged.result;
+  record->outcome = self.merged.outcome;
   if (self.merged.outcome == DSM_OS) return DSM_OS;
   if (dsm_group_ordered(group) && self.merged.outcome != DSM_RETRY)
     dsm_oplog_set_outcome(group, record, self.merged.outcome, *result);
@@ -96,14 +97,9 @@ static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *r
   dsm_payload_drop(call, group, record->payload);
 }
 
-dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
-                          uint64_t *result) {
+static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
+                              uint64_t *result) {
   dsm_payload held;
-  if (DSM_UNLIKELY(dsm_seat_applied(&group->seats[seat], record->log) >= record->stamp)) {
-    /* A killed one did, all but for the position; the payload may be gone by now. */
-    dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
-    return DSM_OK;
-  }
   bool none = record->operation == DSM_OP_NONE;
   bool elsewhere = record->flags & DSM_OP_ELSEWHERE && !record->parts && !none;
   if (elsewhere) DSM_TRY(dsm_payload_get(call, group, record, &held));
@@ -113,7 +109,17 @@ dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat,
                           ? merge_writes(call, group, seat, record, result)
                           : merge(call, group, seat, record, result);
   if (elsewhere) dsm_payload_release(call, &held);
-  DSM_TRY(status);
+  return status;
+}
+
+dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
+                          uint64_t *result) {
+  if (DSM_UNLIKELY(dsm_seat_applied(&group->seats[seat], record->log) >= record->stamp)) {
+    /* A killed one did, all but for the position; the payload may be gone by now. */
+    dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+    return DSM_OK;
+  }
+  DSM_TRY(take_effect(call, group, seat, record, result));
   DSM_CRASH_POINT("seat.merged");
   dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
   if (record->flags & DSM_OP_ELSEWHERE) drop_payload(call, group, record);
@@ -161,6 +167,20 @@ static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *rec
   if (dsm_oplog_read(group, record->log, record->position, &again) != DSM_OK) return DSM_NOT_FOUND;
   *decided = verdict != DSM_VERDICT_NONE;
   if (verdict == DSM_VERDICT_ABORT) record->operation = DSM_OP_NONE;
+  return DSM_OK;
+}
+
+dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                           uint64_t position) {
+  uint64_t result, applied = dsm_seat_applied(&group->seats[seat], log);
+  dsm_follow all = DSM_FOLLOW_ALL;
+  dsm_op record;
+  while (dsm_oplog_read(group, log, position++, &record) == DSM_OK && record.stamp <= applied) {
+    bool decided;
+    dsm_status status = is_decided(call, group, &record, &all, &decided);
+    if (status == DSM_OK && decided) status = take_effect(call, group, seat, &record, &result);
+    if (status != DSM_NOT_FOUND && status != DSM_NO_REPLICAS) DSM_TRY(status);
+  }
   return DSM_OK;
 }
 

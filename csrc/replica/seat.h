@@ -33,6 +33,10 @@ dsm_status dsm_seat_go_on(dsm_call *call, const dsm_group *group, unsigned seat,
 dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
                           uint64_t *result);
 
+/* Applies once more what it has applied from that position on, as far as the log still has it. */
+dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                           uint64_t position);
+
 /* What its readers may have seen is no later than this. For anybody. */
 static inline uint64_t dsm_seat_begun(const dsm_seat *seat, unsigned log) {
   return dsm_load_acquire_u64(&seat->state->applied[log].begun);

@@ -14,6 +14,7 @@
 
 #define BUSY_US 50u
 #define STUCK_NS 2000000000ull          /* whoever has the seat in hand is stopped */
+#define AWAITED_NS 1000000000ull        /* who has not come for his outcome is dead, or stopped */
 #define UNHEARD_NS 100000000ull         /* a member of an agreed group is cut off */
 #define ROOM_MADE (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
 
@@ -122,13 +123,51 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, d
   return dsm_oplog_append(call, group, log, tail, record);
 }
 
-static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
+/* The way from the home to the ordered log. DSM_BEHIND while the record is under way. */
+static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record) {
   const dsm_space *space = call->space;
   unsigned from = dsm_group_node(space, group, record->home), to = dsm_group_node(space, group, 0);
-  if (!dsm_links_clean(space) && from != to && dsm_link_get(space, from, to).cut)
-    return dsm_fail(call, DSM_UNREACHABLE, "the seat of the group's log", (int)to, -1, from, to);
+  uint64_t due_ns = UINT64_MAX, bytes = sizeof record->copy + record->value.length;
+  if (!record->sent_ns) record->sent_ns = dsm_os_monotonic_ns();
+  if (!dsm_link_carried(space, from, to, record->sent_ns, record->sent_ns, bytes, &due_ns))
+    return dsm_fail(call, due_ns == UINT64_MAX ? DSM_UNREACHABLE : DSM_BEHIND,
+                    "the seat of the group's log", (int)to, -1, from, to);
+  record->sent_ns = DSM_OP_ARRIVED;
+  return DSM_OK;
+}
+
+/* Whether its writer cannot tell by himself what comes of a record of the ordered log. */
+static bool is_judged(const dsm_op *record) {
+  return record->operation == DSM_OP_ADD || record->operation == DSM_OP_DELETE ||
+         record->flags & DSM_OP_CONDITION;
+}
+
+/* A log goes round in a millisecond, faster than a writer who had to wait may wake. DSM_BEHIND
+ * while the next slot is kept for him. */
+static dsm_status next_is_told(dsm_call *call, const dsm_group *group) {
+  const dsm_space *space = call->space;
+  uint64_t tail;
+  dsm_op old;
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
+  dsm_atomic_u64 *word = &dsm_oplog_slot(group, 0, tail)->payload;
+  if (DSM_LIKELY(!(dsm_load_acquire_u64(word) & DSM_OP_AWAITED))) return DSM_OK;
+  if (dsm_oplog_read(group, 0, tail - DSM_OPLOG_SLOTS, &old) == DSM_OK) {
+    dsm_link link = dsm_link_get(space, dsm_group_node(space, group, 0),
+                                 dsm_group_node(space, group, old.home));
+    uint64_t way_ns = 1000ull * (link.delay_us + link.jitter_us);
+    if (!link.cut && dsm_os_monotonic_ns() < old.written_ns + way_ns + AWAITED_NS)
+      return dsm_fail(call, DSM_BEHIND, "room in the group's log", -1, -1, old.home, 0);
+  }
+  dsm_fetch_and_acq_rel_u64(word, ~DSM_OP_AWAITED);
+  return DSM_OK;
+}
+
+static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
+  if (!dsm_links_clean(call->space) && record->sent_ns != DSM_OP_ARRIVED)
+    DSM_TRY(travel(call, group, record));
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
-  dsm_status status = append(call, group, 0, record);
+  dsm_status status = next_is_told(call, group);
+  if (status == DSM_OK) status = append(call, group, 0, record);
   dsm_lock_drop(&group->logs[0].sync.record->lock);
   return status;
 }
@@ -164,35 +203,49 @@ static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned h
   }
   if (dsm_oplog_outcome(group, record, &outcome, result) != DSM_OK) {
     *result = record->stamp; /* its slot has gone to another record */
-    if (record->operation == DSM_OP_PUT && !(record->flags & DSM_OP_CONDITION)) return DSM_OK;
+    if (!is_judged(record)) return DSM_OK;
     return dsm_fail(call, DSM_BEHIND, "what came of the change, which is seen by now", -1, -1, home,
                     home);
   }
+  dsm_atomic_u64 *word = &dsm_oplog_slot(group, 0, record->position)->payload;
+  if (DSM_UNLIKELY(dsm_load_relaxed_u64(word) & DSM_OP_AWAITED))
+    dsm_fetch_and_acq_rel_u64(word, ~DSM_OP_AWAITED);
   return tell(call, record, outcome, *result);
 }
 
-/* Applies the record to the home's copy, and what came before it. DSM_RETRY: a link is slow. */
+/* Applies the record to the home's copy, and what came before it. DSM_RETRY: not at once. */
 static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *record,
                              uint64_t *result) {
   uint64_t position;
   unsigned home = record->home;
   DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
-  if (DSM_LIKELY(position == record->position) && dsm_links_clean(call->space))
-    return dsm_seat_apply(call, group, home, record, result);
-  dsm_follow all = DSM_FOLLOW_ALL;
-  DSM_TRY(dsm_seat_follow_locked(call, group, home, &all));
-  return submit_done(call, group, home, record, result);
+  dsm_follow some = DSM_FOLLOW_ALL;
+  bool at_once = record->operation != DSM_OP_TRANSACTION && dsm_links_clean(call->space);
+  if (at_once && position < record->position) {
+    some.limit = (uint32_t)(record->position - position);
+    DSM_TRY(dsm_seat_go_on(call, group, home, &some));
+    DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+  }
+  if (DSM_LIKELY(at_once && position == record->position)) {
+    record->outcome = DSM_RETRY;
+    DSM_TRY(dsm_seat_apply(call, group, home, record, result));
+    return tell(call, record, record->outcome, *result);
+  }
+  return DSM_RETRY;
 }
 
 static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *record,
                                 uint64_t *result) {
-  dsm_status outcome;
   uint64_t sum;
   if (dsm_group_ordered(group)) {
     DSM_TRY(append_ordered(call, group, record));
-    DSM_TRY(apply_home(call, group, record, result));
-    if (dsm_oplog_outcome(group, record, &outcome, result) != DSM_OK) return DSM_OK;
-    return tell(call, record, outcome, *result);
+    dsm_status status = apply_home(call, group, record, result);
+    if ((status == DSM_RETRY || status == DSM_LOCK_TIMEOUT) && is_judged(record))
+      dsm_fetch_or_acq_rel_u64(&dsm_oplog_slot(group, 0, record->position)->payload,
+                               DSM_OP_AWAITED);
+    if (status != DSM_RETRY) return status;
+    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &DSM_FOLLOW_ALL));
+    return submit_done(call, group, record->home, record, result);
   }
   /* What a killed one had written here and not applied comes first. */
   uint64_t position, tail;
@@ -244,10 +297,10 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
 dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                            uint64_t *result) {
   if (dsm_group_agreed(group) && record->log != 0) DSM_TRY(dsm_request_wait(call, group, record));
-  if (submit_done(call, group, home, record, result) == DSM_RETRY) {
-    dsm_follow all = DSM_FOLLOW_ALL;
-    DSM_TRY(dsm_seat_follow(call, group, home, &all));
-  }
+  dsm_status status = submit_done(call, group, home, record, result);
+  if (status != DSM_RETRY) return status;
+  dsm_follow all = DSM_FOLLOW_ALL;
+  DSM_TRY(dsm_seat_follow(call, group, home, &all));
   return submit_done(call, group, home, record, result);
 }
 

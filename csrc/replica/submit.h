@@ -4,8 +4,8 @@
  *   3 append it               4 apply it to the home's copy    5 drop the lock, wake who follows
  *
  * A kill before the end of step 3 leaves nothing, after it the whole change: whoever applies next
- * goes on. At level sequential the log lies at the group's first seat; if the link from there to
- * the home is slow, step 4 is left to whoever applies once the record has come, and dsm_submit_done
+ * goes on. At level sequential the log lies at the group's first seat: step 3 waits for the link
+ * there; if the link back is slow, step 4 is left to whoever applies once the record has come, and dsm_submit_done
  * tells.
  *
  * Blocks for the home's lock, at most call->wait_ms, and for room in the log.

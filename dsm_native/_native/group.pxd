@@ -73,7 +73,11 @@ cdef extern from "replica/oplog.h" nogil:
         DSM_OP_ADD
         DSM_OP_CONDITION
         DSM_OP_TRANSACTION
+    enum:
+        DSM_OP_ARRIVED
+
     ctypedef struct dsm_op:
+        uint64_t sent_ns
         uint64_t stamp
         uint64_t argument
         uint64_t seen[5]

@@ -16,8 +16,8 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.group cimport (
-    DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_CONDITION, DSM_OP_DELETE,
-    DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
+    DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
+    DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_request_withdraw,
     dsm_requests_fit, dsm_submit, dsm_submit_done, dsm_sync_party_self, dsm_write_shm,
 )
@@ -27,6 +27,7 @@ from dsm_native._native.replica_reader cimport ReplicaReader
 from libc.string cimport memcpy, memset
 
 from dsm_native.exceptions import UnreachableError, UsageError, ValueTypeError
+from dsm_native.settings import check_lock_timeout
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -52,10 +53,10 @@ cdef class ReplicaCore(ReplicaReader):
             with nogil:
                 if written:
                     status = dsm_submit_done(&call, &self.group, self.seat, record, &result)
-                    if status == DSM_RETRY:
-                        dsm_os_pause(PAUSE_US)
                 else:
                     status = dsm_submit(&call, &self.group, self.seat, record, &result)
+                if status == (DSM_RETRY if written else DSM_BEHIND):
+                    dsm_os_pause(PAUSE_US)
                 dsm_cluster_exit(cluster)
             written = record.stamp != 0
             if status == DSM_OK:
@@ -80,6 +81,8 @@ cdef class ReplicaCore(ReplicaReader):
                     f"see cluster.links and region.status()")
             if status == DSM_LOCK_TIMEOUT and not written and call.fault.process.pid:
                 raise fault_error(status, &call.fault, key, limit)
+            if not written and record.sent_ns > DSM_OP_ARRIVED:
+                raise self.refusal(DSM_UNREACHABLE, key, limit)
             raise self.behind(key, self.seat, limit, "The change is in the log, and will be seen"
                               if written else "Nothing was changed")
 
@@ -105,13 +108,13 @@ cdef class ReplicaCore(ReplicaReader):
         nodes = self.nodes()
         return UnreachableError(
             f"{key!r}: the link from node {nodes[self.seat]} to node {nodes[0]}, where the log of "
-            f"region {self.name!r} is, is cut. Nothing was changed")
+            f"region {self.name!r} is, is cut or too slow. Nothing was changed; see cluster.links")
 
     cdef uint64_t submit(self, dsm_op *record, object key, object timeout) except? 0:
         cdef dsm_call call
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef uint64_t result = 0
-        record.stamp = 0
+        record.stamp = record.sent_ns = 0
         if self.posts:
             return self.post(record, key, timeout)
         if record.value.length < UNLOCKED_GIL_BYTES:
@@ -160,6 +163,8 @@ cdef class ReplicaCore(ReplicaReader):
         # At a stronger level a change comes after all earlier ones, and reaches every copy.
         cdef uint64_t stamps[5]
         cdef unsigned seat, log
+        if timeout is not None and not timeout >= 0:
+            check_lock_timeout(timeout, "timeout")
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)
         cdef double limit = self.handle.lock_timeout if timeout is None else timeout
@@ -305,7 +310,7 @@ cdef class ReplicaCore(ReplicaReader):
         for key, value in list(items.items()) if hasattr(items, "items") else items:
             self.put(key, value, timeout=timeout, consistency=consistency)
 
-    # ---- transactions over agreed regions (replica/prepared.h) -----------------------------------
+    # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
 
     def encode_write(self, key, value, bint removes=False):
         """The write of one key as a transaction's record has it; the value as it is now."""

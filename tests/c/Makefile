@@ -47,6 +47,7 @@ endef
 TEST_TIMEOUT ?= 300
 
 define flavour
+$(OUT)/$(1)/core/replica/%.o: FLAGS_$(1) += -include crash_stores.h
 $(OUT)/$(1)/core/%.o: $(ROOT)/csrc/%.c $(HEADERS)
 	@mkdir -p $$(@D)
 	@$(2) $(CORE_FLAGS) $$(FLAGS_$(1)) -c $$< -o $$@

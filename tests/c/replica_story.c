@@ -1,6 +1,7 @@
 /* What is done to a replicated region, and what must come of it. */
 #include "replica_story.h"
 
+#include "../../csrc/base/crash.h"
 #include "../../csrc/replica/graves.h"
 #include "../../csrc/replica/seat.h"
 
@@ -21,6 +22,17 @@ static void collect(replica_fixture *feed) {
                     "deletions are collected");
 }
 
+/* Of the one copy that has the latest put of it, as when a segment goes. Nobody dies in that. */
+static void lose_object(const replica_fixture *feed, unsigned seat, uint64_t number) {
+  void (*hook)(const char *) = dsm_crash_hook;
+  fixture copy = *feed->by;
+  copy.region = feed->group.seats[seat].copy;
+  dsm_crash_hook = NULL;
+  fixture_require(fixture_delete(&copy, number) == DSM_OK, "an object is lost");
+  dsm_fetch_add_relaxed_u64(&feed->group.seats[seat].state->losses, 1);
+  dsm_crash_hook = hook;
+}
+
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
   return kind->agreed ? replica_open_agreed(by) : replica_open(by, kind->level, kind->conflict);
 }
@@ -39,6 +51,7 @@ void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *
     fixture_require(replica_put(&feed, seat, LARGE, self->pending, 9000, &result) == DSM_OK,
                     "put large");
     self->large = self->pending;
+    if (i == SEATS - 1) lose_object(&feed, seat, LARGE);
     fixture_require(replica_put(&feed, seat, SMALL, 7, 64, &result) == DSM_OK, "put small");
     fixture_require(replica_put(&feed, seat, GONE, 7, 64, &result) == DSM_OK, "put");
     fixture_require(replica_delete(&feed, seat, GONE) == DSM_OK, "delete");

@@ -1,5 +1,5 @@
 /* A replicated region's life, for who is killed in it: he adds, puts small and large values,
- * deletes, follows, loses a seat's place and makes its copy up, collects deletions.
+ * deletes, follows, loses a seat's place or an object and makes the copy up, collects deletions.
  *
  * At the end all copies are equal. What was acknowledged is there, an addition once; what was begun
  * is there or not; and once all keys are deleted and the deletions collected, no page is lost.

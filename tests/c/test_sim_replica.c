@@ -253,7 +253,26 @@ static void a_source_has_lost_a_log_too(void) {
   end(&owner);
 }
 
+/* The log does not go round over what a waiting writer is yet to be told. */
+static void outcomes_wait_for_their_writers(void) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
+  dsm_op late = {.operation = DSM_OP_ADD, .argument = 5, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
+  uint64_t result;
+  CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);
+  CHECK_EQUAL(dsm_submit(&owner.call, &feed.group, 2, &late, &result), DSM_RETRY);
+  dsm_link_heal(owner.call.space);
+  for (unsigned i = 1; i <= DSM_OPLOG_SLOTS; i++)
+    CHECK_EQUAL(replica_add(&feed, 0, 1, 1, &result), i < DSM_OPLOG_SLOTS ? DSM_OK : DSM_BEHIND);
+  CHECK_EQUAL(dsm_submit_done(&owner.call, &feed.group, 2, &late, &result), DSM_OK);
+  CHECK_EQUAL(result, 5);
+  CHECK_EQUAL(replica_add(&feed, 0, 1, 1, &result), DSM_OK);
+  end(&owner);
+}
+
 int main(void) {
+  outcomes_wait_for_their_writers();
   a_source_is_being_made_up();
   a_source_has_lost_a_log_too();
   stamps_only_rise();

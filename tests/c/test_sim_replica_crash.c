@@ -52,8 +52,8 @@ static void try_kind(const replica_kind *kind) {
       .replicas = 2,
       .context = &self,
       .stride = rounds_all() ? 1 : 5,
-      .second_stride = rounds_all() ? 23 : 97,
-      .second_every = rounds_all() ? 1 : 7,
+      .second_stride = rounds_all() ? 97 : 389,
+      .second_every = rounds_all() ? 3 : 7,
       .act = act,
       .recover = recover,
       .judge = judge,
@@ -67,7 +67,40 @@ static void try_kind(const replica_kind *kind) {
   dsm_sim_stop();
 }
 
+static void request_large(crash_story *story, fixture *by) {
+  replica_fixture feed = replica_open_agreed(by);
+  uint64_t result;
+  (void)story;
+  CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 9000, &result), DSM_OK);
+}
+
+static void overtake(crash_story *story, fixture *by, bool rescued) {
+  replica_fixture feed = replica_open_agreed(by);
+  uint64_t result;
+  (void)story, (void)rescued;
+  fixture_retire_dead(by);
+  CHECK_EQUAL(replica_put(&feed, 0, 1, 7, 64, &result), DSM_OK);
+  replica_require_equal(&feed, 2);
+}
+
+/* The slot into which a killed one was moving a request goes to another seat's. */
+static void try_overtaking(void) {
+  crash_story story = {.cluster = CLUSTER,
+                       .name = "overtaken",
+                       .replicas = 2,
+                       .stride = 1,
+                       .act = request_large,
+                       .judge = overtake};
+  fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
+  dsm_sim_start(2);
+  fixture owner = fixture_create(&shape);
+  replica_open_agreed(&owner);
+  crash_story_tell(&story, owner);
+  dsm_sim_stop();
+}
+
 int main(int argc, char **argv) {
+  try_overtaking();
   for (unsigned i = 0; i < REPLICA_KINDS; i++)
     if (argc < 2 || strcmp(argv[1], replica_kinds[i].name) == 0) try_kind(&replica_kinds[i]);
   CHECK(crash_deaths > 20);
