@@ -267,8 +267,10 @@ cdef class MirrorReader(RegionReader):
         self.ready()
         return RegionReader.get_many(self, keys, default)
 
-    def view(self, key):
+    def view(self, key, *, consistency=None):
         """As in a region of this host: a bytes-like object or array where it lies."""
+        if consistency is not None:
+            return self._at_level(consistency).view(key)
         self.ready()
         return RegionReader.view(self, key)
 

@@ -25,10 +25,15 @@ from dsm_native._native.group cimport DSM_CODEC_ABSENT
 from dsm_native._native.pickles cimport pickle_holds
 from dsm_native._native.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport Patience
+from libc.string cimport memcpy
 
 import warnings
 
 from dsm_native.exceptions import KeyTypeError, UsageError
+
+
+cdef extern from "Python.h":
+    void Py_SET_SIZE(object sized, Py_ssize_t size) noexcept
 
 cdef enum:
     SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
@@ -66,6 +71,13 @@ cdef struct FastRead:
     unsigned char scratch[8]
 
 
+cdef inline void cut_stamp(object fresh, uint64_t length, uint64_t *version) noexcept:
+    # Bytes that nobody else has yet end after `length`, where their stamp begins: no second copy.
+    memcpy(version, PyBytes_AS_STRING(fresh) + length, sizeof(uint64_t))
+    PyBytes_AS_STRING(fresh)[length] = 0
+    Py_SET_SIZE(fresh, <Py_ssize_t>length)
+
+
 cdef inline object copy_fast_read(const dsm_space *space, const dsm_key *encoded,
                                   dsm_fast_read *found, uint32_t stamp_bytes, uint64_t *version):
     # The value, if it is true; MISSING: take the long way.
@@ -74,10 +86,12 @@ cdef inline object copy_fast_read(const dsm_space *space, const dsm_key *encoded
     cdef uint8_t codec = dsm_fast_read_codec(found)
     cdef object result
     version[0] = found.version
-    if codec == CODEC_BYTES and stamp_bytes == 0:
+    if codec == CODEC_BYTES and length > stamp_bytes:
         result = PyBytes_FromStringAndSize(NULL, found.value_bytes)
         dsm_copy_out(PyBytes_AS_STRING(result), found.value, found.value_bytes)
         if dsm_fast_read_valid(space, encoded, found, PyBytes_AS_STRING(result)):
+            if stamp_bytes:
+                cut_stamp(result, length - stamp_bytes, version)
             return result
     elif found.value_bytes <= SCRATCH_BYTES:
         dsm_copy_out(scratch, found.value, found.value_bytes)
@@ -124,7 +138,7 @@ cdef class RegionReader:
         if status == DSM_RETRY or status == DSM_CORRUPT:
             return MISSING
         # A full pin table is no error here: the copy is then validated as a small one is.
-        if found.header.codec == CODEC_BYTES and self.stamp_bytes == 0:
+        if found.header.codec == CODEC_BYTES:
             result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
             target = PyBytes_AS_STRING(result)
         else:
@@ -139,6 +153,8 @@ cdef class RegionReader:
         if status != DSM_OK:
             return MISSING
         if type(result) is bytes:
+            if self.stamp_bytes:
+                cut_stamp(result, found.header.value_bytes - self.stamp_bytes, version)
             return result
         return self.decode_copy(found, result, version)
 
@@ -344,7 +360,7 @@ cdef class RegionReader:
             buffer = memoryview(buffer)[:length]
         return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
 
-    def view(self, key):
+    def view(self, key, *, consistency=None):
         """The value where it lies, read-only, without a copy: `bytes` as a memoryview, an array, a
         data frame, or whatever else pickles with buffers, on which its parts then lie.
 
@@ -359,6 +375,8 @@ cdef class RegionReader:
         cdef dsm_read found
         cdef dsm_status status
         cdef uint64_t version
+        if consistency is not None:
+            level_of(consistency)
         handle_ready(self.handle)
         _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)

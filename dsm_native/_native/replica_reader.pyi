@@ -1,4 +1,5 @@
 from collections.abc import Iterable
+from contextvars import ContextVar
 from typing import Any
 
 from typing_extensions import disjoint_base
@@ -6,6 +7,10 @@ from typing_extensions import disjoint_base
 from dsm_native._native.reader import LEVELS as LEVELS
 from dsm_native._native.reader import RegionReader
 from dsm_native.exceptions import ReplicaBehindError
+
+shown: ContextVar[dict[tuple[int, Any], tuple[int, Any]]]
+
+def note_shown(copy: Any, key: Any, version: int, parts: Any) -> None: ...
 
 @disjoint_base
 class ReplicaReader(RegionReader):
@@ -36,3 +41,4 @@ class ReplicaReader(RegionReader):
     def ends(self) -> tuple[int, ...]: ...
     def has_applied(self, stamp: int) -> bool: ...
     def owe(self, stamps: Iterable[int]) -> None: ...
+    def all_have(self, stamps: tuple[int, ...]) -> bool: ...

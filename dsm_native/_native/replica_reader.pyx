@@ -23,12 +23,31 @@ from dsm_native._native.reader cimport RegionReader, level_of
 from libc.string cimport memcmp, memcpy
 from libcpp cimport bool as cbool
 
+from contextvars import ContextVar
+
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
 
 cdef enum:
     PAUSE_US = 200
     REPAIR_S = 2  # how long one waits for a segment that is being replaced
+    SHOWN_MAX = 16
+
+# Where writes are merged, an older one that comes late changes a value and not its version. So, for
+# `wait`, each thread or task notes what it was shown of the keys that it has read last.
+shown = ContextVar("shown", default={})
+
+
+cpdef note_shown(RegionReader copy, key, version, parts):
+    """parts: what tells the value from others of that version."""
+    cdef dict known = shown.get()
+    name = (copy.index, key)
+    if known.get(name) != (version, parts):
+        known = known.copy()  # tasks begin with that of their maker
+        if known.pop(name, None) is None and len(known) == SHOWN_MAX:
+            del known[next(iter(known))]
+        known[name] = (version, parts)
+        shown.set(known)
 
 
 cdef class ReplicaReader(RegionReader):
@@ -294,8 +313,16 @@ cdef class ReplicaReader(RegionReader):
     def has_applied(self, uint64_t stamp):
         """Whether the home's copy has the write with that stamp."""
         cdef unsigned log = dsm_stamp_log(stamp)
+        handle_ready(self.handle)
         return (log < self.group.log_count
                 and dsm_seat_applied(&self.group.seats[self.seat], log) >= stamp)
+
+    def all_have(self, stamps):
+        """Whether every copy has what they stand for."""
+        handle_ready(self.handle)
+        return all([dsm_seat_applied(&self.group.seats[seat], log) >= stamps[log]
+                    for seat in range(self.group.seat_count)
+                    for log in range(self.group.log_count)])
 
     def owe(self, stamps):
         """From the next call on the home has what they stand for, which that call waits for."""
@@ -321,7 +348,10 @@ cdef class ReplicaReader(RegionReader):
         self.ready()
         if consistency is not None or self.group.protocol:
             self.strengthen(consistency)
-        return RegionReader.get_versioned(self, key)
+        found = RegionReader.get_versioned(self, key)
+        if self.group.level != DSM_LEVEL_SEQUENTIAL and type(found[0]) is int:
+            note_shown(self, key, found[1], found[0])
+        return found
 
     def __getitem__(self, key):
         self.ready_to_read()
@@ -342,9 +372,11 @@ cdef class ReplicaReader(RegionReader):
             self.strengthen(consistency)
         return RegionReader.get_many(self, keys, default)
 
-    def view(self, key):
+    def view(self, key, *, consistency=None):
         """As in a strong region, from the home's copy."""
-        self.ready_to_read()
+        self.ready()
+        if consistency is not None or self.group.protocol:
+            self.strengthen(consistency)
         return RegionReader.view(self, key)
 
     def stripe_keys(self, stripe):

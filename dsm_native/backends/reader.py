@@ -149,9 +149,9 @@ class EtcdReader(Region):
         for kv in self._range(KEYS_AT_ONCE, keys_only=True):
             yield self._key_in(kv)
 
-    def items(self) -> ItemsView[Any, Any]:
+    def items(self, *, consistency: str | None = None) -> ItemsView[Any, Any]:
         """A view of (key, value); an iteration shows them all as of one instant."""
-        return _Items(self)
+        return _Items(self) if consistency is None else self._at_level(consistency).items()
 
     def get_many(
         self, keys: Iterable[Any], default: Any = None, *, consistency: str | None = None
@@ -171,8 +171,10 @@ class EtcdReader(Region):
                 result.append(self._value_in(kvs[0]) if kvs else default)
         return result
 
-    def view(self, key: Any) -> Any:
+    def view(self, key: Any, *, consistency: str | None = None) -> Any:
         """UsageError: what lies on other machines cannot be looked at in place."""
+        if consistency is not None:
+            return self._at_level(consistency).view(key)
         place_of(self._prefix, key)
         raise UsageError(
             f"view() shows what lies on this host; open region {self._label!r} with "

@@ -168,11 +168,11 @@ class CacheReader(NearReader, Region):
             raise KeyNotFoundError(key)
         return entry[1], version
 
-    def view(self, key: Any) -> Any:
+    def view(self, key: Any, *, consistency: str | None = None) -> Any:
         """As `Region.view`. Who has to load the value gets a private copy."""
         found = NOTHING
         with contextlib.suppress(KeyNotFoundError):
-            found = RegionCore.view(self, key)
+            found = RegionCore.view(self, key, consistency=consistency)
         if type(found) is not tuple or self._may_be_read(found):
             self.hit(key)
             value = value_of(found)

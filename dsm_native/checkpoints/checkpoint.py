@@ -81,20 +81,20 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
 @contextmanager
 def copies_up_to_date(handle: Handle) -> Iterator[None]:
     """What was written to replicated regions before the block is in the copy that is saved. Within
-    it agreed regions stand still, so that no transaction over them is there in part."""
-    agreed = []
+    it ordered regions stand still, so that no transaction over them is there in part."""
+    ordered = []
     for number, name in enumerate(handle.region_names()):
-        _, replicas, pickles, level, *_, protocol = open_group(handle, name, 1, True, 0, (), 0, "")
+        _, replicas, pickles, level, *_ = open_group(handle, name, 1, True, 0, (), 0, "")
         if level:
             copy = ReplicaCore(handle, name, number, replicas, bool(pickles))
             copy.join(number, 0)
             copy.catch_up()
-            agreed += [copy] if protocol else []
+            ordered += [copy] if copy.ordered else []
     used = DECISIONS in handle.region_numbers()
-    with held(handle, agreed) if used else nullcontext():
+    with held(handle, ordered) if used else nullcontext():
         yield
     if not used and DECISIONS in handle.region_numbers():
-        raise LockTimeoutError("the first transaction over agreed regions came just now; try again")
+        raise LockTimeoutError("a replicated region's first transaction came just now; try again")
 
 
 def write_checkpoint(

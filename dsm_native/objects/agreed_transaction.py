@@ -1,9 +1,9 @@
-"""Transactions over agreed regions, by two-phase commit.
+"""Transactions over regions with one ordered log, sequential or agreed, by two-phase commit.
 
 Whoever commits is the coordinator, and each region that the transaction touches takes part. First,
-region after region, a record with all writes is agreed on; the region then waits, so what was read
-can be compared with what there is. One store decides for all. csrc/replica/prepared.h has the rest,
-and what follows from a kill.
+region after region, a record with all writes enters the log; the region then waits, so what was
+read can be compared with what there is. One store decides for all. csrc/replica/prepared.h has the
+rest, and what follows from a kill.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
@@ -30,9 +30,6 @@ from dsm_native.exceptions import (
 from dsm_native.objects.hidden import hidden_region
 from dsm_native.objects.transaction import TransactionBlock, TransactionSteps
 from dsm_native.settings import OWN_REGIONS, check_lock_timeout
-
-if TYPE_CHECKING:
-    from dsm_native.objects.agreed import AgreedRegion
 
 DECISIONS = OWN_REGIONS + "decisions"
 REGIONS_MAX = 48
@@ -114,8 +111,8 @@ class TwoPhaseCommit:
                     "committed" if abort_unless_committed(words, number, undecided) else "aborted"
                 )
 
-    def _prepare(self, words: RegionCore, number: int) -> list[tuple[AgreedRegion, int]]:
-        stamps: list[tuple[AgreedRegion, int]] = []
+    def _prepare(self, words: RegionCore, number: int) -> list[tuple[ReplicaCore, int]]:
+        stamps: list[tuple[ReplicaCore, int]] = []
         end = time.monotonic() + self.timeout
         for place, (_, view) in enumerate(sorted(self.views.items())):
             left = max(0.0, end - time.monotonic())
@@ -127,7 +124,7 @@ class TwoPhaseCommit:
             except ReplicaBehindError as error:
                 late = f"region {view.target.name!r} was not ready within {self.timeout:.3g} s"
                 raise ReplicaBehindError(
-                    f"{late}. Nothing was changed; see region.status()",
+                    f"{late}. Nothing was changed; see cluster.links and region.lag()",
                     seat=error.seat,
                     node=error.node,
                     records=error.records,
@@ -141,13 +138,13 @@ class TwoPhaseCommit:
 
 
 class AgreedView(TransactionSteps):
-    """One agreed region as a transaction sees it: item access, `get`, `put`, `delete`, `add`, ….
+    """One region as a transaction sees it: item access, `get`, `put`, `delete`, `add`, ….
 
     Reads show the transaction's own writes first. Values written are encoded at once: changing them
     later changes nothing. There is no iteration and no length: a transaction is over keys.
     """
 
-    def __init__(self, target: AgreedRegion, core: TwoPhaseCommit) -> None:
+    def __init__(self, target: ReplicaCore, core: TwoPhaseCommit) -> None:
         self.target = target
         self.core = core
         self.seen = target.progress()[0]  # the end of its log when the reads were compared last
@@ -182,7 +179,7 @@ class AgreedView(TransactionSteps):
         while True:
             local = version_of(self.target, key)
             try:
-                value, version = self.target.get_versioned(key)
+                value, version = self.target.get_versioned(key, consistency="strong")
             except KeyNotFoundError:
                 value, version = _MISSING, 0
             if version_of(self.target, key) == local:
@@ -219,27 +216,30 @@ class AgreedView(TransactionSteps):
 
 
 class AgreedTransaction(TransactionBlock, AgreedView):
-    """Made by `AgreedRegion.transaction`; itself a view of that region.
+    """Made by `transaction` of a sequential or agreed region; itself a view of that region.
 
     As a context manager it commits at the end of the block, and discards if the block raises.
     """
 
     def __init__(
-        self, region: AgreedRegion, timeout: float | None = None, *, blocking: bool = False
+        self, region: ReplicaCore, timeout: float | None = None, *, blocking: bool = False
     ) -> None:
         super().__init__(region, TwoPhaseCommit(region.handle, timeout, blocking))
         self.core.views[region.number] = self
 
-    def region(self, region: AgreedRegion) -> AgreedView:
-        """The view of another agreed region of the same cluster within this transaction."""
-        if not isinstance(region, type(self.target)) or region.handle is not self.core.handle:
+    def region(self, region: ReplicaCore) -> AgreedView:
+        """The view of another such region of the same cluster within this transaction."""
+        ordered = isinstance(region, ReplicaCore) and region.ordered
+        if not ordered or region.handle is not self.core.handle:
             raise UsageError(
-                f"{region!r} cannot take part: a transaction is over agreed regions of one handle, "
-                f"or over strong ones"
+                f"{region!r} cannot take part: a transaction is over sequential and agreed regions "
+                f"of one handle, or over strong ones"
             )
+        if self.core.blocking and region.consistency == "sequential":
+            raise UsageError(f"{region!r} has no abort(); begin the transaction without blocking=")
         if region.number not in self.core.views:
             if len(self.core.views) == REGIONS_MAX:
-                raise UsageError(f"a transaction is over {REGIONS_MAX} agreed regions at most")
+                raise UsageError(f"a transaction is over {REGIONS_MAX} regions at most")
             self.core.views[region.number] = AgreedView(region, self.core)
         view: AgreedView = self.core.views[region.number]
         return view
@@ -258,7 +258,7 @@ def abort_unless_committed(words: RegionCore, number: int, undecided: int) -> bo
 
 @contextlib.contextmanager
 def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
-    """Within the block these agreed regions stand still, with all of each transaction or nothing:
+    """Within the block these regions stand still, with all of each transaction or nothing:
     they wait for one that changes nothing.
 
     LockTimeoutError at the end, if they did not wait so long.
@@ -271,7 +271,7 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
             region.prepare(b"", number, words.number, place, False, None)
         yield
         if number not in words:
-            raise LockTimeoutError("the agreed regions did not stand still so long; try again")
+            raise LockTimeoutError("the regions did not stand still so long; try again")
     finally:
         abort_unless_committed(words, number, undecided)
 

@@ -13,6 +13,7 @@ from collections.abc import (
     ItemsView,
     Iterable,
     Iterator,
+    KeysView,
     Mapping,
     MutableMapping,
     ValuesView,
@@ -119,15 +120,24 @@ class Region(MutableMapping[Any, Any]):
             timeout: float | None = None,
             consistency: str | None = None,
         ) -> int: ...
-        def view(self, key: Any) -> Any: ...
+        def view(self, key: Any, *, consistency: str | None = None) -> Any: ...
 
-    def items(self) -> ItemsView[Any, Any]:
-        """A view of (key, value); each value as of when it is reached."""
-        return _Items(self)
+    def _at_level(self, consistency: str) -> Region:
+        """What to read from now on, so that it is no older than a read at that level."""
+        self.get_many((), consistency=consistency)
+        return self
 
-    def values(self) -> ValuesView[Any]:
-        """A view of the values, each as of when it is reached."""
-        return _Values(self)
+    def keys(self, *, consistency: str | None = None) -> KeysView[Any]:
+        """A view of the keys; with `consistency`, no older than such a `get` at this call."""
+        return KeysView(self) if consistency is None else self._at_level(consistency).keys()
+
+    def items(self, *, consistency: str | None = None) -> ItemsView[Any, Any]:
+        """A view of (key, value); each value as of when it is reached. See `keys`."""
+        return _Items(self) if consistency is None else self._at_level(consistency).items()
+
+    def values(self, *, consistency: str | None = None) -> ValuesView[Any]:
+        """A view of the values, each as of when it is reached. See `keys`."""
+        return _Values(self) if consistency is None else self._at_level(consistency).values()
 
     def pop(self, key: Any, default: Any = _MISSING) -> Any:
         """Removes the key and returns its value, atomically; `default`, or KeyNotFoundError."""

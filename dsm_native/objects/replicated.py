@@ -21,7 +21,9 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
+from dsm_native._native.replica_reader import note_shown
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
+from dsm_native.objects.agreed_transaction import AgreedTransaction
 from dsm_native.objects.region import Region
 from dsm_native.objects.stamped_wait import StampedWait
 from dsm_native.settings import NODES_MAX
@@ -154,11 +156,13 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return super().apply(key, function, **options)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
-        """UsageError: a transaction is over strong regions."""
-        raise UsageError(
-            f"transactions are over strong regions, or over agreed ones; {self.name!r} is "
-            f"{self.consistency}. What must change together goes under one key, or into one such"
-        )
+        """A transaction over keys of this region, and of other sequential or agreed ones by its
+        `region(other)`; at level sequential only (UsageError).
+
+        Strictly serialisable: its reads are strong ones. While it commits, other writers wait.
+        """
+        self._ordered("a transaction")
+        return AgreedTransaction(self, timeout)
 
     @property
     def _place(self) -> str:
@@ -206,10 +210,12 @@ class ResolvingRegion(ReplicatedRegion):
 
     def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
         """The same, and the stamp of the latest of the writes that it was made of."""
-        return self._chosen(key, super().get_versioned(key, consistency=consistency)[0])
+        value, version, parts = self._merged(key, consistency)
+        note_shown(self, key, version, parts)
+        return value, version
 
-    def _merged(self, key: Any) -> tuple[Any, int, Any]:
-        siblings = super().__getitem__(key)
+    def _merged(self, key: Any, consistency: str | None = None) -> tuple[Any, int, Any]:
+        siblings = super().get_versioned(key, consistency=consistency)[0]
         return *self._chosen(key, siblings), [stamp for stamp, _ in siblings]
 
     def __getitem__(self, key: Any) -> Any:
@@ -236,7 +242,7 @@ class ResolvingRegion(ReplicatedRegion):
             f"region {self.name!r} keeps concurrent values; count in one with conflict={LAST!r}"
         )
 
-    def view(self, key: Any) -> Any:
+    def view(self, key: Any, *, consistency: str | None = None) -> Any:
         """UsageError: what is read is made of several values."""
         raise UsageError(f"region {self.name!r} keeps concurrent values; use get()")
 

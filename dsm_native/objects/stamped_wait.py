@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 import time
-from contextvars import ContextVar
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
 from dsm_native.objects.region import Region
@@ -18,9 +19,6 @@ from dsm_native.objects.shared_wait import SLICE_S, wait_version_async
 from dsm_native.settings import check_lock_timeout
 
 LOOK_S = 1.0  # in a loop, where the key is there: what changes it wakes us
-# Where writes are merged, an older one that comes late changes a value and not its version. So each
-# thread or task notes what it was shown last: (region's copy, key, version), and `_merged` of that.
-_shown: ContextVar[tuple[Any, Any]] = ContextVar("shown", default=(None, None))
 Found = tuple[Any, int, Any]
 
 
@@ -38,7 +36,7 @@ class StampedWait(Region):
 
     def _merged(self, key: Any) -> Found:
         """Value, version, and what tells the value from others of that version."""
-        value, version = self.get_versioned(key)
+        value, version = copy_context().run(self.get_versioned, key)  # not shown yet
         return value, version, value if type(value) is int else None
 
     def _look(self, key: Any, base: int) -> tuple[int, Found | None]:
@@ -52,16 +50,14 @@ class StampedWait(Region):
 
     def _is_news(self, key: Any, base: int, found: Found) -> bool:
         _, version, parts = found
-        shown, parts_shown = _shown.get()
-        _shown.set(((self.name, self.index, key, version), parts))
-        return not 0 < version <= base or (
-            shown == (self.name, self.index, key, base) and parts != parts_shown
-        )
+        version_shown, parts_shown = shown.get().get((self.index, key), (0, None))
+        note_shown(self, key, version, parts)
+        return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 
     def _base(self, key: Any, newer_than: int | None) -> int:
         if newer_than is None:
             _, version, parts = self._look(key, 0)[1] or (None, 0, None)
-            _shown.set(((self.name, self.index, key, version), parts))
+            note_shown(self, key, version, parts)
             return version
         if type(newer_than) is not int or not 0 <= newer_than < 1 << 64:
             raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")

@@ -140,7 +140,7 @@ class TransactionEnd:
         TransactionAbortedError: something that was read has changed; run the transaction again.
         Nothing was changed then, nor with any other error. Strong regions: LockTimeoutError names
         who held a stripe for the `timeout`; StoreFullError; LimitError beyond 4,096 copies of
-        objects written; blocks for locks only. Agreed regions: UnreachableError,
+        objects written; blocks for locks only. Sequential and agreed regions: UnreachableError,
         ReplicaBehindError: one did not agree within `timeout`.
         """
         self.core.commit()
@@ -202,7 +202,8 @@ class Transaction(TransactionEnd, TransactionRegion):
         if isinstance(region, ReplicaReader):
             raise UsageError(
                 f"region {region.name!r} has copies of its own, which a transaction over strong "
-                f"regions does not write; agreed regions have transactions among themselves"
+                f"regions does not write; sequential and agreed regions have transactions among "
+                f"themselves"
             )
         return TransactionRegion(region, core=self.core)
 

@@ -15,7 +15,7 @@ from processes import eventually
 
 import dsm_native as dsm
 from dsm_native.objects import agreed_transaction
-from dsm_native.objects.agreed import AgreedRegion
+from dsm_native.objects.replicated import ReplicatedRegion
 
 MONEY = 1000
 REGIONS = {"cash": "raft", "bank": "paxos", "loans": "two_phase_commit"}
@@ -35,6 +35,7 @@ def cluster():
 def regions(cluster):
     found = [cluster.region(name) for name in REGIONS]
     for region in found:
+        region.catch_up()
         region.clear()
     found[0]["all"] = MONEY
     yield found
@@ -162,7 +163,7 @@ STEPS = ["begun", "prepared 0", "prepared 1", "prepared 2", "decided"]
 
 def die_at(step):
     """The next commit of this process ends with a SIGKILL there."""
-    prepare, decisions = AgreedRegion.prepare, agreed_transaction.decisions
+    prepare, decisions = ReplicatedRegion.prepare, agreed_transaction.decisions
 
     def die(now):
         if now == step:
@@ -182,7 +183,7 @@ def die_at(step):
             die("decided" if word else "begun")
             return version
 
-    AgreedRegion.prepare = prepares
+    ReplicatedRegion.prepare = prepares
     agreed_transaction.decisions = lambda handle: Words(decisions(handle))
 
 
@@ -196,7 +197,8 @@ def test_a_kill_at_any_step_leaves_all_or_nothing(regions, step):
 
     with Child(work) as child:
         assert child.ends() == signal.SIGKILL
-    assert [region.get("new") for region in regions] == [step if step == "decided" else None] * 3
+    found = [region.get("new", consistency="strong") for region in regions]
+    assert found == [step if step == "decided" else None] * 3
     assert sum_of(regions) == MONEY
 
 

@@ -90,6 +90,34 @@ def test_with_one_order_changes_are_judged_by_it(cluster, region):
     assert at_rest(cluster, region, "key") is None
 
 
+@pytest.mark.parametrize("level", ["sequential"])
+def test_a_change_takes_the_link_to_the_log(cluster, region):
+    cluster.links.delay(2, 0, ms=50_000, one_way=True)
+    with pytest.raises(dsm.UnreachableError, match="Nothing was changed"):
+        region.at(2).add("n", timeout=0.01)
+    cluster.links.delay(2, 0, ms=30, one_way=True)
+    began = time.monotonic()
+    assert region.at(2).add("n") == 1
+    assert time.monotonic() - began >= 0.03
+
+
+@pytest.mark.parametrize("level", ["sequential"])
+def test_a_transaction_at_a_late_copy_reads_the_latest(cluster, region):
+    here, there = region.at(0), region.at(2)
+    cluster.links.delay(0, 2, ms=30)
+    here["a"] = 10
+    with there.transaction() as tx:
+        tx["b"] = tx.pop("a")
+    assert dict(there) == dict(here.items(consistency="strong")) == {"b": 10}
+    tx = here.transaction()
+    tx["a"] = tx["b"]
+    there["b"] = 0
+    with pytest.raises(dsm.TransactionAbortedError):
+        tx.commit()
+    assert at_rest(cluster, region, "a") is None
+
+
+@unordered
 def test_transactions_say_which_regions_have_them(cluster, region):
     with pytest.raises(dsm.UsageError, match="strong"):
         region.transact(lambda tx: None)
@@ -118,6 +146,18 @@ def test_a_narrow_link_holds_back_its_first_record_too(cluster, region):
     began = time.monotonic()
     region.at(0).put("key", bytes(1 << 17), consistency="strong")
     assert time.monotonic() - began >= 1 / 8
+
+
+def test_a_timeout_is_looked_at_although_nothing_waits(region):
+    with pytest.raises(dsm.UsageError, match="timeout"):
+        region.put("key", 1, timeout=-1)
+
+
+def test_a_token_that_was_changed_holds_nobody_up(cluster, region):
+    region["key"] = 1
+    with pytest.raises(dsm.UsageError, match="changed"):
+        cluster.session(after=cluster.session().token()[:-1] + b"\xff")
+    assert region["key"] == 1
 
 
 # ---- additions ----
@@ -178,6 +218,10 @@ def test_calls_take_a_level(region):
         (region.get, "n"),
         (region.get_versioned, "n"),
         (region.get_many, ["n"]),
+        (region.view, "n"),
+        (region.keys,),
+        (region.values,),
+        (region.items,),
         (region.delete, "m"),
     ):
         with pytest.raises(dsm.UsageError, match="consistency"):
@@ -205,6 +249,10 @@ def test_strong_calls_come_after_all_earlier_ones(cluster, region):
     assert "key" not in here
     here.put_many({"a": 1, "b": 2}, consistency="strong")
     assert there.get_many("ab") == [1, 2]
+    here["c"] = b"new"
+    assert there.view("c", consistency="strong") == b"new"
+    here["d"] = 1
+    assert "d" in there.keys(consistency="strong")
 
 
 # ---- waiting ----
@@ -235,3 +283,16 @@ def test_who_waits_hears_of_an_older_write_that_comes_late(cluster, label, confl
             await wait(version, 0)
 
     asyncio.run(follow())
+
+
+@pytest.mark.parametrize("conflict", [None, total])
+def test_an_older_write_that_comes_between_a_read_and_the_wait(cluster, label, conflict):
+    region = cluster.region(label, consistency="eventual", conflict=conflict)
+    here, there = apart(cluster, region)
+    for copy in (here, there):
+        for key in "mn":
+            (copy.put if conflict else copy.add)(key, 1)
+    versions = {key: there.get_versioned(key)[1] for key in "mn"}
+    assert at_rest(cluster, region, "n") == 2
+    for key, version in versions.items():
+        assert there.wait(key, newer_than=version, timeout=0) == (2, version)
