@@ -10,19 +10,29 @@ Threads of a process share their home and what they were handed.
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
+import secrets
 import struct
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from dsm_native._native.groups import any_stamps
+from dsm_native._native.groups import any_stamps, open_group
 from dsm_native._native.handle import Handle, handles
 from dsm_native._native.mailbox import SEEN
 from dsm_native._native.members import sizes
 from dsm_native._native.nodes import node_table
+from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
-from dsm_native.exceptions import UsageError, VersionConflictError
+from dsm_native.exceptions import (
+    KeyNotFoundError,
+    LockTimeoutError,
+    UsageError,
+    VersionConflictError,
+)
+from dsm_native.objects.agreed import AgreedRegion
 from dsm_native.objects.hidden import kept_region
 from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.objects.replicated import ReplicatedRegion, open_replicated
 from dsm_native.settings import OWN_REGIONS
 
 if TYPE_CHECKING:
@@ -31,8 +41,9 @@ if TYPE_CHECKING:
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
 REGION = OWN_REGIONS + "handovers"
+SWEEP_EVERY = 8  # new notes of hand-overs; about so many old ones stay in a stripe
 _ENTRY = struct.Struct("<HB")  # number of the region, count of stamps
-_OWNER = struct.Struct("<Q")
+_SEAL_BYTES = 8
 
 
 class Copy(Protocol):
@@ -96,6 +107,28 @@ class Seen:
         for session in list(self.sessions):
             session.take(stamps)
 
+    def open_all(self, handle: Handle) -> None:
+        """Opens the regions that hand-overs concern, where the program has not."""
+        for number, name in enumerate(handle.region_names()):
+            if number not in self._regions:
+                _, copies, pickles, level, seats, *_, agreed = open_group(
+                    handle, name, 1, True, 0, (), 0, ""
+                )
+                if LEVELS[level] in ("sequential", "causal"):
+                    kind = AgreedRegion if agreed else ReplicatedRegion
+                    made = open_replicated(handle, name, number, copies, pickles, seats, "", kind)
+                    self.only(made)
+
+    def is_everywhere(self, handle: Handle, stamps: Stamps) -> bool:
+        """Whether all copies have it, so that nobody need be told."""
+        if stamps.keys() - self._regions.keys():
+            self.open_all(handle)
+        return all(
+            isinstance(region := self._regions.get(number), ReplicatedRegion)
+            and region.all_have(row)
+            for number, row in stamps.items()
+        )
+
     def take_all(self) -> None:
         """Whatever is in the logs by now, and not behind a cut link."""
         self._all = True
@@ -119,29 +152,32 @@ def seen_by(handle: Handle) -> Seen:
     return found
 
 
+def _sealed(handle: Handle, body: bytes) -> bytes:
+    """Tokens come back as cookies, and a stamp that never was would be waited for for ever."""
+    key = sizes(handle)["identity"].to_bytes(8, "little")
+    return hashlib.blake2b(body, digest_size=_SEAL_BYTES, key=key).digest() + body
+
+
 def _packed(handle: Handle, stamps: Stamps) -> bytes:
-    parts = [_OWNER.pack(sizes(handle)["identity"])]
+    parts = []
     for number, row in stamps.items():
         parts += [_ENTRY.pack(number, len(row)), struct.pack(f"<{len(row)}Q", *row)]
-    return b"".join(parts)
+    return _sealed(handle, b"".join(parts))
 
 
 def _unpacked(handle: Handle, token: bytes) -> Stamps:
-    stamps: Stamps = {}
-    try:
-        (identity,) = _OWNER.unpack_from(token)
-        at = _OWNER.size
-        while at < len(token):
-            number, count = _ENTRY.unpack_from(token, at)
-            at += _ENTRY.size
-            stamps[number] = struct.unpack_from(f"<{count}Q", token, at)
-            at += 8 * count
-    except (struct.error, TypeError) as error:
-        raise UsageError(f"after must be what token() returned, not {token!r}") from error
-    if identity != sizes(handle)["identity"]:
+    at = _SEAL_BYTES
+    if not isinstance(token, bytes | bytearray) or token != _sealed(handle, token[at:]):
         raise UsageError(
-            f"the token is of another cluster than {handle.name!r}, or of an earlier one"
+            f"after must be what token() returned; {token!r} was changed, or is of another cluster "
+            f"than {handle.name!r}, or of an earlier one"
         )
+    stamps: Stamps = {}
+    while at < len(token):
+        number, count = _ENTRY.unpack_from(token, at)
+        at += _ENTRY.size
+        stamps[number] = struct.unpack_from(f"<{count}Q", token, at)
+        at += 8 * count
     return stamps
 
 
@@ -229,9 +265,8 @@ def give(handle: Handle, *by: Any) -> None:
         return
     region = kept_region(handle, REGION)
     while True:
-        stamps, version = dict(mine), 0
-        found = region.get(by)
-        if found is not None:
+        stamps, found, version = dict(mine), None, 0
+        with contextlib.suppress(KeyNotFoundError):
             found, version = region.get_versioned(by)
             for number, row in _unpacked(handle, found).items():
                 stamps[number] = _later(stamps.get(number, ()), row)
@@ -240,9 +275,22 @@ def give(handle: Handle, *by: Any) -> None:
             return
         try:
             region.put(by, packed, if_version=version)
-            return
+            break
         except VersionConflictError:
             continue
+    if not version and not secrets.randbelow(SWEEP_EVERY):
+        with contextlib.suppress(LockTimeoutError):
+            _sweep(handle)
+
+
+def _sweep(handle: Handle) -> None:
+    """Drops the notes of some stripe that tell nothing any more: locks come and go by millions."""
+    region = kept_region(handle, REGION)
+    for by in region.stripe_keys(secrets.randbelow(handle.stripes)):
+        with contextlib.suppress(KeyNotFoundError, VersionConflictError):
+            found, version = region.get_versioned(by)
+            if seen_by(handle).is_everywhere(handle, _unpacked(handle, found)):
+                region.delete(by, if_version=version)
 
 
 def take(handle: Handle, died: bool, *by: Any) -> None:
@@ -252,6 +300,7 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     if found is not None:
         seen_by(handle).take(_unpacked(handle, found))
     if died:
+        seen_by(handle).open_all(handle)  # or we could not hand on what we inherit
         seen_by(handle).take_all()
 
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
+import sys
 
 import pytest
+from children import Child
 
 import dsm_native as dsm
 from dsm_native._native.mailbox import plain
+from dsm_native.objects import sessions
+from dsm_native.objects.hidden import kept_region
 
 MS = 150  # of all links, so that nothing arrives by chance
 
@@ -201,3 +206,76 @@ def test_only_tasks_of_clusters_with_replicated_regions_pay_for_causality():
     with dsm.Cluster(1, stripes=64) as weak, dsm.Cluster(1, stripes=64) as strong:
         weak.region("feed", consistency="causal")
         assert (plain(weak._handle, 1), plain(strong._handle, 1)) == (False, True)
+
+
+def owes(cluster, feed, lock):
+    """The latest stamp that a session at node 2 has to see once it has had the lock."""
+    with cluster.session(home=2) as session, lock:
+        return max(session.region(feed.name).seen())
+
+
+def test_who_inherits_a_lock_hands_on_regions_that_he_never_opened():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        feed = cluster.region("feed", consistency="causal")
+        cluster.links.delay(1, 2, 50_000)
+        with cluster.executor(retries=0) as executor:
+            assert executor.submit_to(1, take_and_die, (feed.name,), {}).exception(30)
+        with dsm.attach(cluster.name) as heir, heir.lock("of the dead"):
+            pass
+        assert owes(cluster, feed, cluster.lock("of the dead")) == feed.at(1).get_stamped("x")[1]
+
+
+def die_at_line(last):
+    """SIGKILL before the so-manieth line of `give` and `take`: each has one store at most."""
+    lines = itertools.count()
+
+    def trace(frame, _event, _argument):
+        if frame.f_code not in (sessions.give.__code__, sessions.take.__code__):
+            return None
+        if next(lines) == last:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return trace
+
+    sys.settrace(trace)
+
+
+@pytest.mark.parametrize("of_key", [False, True])
+def test_a_kill_anywhere_in_a_hand_over_loses_nothing_of_it(of_key):
+    def work(_say):
+        with cluster.session(home=1) as session:
+            die_at_line(line)
+            with lock():
+                session.region("feed").add("n")
+
+    def lock():
+        return feed.lock("n") if of_key else cluster.lock("n")
+
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        feed = cluster.region("feed", consistency="causal")
+        feed.put("n", 0, consistency="strong")
+        cluster.links.delay(1, 2, 50_000)
+        for line in itertools.count():  # noqa: B007
+            with Child(work) as child:
+                killed = child.ends()
+            assert owes(cluster, feed, lock()) >= feed.at(1).get_stamped("n")[1]
+            if not killed:
+                break
+        assert 10 < feed.at(1)["n"] < line
+
+
+def test_notes_of_hand_overs_go_once_all_copies_have_what_they_tell():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+        feed = cluster.region("feed", consistency="causal")
+
+        def notes_after(keys):
+            for key in keys:
+                with feed.lock(key):
+                    pass
+            return len(kept_region(cluster._handle, sessions.REGION))
+
+        cluster.links.partition([0], [1], [2])
+        feed["x"] = 1
+        assert notes_after(range(1000)) == 1000
+        cluster.links.heal()
+        feed.put("x", 2, consistency="strong")
+        assert notes_after(range(1000, 5000)) < 2000
