@@ -5,8 +5,8 @@
  *
  * A kill before the end of step 3 leaves nothing, after it the whole change: whoever applies next
  * goes on. At level sequential the log lies at the group's first seat: step 3 waits for the link
- * there; if the link back is slow, step 4 is left to whoever applies once the record has come, and dsm_submit_done
- * tells.
+ * there; if the link back is slow, step 4 is left to whoever applies once the record has come,
+ * and dsm_submit_done tells.
  *
  * Blocks for the home's lock, at most call->wait_ms, and for room in the log.
  */

@@ -27,7 +27,6 @@ from dsm_native._native.replica_reader cimport ReplicaReader
 from libc.string cimport memcpy, memset
 
 from dsm_native.exceptions import UnreachableError, UsageError, ValueTypeError
-from dsm_native.settings import check_lock_timeout
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -164,7 +163,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef uint64_t stamps[5]
         cdef unsigned seat, log
         if timeout is not None and not timeout >= 0:
-            check_lock_timeout(timeout, "timeout")
+            raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)
         cdef double limit = self.handle.lock_timeout if timeout is None else timeout

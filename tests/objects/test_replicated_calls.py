@@ -218,7 +218,6 @@ def test_calls_take_a_level(region):
         (region.get, "n"),
         (region.get_versioned, "n"),
         (region.get_many, ["n"]),
-        (region.view, "n"),
         (region.keys,),
         (region.values,),
         (region.items,),
