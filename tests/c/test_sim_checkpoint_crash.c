@@ -107,7 +107,7 @@ static void try_deaths(uint32_t replicas) {
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, CUT_STRIPES, 4u << 20};
   self.owner = fixture_create(&shape);
   checkpoint_story_fill(&self.owner);
-  crash_each(1 + replicas, rounds_all() ? 1 : 7, try_death, &self);
+  crash_each(1 + replicas, rounds_all() ? 1 : 5, try_death, &self);
   fixture_close(&self.owner, true);
   CHECK_EQUAL(dsm_sim_named_segments(), 0);
   CHECK_EQUAL(dsm_sim_backed_bytes(), 0);
