@@ -113,7 +113,7 @@ static dsm_status count_objects(dsm_call *call, const dsm_move *self, uint64_t r
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &hash));
-    if (header.region < regions) objects[header.region]++;
+    if (header.region < regions && header.codec != DSM_CODEC_ABSENT) objects[header.region]++;
   }
   return DSM_OK;
 }

@@ -9,7 +9,7 @@
 #include "../../csrc/node/registry.h"
 #include "../../csrc/object/move.h"
 #include "os_sim.h"
-#include "../../csrc/stripe/route.h"
+#include "../../csrc/stripe/route_restore.h"
 #include "check_main.h"
 #include "fixture.h"
 
@@ -207,7 +207,31 @@ static void without_room(void) {
   end(&owner);
 }
 
+/* After the loss of a primary the regions are counted anew: a remembered deletion is no object. */
+static void tombstones_are_not_counted(void) {
+  fixture owner = begin(2);
+  fixture_key name;
+  uint64_t version, length;
+  dsm_route route;
+  dsm_move move;
+  bool done = false;
+  fixture_key_make(&owner, &name, 1);
+  dsm_value tombstone = {&(dsm_part){"stamp", 5}, 1, DSM_CODEC_ABSENT, 5};
+  CHECK_EQUAL(dsm_put(&owner.call, &name.key, &tombstone, (dsm_condition){2, 0}, &version), DSM_OK);
+  CHECK_EQUAL(fixture_put(&owner, 2, 2, 64), DSM_OK);
+  CHECK_EQUAL(dsm_route_read(&owner.call, 0, &route), DSM_OK);
+  uint8_t nodes[2] = {route.nodes[1], 0};
+  while (dsm_route_names(&route, nodes[1])) nodes[1]++;
+  dsm_move_begin(&move, 0, nodes, 2, 1ull << route.nodes[0]);
+  for (unsigned step = 0; !done && step < 500; step++)
+    CHECK_EQUAL(dsm_move_step(&owner.call, &move, &done), DSM_OK);
+  CHECK_EQUAL(dsm_region_length(&owner.call, owner.region, &length), DSM_OK);
+  CHECK_EQUAL(length, 1);
+  end(&owner);
+}
+
 int main(void) {
+  tombstones_are_not_counted();
   for (uint32_t replicas = 1; replicas <= 3; replicas++)
     for (uint64_t seed = 1; seed <= 4; seed++) random_moves(replicas, seed);
   no_version_comes_twice();
