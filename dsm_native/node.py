@@ -1,8 +1,8 @@
-"""A node process: `python -m dsm_native.node [--recover-from PATH] CLUSTER NODE DESCRIPTOR`.
+"""A node process: `python -m dsm_native.node CLUSTER NODE DESCRIPTOR`.
 
 Attaches, starts the service thread, says in its slot that it is ready, then runs the tasks that
 come. It ends when the cluster stops, which it learns from the control segment, or when the owner
-has died; a detached cluster's node goes on when the owner's end of the socket closes. Started by
+has died with nobody attached; a detached cluster's node goes on without its owner. Started by
 another node (csrc/node/spawner.h), it has no owner to begin with: DESCRIPTOR is -1, or, for the
 first one, a claim on being that.
 """

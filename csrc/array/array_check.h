@@ -2,8 +2,8 @@
  *
  * Backups are compared tile by tile, each while nobody writes it; a tile that somebody holds is
  * passed over, and none is compared once somebody may write beside the sessions (np.asarray), since
- * backups then lag by design. Where they differ the primary counts. A copy that is lost is told and
- * not repaired here: that is array/array_repair.h's.
+ * backups then lag by design. Where they differ two that agree count, else the primary. A copy that
+ * is lost is told and not repaired here: that is array/array_repair.h's.
  */
 #ifndef DSM_ARRAY_ARRAY_CHECK_H
 #define DSM_ARRAY_ARRAY_CHECK_H

@@ -1,6 +1,6 @@
 /* The one hash of the system: XXH3 with 64 bits of result and a 64-bit seed, written from the
- * published specification (xxHash, "XXH3 Algorithm Overview"). Keys, checksums and the places on
- * the ring all come from it, so its values are part of the segment format and never change.
+ * published specification (xxHash, "XXH3 Algorithm Overview"). Keys, checksums and the places of
+ * stripes all come from it, so its values are part of the segment format and never change.
  *
  * Inputs of up to 128 bytes are hashed inline: keys are 8 to 16 bytes long, small objects'
  * checksums cover 24 to 160, and a call would cost as much as the work. The sum over an input's

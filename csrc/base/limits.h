@@ -1,5 +1,5 @@
 /* The fixed sizes of the engine, each with its reason. What may be chosen per cluster is in
- * dsm_config (mem/layout.h); what stands here is part of the segment format.
+ * dsm_config_shm (mem/layout.h); what stands here is part of the segment format.
  */
 #ifndef DSM_BASE_LIMITS_H
 #define DSM_BASE_LIMITS_H

@@ -26,7 +26,7 @@ typedef enum dsm_run_kind {
   DSM_RUN_UNBACKED = 2,
   DSM_RUN_SLAB = 3,  /* one page of small extents */
   DSM_RUN_VALUE = 4, /* one object larger than a slab's extents; the only kind that is pinned */
-  DSM_RUN_TABLE = 5, /* slots of a large sub-table */
+  DSM_RUN_TABLE = 5, /* slots of a large table */
   DSM_RUN_COLD = 6,  /* a value or table run whose memory is being asked for */
   DSM_RUN_LIMBO = 7,
   DSM_RUN_TAIL = 8, /* the last page of a longer run */

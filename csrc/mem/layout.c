@@ -48,7 +48,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->targets = take(&end, stripes * 8);
   out->events = take(&end, sizeof(dsm_events_shm));
   out->sync_names = take(&end, DSM_SYNC_CHAINS * 8);
-  /* From here on, memory comes as it is needed. The holds lie where intents may store. */
+  /* From here on, memory comes as needed. Pending extents lie where intents may store. */
   out->region_max = region_max(config->node_segment_bytes);
   out->region_counts = take(&end, out->region_max * stripes * 8);
   out->regions = take(&end, out->region_max * sizeof(dsm_region_shm));

@@ -2,7 +2,7 @@
  * longer than 400 lines: a format is read as a whole.
  *
  * A cluster has one control segment (identity, participants, regions, routes, locks, intents, pins)
- * and one segment per node (copies: one sub-table head per stripe; page map; pages). Offsets follow
+ * and one segment per node (the head of a copy of each stripe; page map; pages). Offsets follow
  * from the configuration alone, so that nothing that could be damaged steers where areas begin.
  * Integers are little-endian and of fixed width; no pointer is ever stored.
  *
@@ -386,7 +386,7 @@ typedef struct dsm_snapshot_shm {
 _Static_assert(sizeof(dsm_snapshot_shm) == 128, "what writers add to has its own line");
 /* What the running checkpoint knows of a stripe. Under the stripe's lock. */
 typedef struct dsm_snapshot_stripe_shm {
-  dsm_atomic_u64 state; /* sealed: number << 1 | walked; 0: never used */
+  dsm_atomic_u64 state; /* sealed: number << 1 | scanned; 0: never used */
   dsm_atomic_u64 gen;   /* sealed: of the stripe at the snapshot */
   dsm_atomic_u64 saved; /* sealed: offset of the latest saved object of the stripe; 0: none */
   uint64_t reserved;

@@ -1,6 +1,6 @@
 /* The node table: which nodes there are, and how the mappings of each process follow it.
  *
- * A word per node id says its state, its weight on the ring and its segment number: how many
+ * A word per node id says its state, its weight in placement and its segment number: how many
  * segments the id has had. A change of the table grows control->epoch by one; who meets another
  * epoch than the one its mappings follow maps what is new before it goes on. Writers compare under
  * the lock of their stripe, readers when they validate. So no process, however long it was stopped,
@@ -25,8 +25,8 @@
 
 typedef enum dsm_node_state {
   DSM_NODE_FREE = 0,     /* no node; the segment number is that of the latest one */
-  DSM_NODE_UP = 1,       /* on the ring */
-  DSM_NODE_DRAINING = 2, /* off the ring; routes that still name it are moved away */
+  DSM_NODE_UP = 1,       /* gets its share of stripes */
+  DSM_NODE_DRAINING = 2, /* gets none; routes that still name it are moved away */
   DSM_NODE_LEAVING = 3,  /* no route names it; its process ends, then its segment goes */
   DSM_NODE_LOST = 4,     /* its segment is not to be used; routes that name it are repaired */
 } dsm_node_state;

@@ -6,7 +6,7 @@
  *   a participant died    repair the locks it held, drop its pins, free its slot (registry.h);
  *                         again at the next heartbeat while a stopped process keeps a lock that is
  *                         needed
- *   the owner died        unless detached: the cluster stops, its names are removed; likewise one
+ *   the owner died        unless detached or kept: it stops, its names are removed; likewise one
  *                         that nobody owns nor keeps, by the coordinator, when its time is over
  *                         (lifetime.h)
  *   values over a page    hash those of this node: their checksums (stripe/fill_checksum.h)

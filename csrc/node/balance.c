@@ -18,7 +18,7 @@
 #define PACE_US 1000000u   /* longest pause for the pace */
 #define OBJECT_BYTES 512u  /* what an object costs beside its bytes */
 
-/* What a node is weighed with: nothing unless it is on the ring. */
+/* What a node is weighed with: nothing unless it is up. */
 static dsm_status read_weights(dsm_call *call, uint32_t *weights) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
@@ -161,7 +161,7 @@ static bool same_nodes(const dsm_route *left, const dsm_route *right) {
   return left->count == right->count && memcmp(left->nodes, right->nodes, left->count) == 0;
 }
 
-/* Nodes whose surplus somebody is to erase: on the ring. Who drains takes its own along. */
+/* Nodes whose surplus somebody is to erase: all that are up. Who drains takes its own along. */
 static bool untidy(dsm_call *call, uint32_t stripe) {
   for (uint64_t left = dsm_leftovers_read(call->space, stripe); left; left &= left - 1) {
     dsm_node_entry entry;

@@ -146,7 +146,7 @@ static dsm_status read_entry(dsm_call *call, unsigned node, dsm_node_entry *entr
   return dsm_nodes_read(call, node, entry);
 }
 
-/* Nodes on the ring. */
+/* Nodes that are up. */
 static dsm_status count_up(dsm_call *call, uint32_t *count) {
   *count = 0;
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
@@ -226,7 +226,7 @@ dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight) {
 }
 
 /* Every stripe's lock once: who moves a stripe looks, under its lock, whether the nodes that it
- * will name are on the ring, so what does not name a draining node now never will. */
+ * will name are up, so what does not name a draining node now never will. */
 static dsm_status unnamed(dsm_call *call, unsigned node) {
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
     dsm_route route;

@@ -2,7 +2,7 @@
  *
  *   make    the segment of an id, filled; nobody knows of it until the node table names it
  *   add     a free id gets a new segment and its place in the table; routes do not name it yet
- *   drain   the node is off the ring; who rebalances moves everything away
+ *   drain   the node has no share any more; who rebalances moves everything away
  *   leave   no route names it any more: its process is to end
  *   remove  its process has ended: the segment loses its name, the id is free for another segment
  *           number
@@ -27,7 +27,7 @@ dsm_status dsm_node_add_temporary(dsm_call *call, unsigned *node);
 /* It goes again, as if drained; or, where too few others would be left, it stays like any other.
  * Nothing if the node is not a temporary one. */
 dsm_status dsm_node_remove_temporary(dsm_call *call, unsigned node);
-/* DSM_USAGE: no such node, or fewer nodes would be left on the ring than there are to be copies;
+/* DSM_USAGE: no such node, or fewer nodes would stay up than there are to be copies;
  * then the fault's right side is how many there are to be. Nothing if it is draining already. */
 dsm_status dsm_node_drain(dsm_call *call, unsigned node);
 /* DSM_RETRY if a route still names it. */
@@ -35,7 +35,7 @@ dsm_status dsm_node_leave(dsm_call *call, unsigned node);
 /* DSM_RETRY while it has a living process, or a checkpoint is being taken. Nothing if there is no
  * such node any more. */
 dsm_status dsm_node_remove(dsm_call *call, unsigned node);
-/* Sets the weight of a node that is on the ring. DSM_USAGE. */
+/* Sets the weight of a node that is up. DSM_USAGE. */
 dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight);
 
 /* Gives a node that no route names another segment: a new file and a new segment number. DSM_RETRY

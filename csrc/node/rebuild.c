@@ -57,7 +57,7 @@ static bool takes_stripes(dsm_call *call, unsigned node, uint64_t lost) {
          dsm_nodes_read(call, node, &entry) == DSM_OK && entry.state == DSM_NODE_UP;
 }
 
-/* The route without the node and the lost: others that are on the ring take the last places, as far
+/* The route without the node and the lost: others that are up take the last places, as far
  * as there are. *kept: how many of the old ones are left. */
 static uint32_t choose(dsm_call *call, const dsm_route *route, uint64_t gone, uint32_t stripe,
                        uint8_t *nodes, uint32_t *kept) {

@@ -11,7 +11,7 @@
  * the next step, by whoever, of this move or of another, goes on with. Nothing is kept beside the
  * segments but what makes going on cheap.
  *
- *   I  a node is named anew only while the node table says, under the lock, that it is on the ring
+ *   I  a node is named anew only while the node table says, under the lock, that it is up
  *   I  a generation never falls, so no version is given twice, wherever the stripe is
  *   I  a stripe that could not be repaired stays: a table that a repairer left empty proves nothing
  *   I  an object is copied only after its checksum held; where it does not, another replica's is
@@ -51,7 +51,7 @@ void dsm_move_begin(dsm_move *self, uint32_t stripe, const uint8_t *nodes, uint3
                     uint64_t lost);
 /* One hold of the lock. *done: the route is as wanted and nothing is left to be tidied but at nodes
  * that drain. DSM_LOCK_TIMEOUT: somebody has the stripe (call->fault.process); DSM_STORE_FULL;
- * DSM_CORRUPT: no replica of an object holds; DSM_RETRY: a wanted node is not on the ring. */
+ * DSM_CORRUPT: no replica of an object holds; DSM_RETRY: a wanted node is not up. */
 dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done);
 
 /* Shared by move.c and move_copy.c. */

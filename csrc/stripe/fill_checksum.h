@@ -1,6 +1,6 @@
 /* Filling in the checksums of values over one page.
  *
- * A put of a large value leaves its hash word 0 and marks the stripe; a service thread of the node
+ * A put of a large value leaves its hash word 0 and marks the stripe; the node's background worker
  * that holds the value hashes it later, pinned and without a lock, and stores the word. Until then
  * (normally within one service slice and the time to read the value) damage to the value's bytes is
  * not noticed by get; header and key are always covered. check() fills in whatever it meets.

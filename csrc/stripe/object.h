@@ -3,8 +3,8 @@
  *   word 0  version; 0 means "not live": the extent is free, or filled but not yet published
  *   word 1  value bytes (40) | codec (8) | flags (8) | key kind (8)
  *   word 2  checksum (32) | region (16) | key bytes (16)
- *   word 3  only with LAZY: hash of the value, 0 until a service thread or check() has filled in it
- *   3 words only with EXTENDED: timestamp, dot, expiry (for weaker levels, caches, checkpoints)
+ *   word 3  only with LAZY: hash of the value, 0 until its node or check() has filled it in
+ *   3 words only with EXTENDED: timestamp, dot, expiry (reserved: nothing writes them)
  *   key, then the value; with ALIGNED the value begins at the next multiple of 64 bytes
  *
  *   I  the checksum covers header and key always, and the value unless LAZY; the version is part of

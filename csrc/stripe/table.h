@@ -1,4 +1,4 @@
-/* Sub-tables: the slots of one stripe at one node. Open addressing, linear probing.
+/* Tables: the slots of one stripe at one node. Open addressing, linear probing.
  *
  * A slot is one word: 36 bits of unit offset under 28 bits of the key's hash; two small constants
  * say empty and tombstone. The table's place and capacity are one sealed word of the copy, so that

@@ -6,7 +6,7 @@ from dsm_native._native.handle import Handle
 
 @disjoint_base
 class ArrayMap:
-    """One build of an array, mapped. A buffer of all its bytes, writable."""
+    """An array under one segment number, mapped. A buffer of all its bytes, writable."""
 
     handle: Handle
     name: str

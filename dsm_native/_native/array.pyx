@@ -32,7 +32,7 @@ cdef dict opened = {}
 
 
 cdef class ArrayMap:
-    """One build of an array, mapped. A buffer of all its bytes, writable."""
+    """An array under one segment number, mapped. A buffer of all its bytes, writable."""
 
     def __cinit__(self):
         self.cluster = NULL
@@ -155,7 +155,7 @@ cdef class ArrayMap:
 
     def begin(self, uint64_t low, uint64_t high, bint writes, timeout=None,
               bint accepts_torn=False, bint holds=False):
-        """An open block over bytes [low, high), or None if the name means another build now."""
+        """An open block over bytes [low, high), or None if the name means other segments now."""
         cdef Patience patience = Patience(self.handle, timeout)
         cdef ArrayBlock self_block = ArrayBlock.__new__(ArrayBlock)
         cdef dsm_call call
@@ -250,7 +250,7 @@ cdef class ArrayMap:
         return self.array.lost == 0 and self.array.unnamed == 0
 
     def replicate(self):
-        """Copies the primary to the backups, in a build that is not yet published."""
+        """Copies the primary to the backups, in segments that are not yet published."""
         with nogil:
             dsm_array_replicate(&self.array)
 

@@ -217,7 +217,7 @@ def create_array(Handle handle, str name, asked, timeout=None):
 
 
 def replace_array(ArrayMap old, asked, fill, timeout=None):
-    """Puts another build in the place of `old`, filled by fill(new mapping); without `asked`,
+    """Puts new segments in the place of `old`, filled by fill(new mapping); without `asked`,
     nothing. The new mapping; False if the name no longer means `old`. Writers and readers of `old`
     are waited for and kept away until it is done."""
     cdef ArrayMap made = ArrayMap.make(old.handle, old.name)

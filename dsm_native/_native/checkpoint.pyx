@@ -1,4 +1,4 @@
-# Taking a checkpoint: the cut, and the walk that fills buffers with frames.
+# Taking a checkpoint: the snapshot point, and the scan that fills buffers with frames.
 #
 # Everything per object happens in C and without the GIL; Python moves whole buffers.
 from cpython.bytes cimport PyBytes_AS_STRING
@@ -149,7 +149,7 @@ cdef class Cut:
             if status != DSM_LOCK_TIMEOUT:
                 raise fault_error(status, &call.fault, "checkpoint", patience.limit)
             patience.go_on(status, &call.fault, "checkpoint")
-        # Regions of before the cut are all known after it.
+        # Regions of before the snapshot point are all known after it.
         dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
                                  self.gens)
         return True
@@ -191,7 +191,7 @@ cdef class Cut:
 
     @property
     def generations(self):
-        """Of every stripe at the cut, as bytes."""
+        """Of every stripe at the snapshot point, as bytes."""
         return (<char *>self.gens)[:8 * self.cluster.space.stripe_count]
 
     @property

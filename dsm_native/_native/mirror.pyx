@@ -63,7 +63,7 @@ def encoded_key(key):
 
 
 def encoded_value(value, bint allow_pickle):
-    """The value as bytes that begin with its codec; `decoded_value` is the way back."""
+    """The value as bytes that begin with its codec."""
     cdef Encoded plain
     _keep = encode_plain(value, &plain)
     if _keep is not NotImplemented:

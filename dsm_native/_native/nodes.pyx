@@ -53,7 +53,7 @@ def node_state(Handle handle, int node):
 
 
 def add_node(Handle handle, uint32_t weight):
-    """Gives a free id a segment and a place on the ring; the id."""
+    """Gives a free id a segment and a share of the stripes; the id."""
     cdef dsm_call call = call_of(handle)
     cdef unsigned node = 0
     cdef dsm_status status
@@ -66,7 +66,7 @@ def add_node(Handle handle, uint32_t weight):
 
 
 def drain_node(Handle handle, unsigned node):
-    """Takes the node off the ring; whoever rebalances moves everything away from it."""
+    """Has the node drain; whoever rebalances moves everything away from it."""
     cdef dsm_call call = call_of(handle)
     cdef dsm_status status
     with nogil:
@@ -83,7 +83,7 @@ def drain_node(Handle handle, unsigned node):
 
 
 def weigh_node(Handle handle, unsigned node, uint32_t weight):
-    """Changes the share of a node that is on the ring."""
+    """Changes the share of a node that is up."""
     cdef dsm_call call = call_of(handle)
     cdef dsm_status status
     with nogil:

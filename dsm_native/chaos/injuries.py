@@ -2,7 +2,7 @@
 
 An injury draws its victim from what is there. It returns None if there is nothing that it may hurt
 now: chaos goes up to what the cluster promises to survive and not beyond. So memory is damaged only
-while no other damage is unhealed (two copies of a key are two; a third is not promised), and a node
+while no other damage is left (two copies of a key are two; a third is not promised), and a node
 is removed only while enough are left.
 """
 

@@ -67,7 +67,7 @@ class Client:
     """One session: what it does next is drawn, what it did is recorded.
 
     is_large: also values over 4 KiB, which have no checksum for some milliseconds
-    (docs/guarantees.md, "Lazily settled checksums"), so not while bits are flipped.
+    (docs/guarantees.md, "Lazily filled checksums"), so not while bits are flipped.
     """
 
     def __init__(

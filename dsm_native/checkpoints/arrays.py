@@ -1,9 +1,9 @@
-"""Arrays in a checkpoint: copied ahead, then the small rest at the cut.
+"""Arrays in a checkpoint: copied ahead, then the small rest at the snapshot point.
 
 Tiles are copied while they are written, in passes: each copies what changed since the one before.
 When little is left, reading blocks on all arrays hold writers off for as long as it takes to copy
-the rest into private memory and to open the cut; then they go on. A tile whose version is that of
-the checkpoint before, in the same build, is not copied at all.
+the rest into private memory and to set the snapshot point; then they go on. A tile whose version is
+that of the checkpoint before, under the same segment number, is not copied at all.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SavedArray:
 
 
 class ArraySaver:
-    """One build of an array on its way into a checkpoint."""
+    """An array, under one segment number, on its way into a checkpoint."""
 
     def __init__(self, mapping: ArrayMap, number: int, before: SavedArray | None) -> None:
         import numpy as np
@@ -94,7 +94,7 @@ class ArraySaver:
         ]
 
     def copy_ahead(self, writer: FrameWriter) -> bool:
-        """Copies what has changed; False if the name means another build by now."""
+        """Copies what has changed; False if the name means other segments by now."""
         if not self.announced:
             writer.add_text(ARRAY, self.describe(), self.number)
             self.announced = True
@@ -132,7 +132,7 @@ class ArraySaver:
 
 
 class ArraysSaver:
-    """All arrays of a cluster, up to the cut."""
+    """All arrays of a cluster, up to the snapshot point."""
 
     def __init__(self, handle: Handle, before: dict[str, SavedArray]) -> None:
         self._handle = handle
@@ -156,7 +156,7 @@ class ArraysSaver:
         self._savers = savers
 
     def open(self, cut: Cut, writer: FrameWriter, gens_before: bytes | None) -> None:
-        """Copies ahead, then opens the cut while nobody writes to an array."""
+        """Copies ahead, then sets the snapshot point while nobody writes to an array."""
         patience = self._handle.lock_timeout
         deadline = time.monotonic() + patience
         tries = 0
@@ -198,7 +198,7 @@ class ArraysSaver:
         return True
 
     def write_rest(self, writer: FrameWriter) -> None:
-        """What changed last, after the cut."""
+        """What changed last, after the snapshot point."""
         for saver in self._savers.values():
             saver.write_rest(writer)
 

@@ -70,7 +70,7 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
             handle, name, 1, True, 0, (), 0, ""
         )
         entry = {"name": name, "replicas": replicas, "allow_pickle": bool(pickles)}
-        if level:  # the clock is read after the cut: no stamp that is saved is later
+        if level:  # the clock is read after the snapshot: no saved stamp is later
             entry |= {"level": level, "copies": copies, "conflict": choice}
             entry["protocol"] = protocol
             entry["clock"] = clock_now(handle)
@@ -105,7 +105,7 @@ def write_checkpoint(
     number: int,
     threaded: bool,
 ) -> tuple[int, int, CheckpointReport]:
-    """Writes one file's worth of frames; the cut was begun, and is ended by the caller.
+    """Writes one file's worth of frames; the snapshot was begun, and is ended by the caller.
 
     Returns the file's number, where its state begins, and the report, but for the seconds.
     """

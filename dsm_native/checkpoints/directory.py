@@ -264,7 +264,7 @@ def _write_generation(
         written, state_offset, report = write_checkpoint(
             handle, cut, file.write, before, number, True
         )
-        cut.end()  # nothing is kept any longer than the walk needs it
+        cut.end()  # nothing is kept any longer than the scan needs it
         file.sync()
     except BaseException:  # what is cut is of no use, and a full disk is to be full no longer
         with contextlib.suppress(OSError):

@@ -1,7 +1,7 @@
 """A cluster: node processes, their segments, and the regions in them.
 
-The owner (who calls `Cluster(...)`) creates the segments and starts the nodes; the nodes end with
-it. Other processes join by `attach(name)` or by unpickling a handle. All of them read and write the
+The owner (who calls `Cluster(...)`) creates the segments and starts the nodes; they end when it
+closes. Others join by `attach(name)` or by unpickling a handle. All of them read and write the
 segments directly; the node processes serve as workers, watch for deaths and fill in checksums.
 
 The class is the package's public face; most of its methods come by kind, from files of their own.
@@ -79,8 +79,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     rebalance_bytes_per_s: what may be copied in a second when nodes come or go; 0: 100 MiB.
     checkpoint_interval, checkpoint_path: a checkpoint to that directory every so many seconds, and
     at close(), by a thread of this process; what fails is warned of. threads_per_node: of BLAS,
-    OpenMP and NumExpr in each node; default: what their environment variables say, else processors
-    divided by nodes.
+    OpenMP, NumExpr and Numba in each node; default: what their environment variables say, else
+    processors divided by nodes.
 
     Raises ClusterExistsError, StoreFullError, UsageError, NodeLostError. Use it as a context
     manager: leaving the block ends the nodes and removes everything from /dev/shm.

@@ -66,8 +66,8 @@ class Data:
         other types than `None`, `bool`, `int`, `float`, `str`, `bytes` and arrays are accepted
         (default True). conflict: what becomes of concurrent writes in an eventual region:
         "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
-        that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft":
-        a majority of the members agrees on every change (see `AgreedRegion`). ttl, max_bytes:
+        that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft",
+        "paxos", "two_phase_commit" or "module:Class" (see `AgreedRegion`). ttl, max_bytes:
         objects expire after so many seconds, or make room for others; the region is then the
         `cache` of its name, and takes none of the other settings.
         Settings that differ from those of the existing region raise UsageError; left out, they are

@@ -62,10 +62,10 @@ class _Values(ValuesView):  # type: ignore[type-arg]
 class Region(MutableMapping[Any, Any]):
     """Objects under keys, which all processes of a cluster read and change. See `Cluster.region`.
 
-    Keys: `str`, `bytes`, `int` and tuples of them. Values: anything; `None`, `bool`, `int`,
-    `float`, `str`, `bytes` and numpy arrays travel without pickle. A value read is a private copy;
-    changing it changes nothing until it is put again. `view` shows data frames, arrays and bytes in
-    place.
+    Keys: `str`, `bytes`, numbers, `None`, members of enums, dates, `UUID`s and tuples of them.
+    Values: anything; `None`, `bool`, `int`, `float`, `str`, `bytes` and numpy arrays travel without
+    pickle. A value read is a private copy; changing it changes nothing until it is put again.
+    `view` shows data frames, arrays and bytes in place.
     """
 
     __slots__ = ()

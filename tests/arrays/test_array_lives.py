@@ -1,4 +1,4 @@
-"""Arrays as a whole: resized, deleted, passed to other libraries, swept, checked and mended."""
+"""Arrays as a whole: resized, deleted, passed to other libraries, swept, checked and repaired."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-/* What a walk has written, read back: frames, records, values, marks, by the keys of fixtures.
+/* What a scan has written, read back: frames, records, values, marks, by the keys of fixtures.
  *
  * Everything is verified on the way, as a reader of a file would: frames, their places, records.
  * What is not as it must be ends the test.

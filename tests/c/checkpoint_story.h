@@ -1,7 +1,7 @@
 /* A checkpoint and who writes beside it, for the crash tests.
  *
  * Objects of every size are overwritten, deleted, added, committed and moved before, while and
- * after they are walked. Whoever dies: what was cut holds the instant of its cut exactly, writers
+ * after they are scanned. Whoever dies: a checkpoint holds its snapshot point exactly, writers
  * go on, the next checkpoint takes what there is then, and in the end nothing is kept: no saved
  * memory, no pin, no run in limbo, no page.
  */

@@ -47,7 +47,7 @@ static bool try_taker(fixture *by, unsigned at) {
   return killed;
 }
 
-/* The parent walks meanwhile. */
+/* The parent scans meanwhile. */
 static bool try_writer(fixture *by, unsigned at) {
   item expected[CUT_KEYS];
   snprintf(fixture_story, sizeof fixture_story, "replication %u, writer killed at point %u",

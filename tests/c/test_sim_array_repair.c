@@ -1,4 +1,4 @@
-/* Arrays that lose files, in the simulated system: what is lost is repaired, the healer is killed
+/* Arrays that lose files, in the simulated system: what is lost is repaired, the repairer is killed
  * at each of its planned crash points, and a survivor that knows nothing goes on. And a writer is
  * killed at each point of its block before a file is lost: its block is there whole or not at all.
  */

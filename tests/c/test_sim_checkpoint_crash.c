@@ -3,7 +3,7 @@
  *
  * A checkpoint goes on step by step; between the steps another process overwrites, deletes, adds,
  * commits and moves stripes, so that objects of every size are replaced before, while and after it
- * is walked. If the writer dies, the checkpoint goes on and holds the instant of its cut exactly.
+ * is scanned. If the writer dies, the checkpoint goes on and holds its snapshot point exactly.
  * If who takes it dies, writers go on, and the next one takes what there is then. In the end
  * nothing is kept: no saved memory, no pin, no run in limbo, no page.
  */

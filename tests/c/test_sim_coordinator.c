@@ -1,5 +1,5 @@
 /* Silence, and what the coordinator does about it, in the simulated system: beats come, stop and
- * come back; observers are late themselves; keepers are killed at every crash point and followed.
+ * come back; observers are late themselves; coordinators die at every crash point and followed.
  */
 #include <stdlib.h>
 #include <string.h>
@@ -194,7 +194,7 @@ static void judge_action(void *context) {
   dsm_node_coordinator_judge(&self->call, self->peers, &self->watch);
 }
 
-/* Node 2 hangs. Keeper 0 is killed at each of its steps; then node 1 judges. The hung one ends by
+/* Node 2 hangs. Coordinator 0 dies at each of its steps; then node 1 judges. The hung one ends by
  * SIGKILL, and is recorded as suspected and as fenced exactly once. */
 static void test_a_keeper_is_killed_while_it_fences(void) {
   bool left = true;
@@ -266,7 +266,7 @@ static void test_the_beginning_of_an_end_is_told(void) {
   }
 }
 
-/* Node 2 is dead. Keeper 0 is killed at each step of starting its successor; node 1 starts one as
+/* Node 2 is dead. Coordinator 0 dies at each step of starting its successor; node 1 starts one as
  * well. Whoever of the two comes first is the node; the other is refused. */
 static void test_a_keeper_is_killed_while_it_starts(void) {
   bool left = true;

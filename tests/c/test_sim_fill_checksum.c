@@ -73,7 +73,7 @@ static void test_damage_is_noticed_once_settled(void) {
   CHECK_EQUAL(copy(&read), DSM_OK);
 }
 
-/* Unsettled: the window that stripe/fill_checksum.h names. The header is covered even then. */
+/* Unhashed: the window that stripe/fill_checksum.h names. The header is covered even then. */
 static void test_damage_before(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 98, BYTES), DSM_OK);
   dsm_read read = read_of(1);
@@ -108,7 +108,7 @@ static void test_small_values_are_covered_at_once(void) {
   CHECK(read_of(2).header.flags & DSM_OBJECT_LAZY);
 }
 
-/* check() settles what it meets; replicas that differ are told apart by it. */
+/* check() hashes what it meets; replicas that differ are told apart by it. */
 static void test_check_settles(void) {
   CHECK_EQUAL(fixture_put(&self, 3, 5, BYTES), DSM_OK);
   dsm_read read = read_of(3);

@@ -104,7 +104,7 @@ static uint64_t scan(fixture *by) {
   return keys;
 }
 
-/* An id is given again with a new build; who was away meanwhile has the old segment mapped. */
+/* An id is given again with a new segment; who was away meanwhile has the old segment mapped. */
 static void an_id_is_used_again(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();
@@ -139,7 +139,7 @@ static void an_id_is_used_again(void) {
   CHECK_EQUAL(entry_of(&owner, 2).segment_number, 2);
   move_all(&owner, (const uint8_t[]){2}, 1);
 
-  /* By reading, by comparing, by scanning: nothing of the old build is believed, and what was
+  /* By reading, by comparing, by scanning: nothing of the old segment is believed, and what was
    * pinned there is still what it was. */
   dsm_sim_process_run(reader_pid);
   CHECK_EQUAL(dsm_read_set_again(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
@@ -331,7 +331,7 @@ static void follow_meanwhile(const char *point) {
 }
 
 /* Who maps a node while it gets another segment does not take the half-made one for a damaged one
- * of the build before, and write its header anew. */
+ * of the segment before, and write its header anew. */
 static void a_half_made_segment_is_left_alone(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();

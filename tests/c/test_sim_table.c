@@ -1,4 +1,4 @@
-/* Sub-tables: growth from none to page runs, tombstones, shrinking back to none; at every size each
+/* Tables: growth from none to page runs, tombstones, shrinking back to none; at every size each
  * key is found and each absent one is not.
  */
 #include <stdlib.h>

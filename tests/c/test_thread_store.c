@@ -1,5 +1,5 @@
 /* Threads of one process on one mapping, all kinds of calls at once, for ThreadSanitizer above all:
- * writers, readers, pinners, a scanner, a settler, an opener of regions. Values describe
+ * writers, readers, pinners, a scanner, a hasher, an opener of regions. Values describe
  * themselves, so that a torn one is noticed; a key that a writer owns never goes back in time for a
  * reader; a counter loses nothing; keys that stay are listed by every scan exactly once.
  */

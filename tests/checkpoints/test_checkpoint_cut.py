@@ -237,7 +237,7 @@ def test_a_block_of_this_thread_is_told(tmp_path):
 
 
 def test_nodes_come_and_go_while_checkpoints_are_taken(writers, tmp_path):
-    """Stripes move, and segments appear and go, under the walk and under what writers keep."""
+    """Stripes move, and segments appear and go, under the scan and under what writers keep."""
     ended = threading.Event()
     failures = []
 

@@ -22,7 +22,7 @@ def faulty(name):
         name=name,
         stripes=16,
         segment_bytes=64 << 20,
-        scrub_bytes_per_s=0,  # or it might mend what a test looks at
+        scrub_bytes_per_s=0,  # or it might repair what a test looks at
         faults=True,
     ) as cluster:
         cluster.default.update({number: bytes([number]) * 2000 for number in range(200)})
@@ -95,7 +95,7 @@ def test_flipped_bits_are_where_they_are_said_to_be(faulty):
 
 @pytest.mark.parametrize("area", ["subs", "pages", "data"])
 def test_damage_is_met_as_damage_and_mended(faulty, area):
-    """Never a wrong value: the right one, or CorruptError; afterwards a copy mends it."""
+    """Never a wrong value: the right one, or CorruptError; afterwards a copy repairs it."""
     for seed in range(6):
         faulty.faults.corrupt(0, area=area, flips=3, seed=seed)
         for number in range(200):

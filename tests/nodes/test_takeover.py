@@ -1,6 +1,6 @@
 """A segment that a node's next process takes over is verified before that one serves.
 
-Nothing here is read before the successor serves, and nothing is scrubbed: what is mended was found
+Nothing here is read before the successor serves, nor scrubbed: what is repaired was found
 by the taking over.
 """
 
@@ -52,7 +52,7 @@ def test_structure_is_mended_before_the_successor_serves(area):
             segment.bytes[place] ^= 4
         event = kill(cluster, 1)
         assert event.amount == stats(cluster, 1)["adoption_repairs"]
-        if area == "header":  # needed for attaching, so that it was mended even before
+        if area == "header":  # needed for attaching, so that it was repaired even before
             assert segment.bytes[:256] == before[:256]
         else:
             assert event.amount == len(places)

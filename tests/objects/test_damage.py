@@ -88,8 +88,8 @@ def test_a_table_that_is_gone_is_made_anew_from_its_objects():
     with filled(1, 1, stripes=16) as cluster:
         segment = Segment(cluster.name, 0)
         subs = 192 * 16
-        start = segment.bytes.find(value_of(1)) // 4096 * 4096  # far behind the subs
-        layout = 4096 + 4096 + 4096 + 512 * 256  # header, unsettled marks, routes, regions
+        start = segment.bytes.find(value_of(1)) // 4096 * 4096  # far behind the stripe copies
+        layout = 4096 + 4096 + 4096 + 512 * 256  # header, owed checksums, routes, regions
         assert start > layout + subs
         segment.zero(layout, layout + subs)
         for index in range(KEYS):

@@ -34,7 +34,7 @@ KINDS_DRAWN = (
     "storm",
     "slow_disk",
 )
-# Short beside the faults' lengths, so that every fault can outlast an election or a lease.
+# Short beside the faults' lengths, so that every fault can outlast an election.
 PACE = {"election_timeout_us": 40_000, "heartbeat_us": 10_000}
 TICK_US = 3_000
 
