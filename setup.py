@@ -23,7 +23,8 @@ PROCESSORS = len(os.sched_getaffinity(0))
 FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
 CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
 SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
-HOT = ("/reader.pyx", "/region.pyx", "/near.pyx", "/replica_reader.pyx")  # worth the time of -O3
+# The skins of calls that take less than a microsecond: worth the time of -O3.
+HOT = ("codec.pyx", "near.pyx", "queue.pyx", "reader.pyx", "region.pyx", "sync.pyx", "view.pyx")
 
 
 def current(target: str, notes: str) -> bool:
