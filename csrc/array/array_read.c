@@ -6,7 +6,6 @@
 #include "../base/copy.h"
 #include "../base/crash.h"
 #include "array_directory.h"
-#include "array_session.h"
 
 typedef struct seen {
   uint32_t holder; /* session + 1, or 0 */
@@ -93,12 +92,12 @@ static dsm_status check_torn(dsm_call *call, const dsm_array *array, uint64_t fi
 
 /* What was copied is the array's, from copies that were its own all the time: numbers never repeat,
  * and a primary that was lost has no magic, or none of its words. */
-static dsm_status check_trusted(dsm_call *call, const dsm_array *array, const seen *before,
-                                uint64_t first, uint64_t last) {
+static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t first,
+                                uint64_t last) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
   bool ok = dsm_array_trusted(array);
   for (uint64_t tile = first; tile <= last && ok; tile++)
-    dsm_unseal(before[tile - first].stamp, dsm_array_tile_salt(array, tile), &ok);
+    dsm_unseal(look(array, tile).stamp, dsm_array_tile_salt(array, tile), &ok);
   return ok ? DSM_OK : dsm_fail(call, DSM_CORRUPT, "primary of an array", -1, -1, first, last);
 }
 
@@ -116,10 +115,17 @@ dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64
   dsm_fence_acquire();
   for (uint64_t tile = first; tile <= last && status == DSM_OK; tile++)
     if (!same(before[tile - first], look(array, tile))) status = DSM_RETRY;
-  if (status == DSM_OK) status = check_trusted(call, array, before, first, last);
+  if (status == DSM_OK) status = check_trusted(call, array, first, last);
   if (status == DSM_OK) status = check_torn(call, array, first, last);
   if (before != brief) free(before);
   return status;
+}
+
+dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
+                                   const dsm_array_block *block, void *target) {
+  dsm_copy_out(target, dsm_array_data(array, 0) + block->low, block->high - block->low);
+  dsm_fence_acquire();
+  return check_trusted(call, array, block->first, block->last);
 }
 
 uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile) {

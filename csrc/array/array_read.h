@@ -11,12 +11,16 @@
 #ifndef DSM_ARRAY_ARRAY_READ_H
 #define DSM_ARRAY_ARRAY_READ_H
 
-#include "array.h"
+#include "array_session.h"
 
 /* Copies [low, high) to the target. DSM_RETRY if something changed meanwhile; DSM_LOCK_TIMEOUT if a
  * tile is being written and has no image; DSM_TORN with tile and pid; DSM_CORRUPT; DSM_OS. */
 dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,
                                   uint64_t high, void *target);
+/* Copies the bytes of an open reading block. Writers that queue behind it change the tiles' words
+ * but no element. DSM_RETRY if the array has another number by now; DSM_CORRUPT. */
+dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
+                                   const dsm_array_block *block, void *target);
 /* Version of a tile: grows with every block that wrote to it, published or restored. */
 uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile);
 

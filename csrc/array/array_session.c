@@ -211,7 +211,7 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
     DSM_CRASH_POINT("session.reading");
     dsm_fence_seq_cst();
     status = look_at_tiles(call, array, block, until);
-  } while (status == DSM_RETRY);
+  } while (status == DSM_RETRY && dsm_array_meant(call->space, array));
   DSM_TRY(status);
   DSM_TRY(check_meant(call, array, block));
   return check_torn(call, array, block);

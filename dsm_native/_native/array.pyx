@@ -175,8 +175,6 @@ cdef class ArrayMap:
                 return self_block
             if status != DSM_LOCK_TIMEOUT:
                 self_block.forget()
-                if status == DSM_RETRY:
-                    return None
                 self.copied(status, &call.fault)
                 return None
             try:
@@ -214,7 +212,7 @@ cdef class ArrayMap:
         # Whether a snapshot is there; False if it is to be made again.
         if status == DSM_TORN:
             raise self.torn_error()
-        if status != DSM_OK and not self.repaired(status, fault):
+        if status not in (DSM_OK, DSM_RETRY) and not self.repaired(status, fault):
             raise fault_error(status, fault, self.name, 0)
         return status == DSM_OK
 
@@ -236,11 +234,11 @@ cdef class ArrayMap:
         # Writers follow each other too fast, or there is no image: hold them off for one copy.
         cdef dsm_call call = dsm_call_make(&self.cluster.space, 0)
         cdef dsm_status status
-        block = self.begin(low, high, False, timeout)
+        cdef ArrayBlock block = self.begin(low, high, False, timeout)
         if block is None:
             return False
         with nogil:
-            status = dsm_array_snapshot_try(&call, &self.array, low, high, <void *>target)
+            status = dsm_array_snapshot_held(&call, &self.array, &block.block, <void *>target)
         block.cancel()
         return self.copied(status, &call.fault)
 

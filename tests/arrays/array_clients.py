@@ -26,8 +26,9 @@ GROUP = 4  # rows of a block; blocks do not overlap in part
 
 
 def fail(text: str) -> None:
+    """Ends all clients: one that lived on would keep the test from reading why."""
     print(text, file=sys.stderr, flush=True)
-    os._exit(3)
+    os.killpg(0, signal.SIGKILL)
 
 
 def check_rows(rows: np.ndarray, what: str) -> None:
@@ -103,4 +104,5 @@ def main(name: str, folder: str, seconds: float, seed: int) -> int:
 
 
 if __name__ == "__main__":
+    os.setpgid(0, 0)
     print(main(sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4])))

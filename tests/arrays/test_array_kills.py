@@ -35,7 +35,7 @@ def test_no_block_is_torn_or_lost(name, tmp_path, replicas, raw):
             [sys.executable, CLIENTS, name, tmp_path, str(SECONDS / 6), str(SEED + replicas)],
             env=environment(), capture_output=True, text=True, timeout=SECONDS + 60, check=False,
         )  # fmt: skip
-        assert (result.returncode, result.stderr) == (0, ""), f"DSM_KILL_SEED={SEED}"
+        assert (result.returncode, result.stderr) == (0, ""), result.stderr
         assert int(result.stdout) >= SECONDS / 6 * 4
         diaries = [np.fromfile(path, "i8").reshape(-1, 2) for path in tmp_path.iterdir()]
         begun, done = sum(diaries).T

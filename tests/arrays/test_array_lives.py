@@ -6,6 +6,8 @@ import contextlib
 import gc
 import os
 import sys
+import threading
+import time
 
 import numpy as np
 import pytest
@@ -228,3 +230,24 @@ def test_interrupted_blocks_leave_with_their_object(triple, label):
     array.fill(1)
     assert sys.getrefcount(array) < 10
     array.delete()
+
+
+def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(hasty):
+    """A writer takes its tiles before it waits for readers; that alone changes no element."""
+    array = hasty.array("busy", (512, 4096), "i8")
+    over = threading.Event()
+
+    def write():
+        while not over.is_set():
+            with array.writing(0) as row:
+                row += 1
+            time.sleep(0.0002)
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        for _ in range(5):
+            assert len(set(array.snapshot()[0])) == 1
+    finally:
+        over.set()
+        writer.join()
