@@ -60,6 +60,9 @@ def pickled(
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
             pass  # of those that cloudpickle cannot pickle either, it tells
+        except RuntimeError as error:
+            _name_manager(error)
+            raise
     begin_again()
     # In a spawned child; elsewhere that is another name for __main__.
     if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
@@ -71,6 +74,7 @@ def pickled(
             pickler.dump(value)
         except Exception as error:
             _name_global(value, error)
+            _name_manager(error)
             if _marks:
                 error.add_note(
                     f"{', '.join(sorted(_unimportable))} had tasks run while it was imported, so "
@@ -93,6 +97,15 @@ class Pickled:
 
 def _unpickled(data: bytes, *buffers: Any) -> Any:
     return pickle.loads(data, buffers=buffers)
+
+
+def _name_manager(error: Exception) -> None:
+    """`multiprocessing` advises to inherit its objects, which no node can."""
+    if type(error) is RuntimeError and "through inheritance" in str(error):
+        error.add_note(
+            "nodes inherit nothing, not by initargs either: take the Lock, Value, Array, Queue or "
+            "Event of a dsm_native.Manager(), which go anywhere"
+        )
 
 
 def _name_global(function: Any, error: Exception) -> None:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 from children import Child
@@ -263,3 +264,18 @@ def test_what_a_program_says_to_its_cluster(application, tmp_path):
         dsm.open(application.url, checkpoint_interval=1, checkpoint_path=tmp_path / "saved")
     with pytest.raises(dsm.LimitError, match=r"1\.5 MiB"), application.transaction() as both:
         both["a"] = both["b"] = bytes(900_000)
+
+
+def test_the_recipe_for_srun_adds_up_the_shares_of_all_ranks(members, name, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs" / "scale-out.md").read_text()
+    (recipe,) = (block for block in page.split("```") if "SLURM_PROCID" in block)
+    job = "import os, dsm_native as dsm\nwork, items = abs, range(1000)" + recipe.removeprefix("py")
+    monkeypatch.setenv("SLURM_JOB_ID", name)
+    monkeypatch.setenv("SLURM_NTASKS", "4")
+    with contextlib.ExitStack() as stack:
+        ranks = []
+        for rank in range(4):
+            monkeypatch.setenv("SLURM_PROCID", str(rank))
+            ranks.append(stack.enter_context(started(job.replace("etcd://a,b,c", members.address))))
+        assert [rank.wait(60) for rank in ranks] == [0] * 4
+        assert ranks[0].stdout.read() == f"{sum(range(1000))}\n"
