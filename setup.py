@@ -25,6 +25,8 @@ CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
 SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
 # The skins of calls that take less than a microsecond: worth the time of -O3.
 HOT = ("codec.pyx", "near.pyx", "queue.pyx", "reader.pyx", "region.pyx", "sync.pyx", "view.pyx")
+# The steps of a read are longer than what gcc inlines by itself: calls cost a tenth of a get.
+HOT_FLAGS = [*SKIN_FLAGS, "-O3", "--param=max-inline-insns-single=1000"]
 
 
 def current(target: str, notes: str) -> bool:
@@ -83,7 +85,7 @@ def skin(path: str) -> Extension:
         include_dirs=["csrc"],
         libraries=["pthread", "rt", "m"],
         depends=glob("csrc/*/*.h"),
-        extra_compile_args=[*SKIN_FLAGS, "-O3"] if path.endswith(HOT) else SKIN_FLAGS,
+        extra_compile_args=HOT_FLAGS if path.endswith(HOT) else SKIN_FLAGS,
     )
 
 
