@@ -10,6 +10,7 @@ first one, a claim on being that.
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import pickle
 import queue
@@ -302,6 +303,7 @@ def _let_go_of_claim(descriptor: int) -> int:
 
 def main() -> None:
     """Entry point; see the module's text."""
+    gc.freeze()  # what is imported by now stays: no collection looks at it, nor that at the end
     name, number, end = sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -125,8 +125,11 @@ static void run(void *argument) {
       dsm_os_event_set(self->stopping);
     }
     /* Our own Python may sleep at its mailbox: it is to see that there will be no more tasks. */
-    if (self->told && self->node >= 0)
-      dsm_wakeup_signal(&dsm_space_mailboxes(space)->workers[self->node].wakeup);
+    if (self->told && self->node >= 0) {
+      dsm_wakeup_shm *wakeup = &dsm_space_mailboxes(space)->workers[self->node].wakeup;
+      dsm_wakeup_signal(wakeup);
+      dsm_wakeup_signal_second(wakeup);
+    }
   } while (wait_for_news(self));
   dsm_registry_rests(space, 0);
 }

@@ -10,7 +10,7 @@
 # To look at `inside`, to read and to put aside is one step without a switch of threads.
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
-    dsm_cluster_exit, dsm_cluster_running, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
+    dsm_cluster_exit, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
     uint8_t,
 )
 from dsm_native._native.handle cimport handle_ready
@@ -335,9 +335,7 @@ cdef class WorkerEndpoint(Mailbox):
         cdef uint32_t calls = self.answered
         dsm_cluster_enter(cluster)
         with nogil:
-            while slices and calls == self.answered and dsm_cluster_running(cluster):
-                calls = dsm_wakeup_await_call(wakeup, calls, DSM_LOCK_SLICE_MS * 1000)
-                slices -= 1
+            calls = dsm_wakeup_await_call(wakeup, calls, slices * DSM_LOCK_SLICE_MS * 1000)
             dsm_cluster_exit(cluster)
         self.answered = calls
 
