@@ -110,12 +110,13 @@ void dsm_read_unpin(dsm_space *space, dsm_read *read) {
 
 dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) {
   const dsm_space *space = call->space;
-  uint64_t expected = 0,
-           hash = dsm_value_hash(dsm_read_value(space, read), read->header.value_bytes);
-  if (!(read->header.flags & DSM_OBJECT_LAZY))
+  bool lazy = read->header.flags & DSM_OBJECT_LAZY;
+  uint64_t expected = lazy ? checksum_of(space, read) : 0, hash = 0;
+  if (!lazy || expected)
+    hash = dsm_value_hash(dsm_read_value(space, read), read->header.value_bytes);
+  if (!lazy)
     return dsm_read_header_valid(read, hash) ? DSM_OK
                                              : damaged(call, read, "object's checksum differs");
-  expected = checksum_of(space, read);
   bool good = expected ? expected == hash : still_there(space, read);
   return good ? DSM_OK : damaged(call, read, "value's checksum differs");
 }

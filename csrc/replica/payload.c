@@ -36,12 +36,13 @@ static dsm_status hold(dsm_call *call, const dsm_key *key, dsm_payload *held,
                        const uint8_t **bytes) {
   dsm_status status = dsm_read_begin(call, key, &held->read);
   for (int tries = 0; status == DSM_OK && tries < 64; tries++) {
-    status =
-        held->read.header.flags & DSM_OBJECT_ALIGNED ? dsm_read_pin(call, &held->read) : DSM_USAGE;
+    status = dsm_read_pin(call, &held->read);
+    if (status == DSM_OK) status = dsm_read_verify(call, &held->read);
     if (status == DSM_OK) {
       *bytes = dsm_read_value(call->space, &held->read);
       return DSM_OK;
     }
+    dsm_read_unpin(call->space, &held->read);
     if (status == DSM_USAGE || status == DSM_TOO_MANY) {
       held->copy = malloc(held->read.header.value_bytes + 1);
       if (!held->copy) return dsm_fail(call, DSM_OS, "memory for a record", -1, -1, 0, 0);
@@ -82,7 +83,7 @@ dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *recor
 }
 
 void dsm_payload_release(dsm_call *call, dsm_payload *held) {
-  if (held->read.pin != DSM_PIN_NONE) dsm_read_unpin(call->space, &held->read);
+  dsm_read_unpin(call->space, &held->read);
   free(held->copy);
   held->copy = NULL;
 }
