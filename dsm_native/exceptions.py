@@ -116,8 +116,8 @@ class UnreachableError(DSMError, ConnectionError):
 
 
 class OutcomeUnknownError(DSMError, ConnectionError):
-    """A change was sent to another machine and the answer was lost: it may have been made or not,
-    or be made yet. Read the key before it is tried again."""
+    """The answer to a change was lost, by another machine or by a full or damaged store: it may
+    have been made or not, or be made yet. Read the key before it is tried again."""
 
 
 class ConflictError(DSMError):

@@ -6,6 +6,7 @@
 #include "../stripe/new_object.h"
 #include "clock.h"
 #include "merge.h"
+#include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
 #include "seat.h"
@@ -78,12 +79,9 @@ static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const d
 
 dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                             dsm_op *record) {
-  uint64_t left = dsm_oplog_payload(group, log, tail);
-  if (DSM_UNLIKELY(left != 0)) DSM_TRY(dsm_payload_drop(call, group, left));
-  if (DSM_LIKELY(dsm_op_fits(record))) {
-    if (left) dsm_oplog_announce(group, log, tail, 0);
+  DSM_TRY(dsm_slot_vacate(call, group, log, tail));
+  if (DSM_LIKELY(dsm_op_fits(record)))
     return dsm_prepared_overwrite(call, group, log, tail, record);
-  }
   record->flags |= DSM_OP_ELSEWHERE;
   record->payload = dsm_clock_draw(call->space);
   dsm_oplog_announce(group, log, tail, record->payload);

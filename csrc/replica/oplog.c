@@ -44,10 +44,6 @@ static void fill(dsm_op_shm *slot, const dsm_op *record) {
   }
 }
 
-uint64_t dsm_oplog_payload(const dsm_group *group, unsigned log, uint64_t tail) {
-  return dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, tail)->payload) & ~DSM_OP_AWAITED;
-}
-
 void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload) {
   dsm_store_release_u64(&dsm_oplog_slot(group, log, tail)->payload, payload);
 }
@@ -59,7 +55,8 @@ dsm_status dsm_oplog_write(dsm_call *call, const dsm_group *group, unsigned log,
   record->stamp = dsm_clock_draw(call->space) | log;
   record->written_ns = dsm_os_monotonic_ns();
   record->log = (uint8_t)log;
-  dsm_store_relaxed_u64(&slot->outcome, 0);
+  dsm_store_relaxed_u64(&slot->awaited, dsm_op_is_awaited(group, record) ? record->stamp : 0);
+  dsm_store_release_u64(&slot->outcome, 0);
   slot->stamp = record->stamp;
   slot->written_ns = record->written_ns;
   memcpy(slot->seen, record->seen, sizeof slot->seen);
@@ -112,27 +109,4 @@ dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t positio
   out->value.part_count = 1;
   out->value.length = copy->value_bytes;
   return DSM_OK;
-}
-
-/* Vouches for the outcome as this record's: a process that was stopped may say what came of one
- * whose slot has gone to another. */
-static uint64_t outcome_word(uint64_t stamp, dsm_status outcome, uint64_t result) {
-  uint64_t words[] = {stamp, result, (uint64_t)outcome};
-  return (dsm_hash64(words, sizeof words, CHECK_SEED) & ~255ull) | ((uint64_t)outcome + 1);
-}
-
-dsm_status dsm_oplog_outcome(const dsm_group *group, const dsm_op *record, dsm_status *outcome,
-                             uint64_t *result) {
-  const dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
-  uint64_t said = dsm_load_acquire_u64(&slot->outcome);
-  *result = dsm_load_relaxed_u64(&slot->result);
-  *outcome = (dsm_status)((said & 255) - 1);
-  return said && said == outcome_word(record->stamp, *outcome, *result) ? DSM_OK : DSM_RETRY;
-}
-
-void dsm_oplog_set_outcome(const dsm_group *group, const dsm_op *record, dsm_status outcome,
-                           uint64_t result) {
-  dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
-  dsm_store_relaxed_u64(&slot->result, result);
-  dsm_store_release_u64(&slot->outcome, outcome_word(record->stamp, outcome, result));
 }

@@ -17,7 +17,7 @@
 #include "../stripe/object.h"
 #include "group.h"
 
-#define DSM_OP_BYTES 152u /* of sums, key and value together; more is an object elsewhere */
+#define DSM_OP_BYTES 144u /* of sums, key and value together; more is an object elsewhere */
 
 typedef enum dsm_op_kind {
   DSM_OP_PUT = 1,
@@ -31,13 +31,12 @@ typedef enum dsm_op_kind {
 #define DSM_OP_COUNTED 2u   /* the sums that it has seen come before the key */
 #define DSM_OP_CONDITION 4u /* only if the key has the version `argument`; 0: if it is absent */
 
-#define DSM_OP_AWAITED 1ull /* in a slot's `payload`: its writer has yet to read the outcome */
-
 typedef struct dsm_op_shm {
   uint64_t check; /* over `stamp` and all that follows */
   /* What came of it, the same at every copy: a dsm_status and one value. Of the ordered log. */
   dsm_atomic_u64 outcome, result;
   dsm_atomic_u64 payload; /* the object that the slot has named last, or 0; stored before that */
+  dsm_atomic_u64 awaited; /* the stamp, while its writer is to find the outcome here (outcome.h) */
   uint64_t stamp;
   uint64_t written_ns;          /* CLOCK_MONOTONIC; links delay from here on */
   uint64_t seen[DSM_SEATS_MAX]; /* stamps that its seat had applied of each log */
@@ -76,9 +75,7 @@ static inline dsm_op_shm *dsm_oplog_slot(const dsm_group *group, unsigned log, u
 /* The tail: the position of the next record. */
 dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail);
 
-/* The payload that the next slot still names, or 0. The log's lock is held, here and below. */
-uint64_t dsm_oplog_payload(const dsm_group *group, unsigned log, uint64_t tail);
-/* Has the next slot name a payload that is about to be put. */
+/* Has the next slot name a payload before it is put. The log's lock is held, here and below. */
 void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload);
 /* Draws the record's stamp and appends it, where there is room. Key and value are copied unless
  * they are in a payload. */
@@ -94,12 +91,11 @@ static inline bool dsm_op_fits(const dsm_op *record) {
 /* Copies the record at that position. DSM_RETRY: the slot holds another one by now. */
 dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t position, dsm_op *out);
 
-/* What came of the record, for its writer: DSM_RETRY while nobody has said, or once its slot has
- * gone to another. */
-dsm_status dsm_oplog_outcome(const dsm_group *group, const dsm_op *record, dsm_status *outcome,
-                             uint64_t *result);
-/* The same, by who applies it. */
-void dsm_oplog_set_outcome(const dsm_group *group, const dsm_op *record, dsm_status outcome,
-                           uint64_t result);
+/* Whether its writer cannot tell by himself what comes of it: a request, or one that is judged. */
+static inline bool dsm_op_is_awaited(const dsm_group *group, const dsm_op *record) {
+  return dsm_group_ordered(group) && record->operation != DSM_OP_NONE &&
+         (record->log != 0 || record->operation == DSM_OP_ADD ||
+          record->operation == DSM_OP_DELETE || record->flags & DSM_OP_CONDITION);
+}
 
 #endif

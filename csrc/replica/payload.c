@@ -59,6 +59,11 @@ static dsm_status hold(dsm_call *call, const dsm_key *key, dsm_payload *held,
   return status == DSM_OK ? DSM_LOCK_TIMEOUT : status;
 }
 
+static const dsm_value *is_gone(void *status, const dsm_present *object) {
+  *(dsm_status *)status = object ? DSM_LOCK_TIMEOUT : DSM_NOT_FOUND;
+  return NULL;
+}
+
 dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *record,
                            dsm_payload *held) {
   dsm_key key = key_of(call->space, group, &record->payload);
@@ -66,7 +71,12 @@ dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *recor
   uint64_t key_bytes;
   held->copy = NULL;
   held->read.pin = DSM_PIN_NONE;
-  DSM_TRY(hold(call, &key, held, &bytes));
+  dsm_status status = hold(call, &key, held, &bytes);
+  if (status == DSM_NO_REPLICAS) { /* for good only if who repairs the stripe says so */
+    DSM_TRY(dsm_put_decided(call, &key, group->replicas, is_gone, &status));
+    return dsm_fail(call, status, "payload of a record", -1, -1, 0, 0);
+  }
+  DSM_TRY(status);
   uint64_t length = held->read.header.value_bytes;
   memcpy(&key_bytes, bytes, sizeof key_bytes);
   if (length < HEAD_BYTES || key_bytes > length - HEAD_BYTES) {

@@ -12,7 +12,8 @@
 #include "oplog.h"
 
 dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op *record);
-/* Completes a record that was read from a slot. *held is to be given to dsm_payload_release. */
+/* Completes a record that was read from a slot. *held is to be given to dsm_payload_release.
+ * DSM_NOT_FOUND: it was removed, or is lost. */
 typedef struct dsm_payload {
   dsm_read read;
   uint8_t *copy; /* allocated, or NULL: it is looked at where it lies */

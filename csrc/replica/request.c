@@ -4,10 +4,10 @@
 #include "../base/crash.h"
 #include "../mem/lock.h"
 #include "append.h"
-#include "payload.h"
+#include "outcome.h"
 #include "prepared.h"
 
-#define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that a slow client still finds its answer */
+#define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that few answers have to be set aside */
 #define SPARE                                                                                      \
   8u /* requests that several clients write at once, none of which has counted the others */
 #define BUSY_US 50u
@@ -115,24 +115,19 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
   return DSM_OK;
 }
 
-static bool is_ours(const dsm_op_shm *slot, const dsm_op *record) {
-  return dsm_load_relaxed_u64((const dsm_atomic_u64 *)(const void *)&slot->stamp) == record->stamp;
-}
-
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record) {
   dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
   uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   for (;;) {
-    uint64_t said = dsm_load_acquire_u64(&slot->outcome);
-    uint64_t position = dsm_load_relaxed_u64(&slot->result);
-    dsm_fence_acquire();
-    if (!is_ours(slot, record))
-      return dsm_fail(call, DSM_BEHIND, "what came of the change", -1, -1, record->home, 0);
+    dsm_outcome found;
+    DSM_TRY(dsm_outcome_find(call, group, record, &found));
+    uint64_t said = found.said;
     if (said == WITHDRAWN)
       return dsm_fail(call, DSM_UNREACHABLE, "a majority", -1, -1, record->home, 0);
     if (said > SLEEPS) {
+      dsm_outcome_forget(call->space, group, record);
       record->log = 0;
-      record->position = position;
+      record->position = found.result;
       record->stamp = said & ~(uint64_t)MOVED;
       return DSM_OK;
     }
@@ -158,7 +153,7 @@ static void settle(const dsm_space *space, const dsm_group *group, const dsm_op 
     dsm_oplog_announce(group, 0, moved->position, moved->payload);
   dsm_store_release_u64(&slot->payload, 0); /* the ordered log names it by now */
   if (moved->operation != DSM_OP_NONE) {
-    dsm_store_relaxed_u64(&slot->result, moved->position);
+    dsm_store_release_u64(&slot->result, moved->position);
     tell(slot, moved->stamp | MOVED);
   }
   DSM_CRASH_POINT("request.told");
@@ -195,9 +190,8 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   if (dsm_load_acquire_u64(&slot->outcome) == WITHDRAWN) request.operation = DSM_OP_NONE;
   request.home = (uint8_t)seat;
   request.seen[0] = position + 1;
-  uint64_t left = dsm_oplog_payload(group, 0, tail);
-  if (left) DSM_TRY(dsm_payload_drop(call, group, left));
-  dsm_oplog_announce(group, 0, tail, 0); /* not ours yet: after a kill another may take the slot */
+  /* It names our payload only later: after a kill another may take the slot. */
+  DSM_TRY(dsm_slot_vacate(call, group, 0, tail));
   DSM_CRASH_POINT("request.announced");
   DSM_TRY(dsm_prepared_overwrite(call, group, 0, tail, &request));
   settle(call->space, group, &request);

@@ -29,7 +29,7 @@ bool dsm_requests_fit(dsm_call *call, const dsm_group *group);
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record);
 
 /* Waits until it is in the ordered log; the record is then that log's. DSM_RETRY: not yet.
- * DSM_BEHIND: it was moved so long ago that nobody knows where to. DSM_UNREACHABLE: withdrawn. */
+ * DSM_BEHIND: nobody knows any more (outcome.h). DSM_UNREACHABLE: withdrawn. */
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record);
 
 /* It will never be moved. DSM_RETRY: it was already. */

@@ -7,6 +7,7 @@
 #include "../mem/lock.h"
 #include "link.h"
 #include "merge.h"
+#include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
 
@@ -78,7 +79,7 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   record->outcome = self.merged.outcome;
   if (self.merged.outcome == DSM_OS) return DSM_OS;
   if (dsm_group_ordered(group) && self.merged.outcome != DSM_RETRY)
-    dsm_oplog_set_outcome(group, record, self.merged.outcome, *result);
+    dsm_outcome_set(group, record, self.merged.outcome, *result);
   return DSM_OK;
 }
 

@@ -9,12 +9,12 @@
 #include "wake.h"
 #include "link.h"
 #include "merge.h"
+#include "outcome.h"
 #include "prepared.h"
 #include "request.h"
 
 #define BUSY_US 50u
 #define STUCK_NS 2000000000ull          /* whoever has the seat in hand is stopped */
-#define AWAITED_NS 1000000000ull        /* who has not come for his outcome is dead, or stopped */
 #define UNHEARD_NS 100000000ull         /* a member of an agreed group is cut off */
 #define ROOM_MADE (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
 
@@ -136,44 +136,19 @@ static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record)
   return DSM_OK;
 }
 
-/* Whether its writer cannot tell by himself what comes of a record of the ordered log. */
-static bool is_judged(const dsm_op *record) {
-  return record->operation == DSM_OP_ADD || record->operation == DSM_OP_DELETE ||
-         record->flags & DSM_OP_CONDITION;
-}
-
-/* A log goes round in a millisecond, faster than a writer who had to wait may wake. DSM_BEHIND
- * while the next slot is kept for him. */
-static dsm_status next_is_told(dsm_call *call, const dsm_group *group) {
-  const dsm_space *space = call->space;
-  uint64_t tail;
-  dsm_op old;
-  DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
-  dsm_atomic_u64 *word = &dsm_oplog_slot(group, 0, tail)->payload;
-  if (DSM_LIKELY(!(dsm_load_acquire_u64(word) & DSM_OP_AWAITED))) return DSM_OK;
-  if (dsm_oplog_read(group, 0, tail - DSM_OPLOG_SLOTS, &old) == DSM_OK) {
-    dsm_link link = dsm_link_get(space, dsm_group_node(space, group, 0),
-                                 dsm_group_node(space, group, old.home));
-    uint64_t way_ns = 1000ull * (link.delay_us + link.jitter_us);
-    if (!link.cut && dsm_os_monotonic_ns() < old.written_ns + way_ns + AWAITED_NS)
-      return dsm_fail(call, DSM_BEHIND, "room in the group's log", -1, -1, old.home, 0);
-  }
-  dsm_fetch_and_acq_rel_u64(word, ~DSM_OP_AWAITED);
-  return DSM_OK;
-}
-
 static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
   if (!dsm_links_clean(call->space) && record->sent_ns != DSM_OP_ARRIVED)
     DSM_TRY(travel(call, group, record));
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
-  dsm_status status = next_is_told(call, group);
-  if (status == DSM_OK) status = append(call, group, 0, record);
+  dsm_status status = append(call, group, 0, record);
   dsm_lock_drop(&group->logs[0].sync.record->lock);
   return status;
 }
 
 /* What the ordered log says of a record, in an error's words. */
-static dsm_status tell(dsm_call *call, const dsm_op *record, dsm_status outcome, uint64_t result) {
+static dsm_status tell(dsm_call *call, const dsm_group *group, const dsm_op *record,
+                       dsm_status outcome, uint64_t result) {
+  if (outcome != DSM_RETRY) dsm_outcome_forget(call->space, group, record);
   if (outcome == DSM_OK || outcome == DSM_NOT_FOUND) return outcome;
   bool version = outcome == DSM_VERSION_CONFLICT;
   return dsm_fail(call, outcome, version ? "version" : "counter", -1, -1,
@@ -197,20 +172,12 @@ static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned h
   if (record->operation == DSM_OP_TRANSACTION)
     return is_prepared(call, group, home, record, result);
   if (dsm_seat_applied(&group->seats[home], record->log) < record->stamp) return DSM_RETRY;
-  if (!dsm_group_ordered(group)) {
+  if (!dsm_op_is_awaited(group, record)) {
     *result = record->operation == DSM_OP_ADD ? record->total : record->stamp;
     return DSM_OK;
   }
-  if (dsm_oplog_outcome(group, record, &outcome, result) != DSM_OK) {
-    *result = record->stamp; /* its slot has gone to another record */
-    if (!is_judged(record)) return DSM_OK;
-    return dsm_fail(call, DSM_BEHIND, "what came of the change, which is seen by now", -1, -1, home,
-                    home);
-  }
-  dsm_atomic_u64 *word = &dsm_oplog_slot(group, 0, record->position)->payload;
-  if (DSM_UNLIKELY(dsm_load_relaxed_u64(word) & DSM_OP_AWAITED))
-    dsm_fetch_and_acq_rel_u64(word, ~DSM_OP_AWAITED);
-  return tell(call, record, outcome, *result);
+  DSM_TRY(dsm_outcome_get(call, group, record, &outcome, result));
+  return tell(call, group, record, outcome, *result);
 }
 
 /* Applies the record to the home's copy, and what came before it. DSM_RETRY: not at once. */
@@ -229,7 +196,7 @@ static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *rec
   if (DSM_LIKELY(at_once && position == record->position)) {
     record->outcome = DSM_RETRY;
     DSM_TRY(dsm_seat_apply(call, group, home, record, result));
-    return tell(call, record, record->outcome, *result);
+    return tell(call, group, record, record->outcome, *result);
   }
   return DSM_RETRY;
 }
@@ -240,9 +207,6 @@ static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *
   if (dsm_group_ordered(group)) {
     DSM_TRY(append_ordered(call, group, record));
     dsm_status status = apply_home(call, group, record, result);
-    if ((status == DSM_RETRY || status == DSM_LOCK_TIMEOUT) && is_judged(record))
-      dsm_fetch_or_acq_rel_u64(&dsm_oplog_slot(group, 0, record->position)->payload,
-                               DSM_OP_AWAITED);
     if (status != DSM_RETRY) return status;
     DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &DSM_FOLLOW_ALL));
     return submit_done(call, group, record->home, record, result);

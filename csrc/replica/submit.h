@@ -25,8 +25,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
                       uint64_t *result);
 
 /* Goes on with a record that is in the log until the home has applied it, and tells what came of
- * it. DSM_RETRY: a link or a lock holds it back. DSM_BEHIND: it was applied so long ago that nobody
- * knows any more. */
+ * it. DSM_RETRY: a link or a lock holds it back. DSM_BEHIND: nobody knows any more (outcome.h). */
 dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                            uint64_t *result);
 

@@ -121,6 +121,9 @@ cdef extern from "replica/request.h" nogil:
     dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
                               uint64_t *ticket, uint64_t *stamp) noexcept
 
+cdef extern from "replica/outcome.h" nogil:
+    void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *record) noexcept
+
 cdef extern from "replica/append.h" nogil:
     dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
                                  const dsm_op *record) noexcept

@@ -18,15 +18,16 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
-    DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_request_withdraw,
-    dsm_requests_fit, dsm_submit, dsm_submit_done, dsm_sync_party_self, dsm_write_shm,
+    DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
+    dsm_request_withdraw, dsm_requests_fit, dsm_submit, dsm_submit_done, dsm_sync_party_self,
+    dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
 from dsm_native._native.replica_reader cimport ReplicaReader
 from libc.string cimport memcpy, memset
 
-from dsm_native.exceptions import UnreachableError, UsageError, ValueTypeError
+from dsm_native.exceptions import OutcomeUnknownError, UnreachableError, UsageError, ValueTypeError
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -60,6 +61,10 @@ cdef class ReplicaCore(ReplicaReader):
             written = record.stamp != 0
             if status == DSM_OK:
                 return result
+            if written and status == DSM_BEHIND:
+                raise OutcomeUnknownError(
+                    f"{key!r}: what came of the change in region {self.name!r} could not be kept. "
+                    f"It may have been made; read the key before it is tried again")
             if status != DSM_RETRY and status != DSM_LOCK_TIMEOUT and status != DSM_BEHIND and (
                     status != DSM_CORRUPT or dsm_os_monotonic_ns() - start > REPAIR_NS):
                 raise (self.refusal(status, key, limit)
@@ -69,8 +74,7 @@ cdef class ReplicaCore(ReplicaReader):
             except BaseException:
                 self.withdraw(record)
                 raise
-            if (dsm_os_monotonic_ns() - start) * 1e-9 < limit and not (written and
-                                                                       status == DSM_BEHIND):
+            if (dsm_os_monotonic_ns() - start) * 1e-9 < limit:
                 continue
             if self.withdraw(record):
                 stored = "Some may be stored" if self.posts else "Nothing was changed"
@@ -86,7 +90,10 @@ cdef class ReplicaCore(ReplicaReader):
                               if written else "Nothing was changed")
 
     cdef bint withdraw(self, const dsm_op *record):
-        # Takes a request back that waits for a decision; True if it will never be one.
+        # Gives up. A request that waits for a decision is taken back: True if it will never be one.
+        if self.handle.cluster == NULL:  # closed by a signal's handler
+            return False
+        dsm_outcome_forget(self.handle.space, &self.group, record)
         if not self.group.protocol or record.stamp == 0 or record.log == 0:
             return False
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
@@ -139,6 +146,7 @@ cdef class ReplicaCore(ReplicaReader):
             if status == DSM_LOCK_TIMEOUT:
                 return self.submit_patiently(record, key, timeout)
             raise self.refusal(status, key, 0) or fault_error(status, &call.fault, key, 0)
+        dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
         self.posted.append((record.position, record.stamp))
         return record.stamp
@@ -231,7 +239,7 @@ cdef class ReplicaCore(ReplicaReader):
         Returns when the home's copy has it; the others follow. `consistency`: with a stronger level
         than the region's own it returns when all copies have it. `if_version`: at level sequential.
         LockTimeoutError, UnreachableError, StoreFullError: nothing was changed. ReplicaBehindError
-        says whether the change is in the log, and will be seen.
+        says whether the change is in the log, and will be seen. OutcomeUnknownError: nobody knows.
         """
         cdef Encoded plain
         cdef dsm_part parts[3]
