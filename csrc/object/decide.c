@@ -5,10 +5,11 @@
 #include "change.h"
 
 /* The primary's object, verified; *there: whether there is one. What was lost counts as absent: who
- * decides has other copies to look at. */
+ * decides has other copies to look at. Not so a loss that he has put himself, with a stamp. */
 static dsm_status look(dsm_change *self, dsm_present *object, bool *there) {
   const dsm_found *found = &self->found[0];
-  *there = found->offset != 0 && found->header.codec != DSM_CODEC_LOST;
+  *there =
+      found->offset != 0 && (found->header.codec != DSM_CODEC_LOST || found->header.value_bytes);
   if (!*there) return DSM_OK;
   DSM_TRY(dsm_change_verify(self, 0));
   const uint8_t *bytes =

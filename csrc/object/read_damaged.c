@@ -42,7 +42,7 @@ static dsm_status believed_absent(dsm_call *call, const dsm_read *read) {
   return DSM_NOT_FOUND;
 }
 
-/* What is remembered of a deletion, if the object is one, and true. */
+/* What is remembered of a deletion or a loss, if the object is one, and true. */
 static dsm_status read_absent(const dsm_call *call, const dsm_read *read) {
   uint8_t bytes[DSM_SMALL_BYTES_MAX];
   uint64_t length = read->header.value_bytes;
@@ -129,14 +129,11 @@ static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) 
 }
 
 dsm_status dsm_read_doubted(dsm_call *call, const dsm_key *key, dsm_status status, dsm_read *out) {
-  if (status == DSM_OK && out->header.codec == DSM_CODEC_ABSENT) {
-    status = read_absent(call, out);
-    return status == DSM_CORRUPT ? damaged(call, key, out) : status;
-  }
   if (status == DSM_NOT_FOUND) return doubt_miss(call, key, out);
-  if (status == DSM_OK && dsm_read_header_valid(out, dsm_value_hash(out, 0)))
+  status = status == DSM_OK ? read_absent(call, out) : DSM_CORRUPT;
+  if (status == DSM_NOT_FOUND && out->header.codec != DSM_CODEC_ABSENT)
     return lost(call, out, "the object was lost with its last replica");
-  return damaged(call, key, out);
+  return status == DSM_CORRUPT ? damaged(call, key, out) : status;
 }
 
 dsm_status dsm_read_elsewhere(dsm_call *call, const dsm_key *key, dsm_read *read) {

@@ -77,6 +77,27 @@ static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const d
   return dsm_new_object_make(call, &record->key, &largest, &object);
 }
 
+/* What a slot has of a long record: its keys without their values, if they fit. */
+static void outline(const dsm_op *record, dsm_op *out) {
+  uint64_t length = 0, at = 0;
+  dsm_op write;
+  *out = *record;
+  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write)) {
+    dsm_write_shm head = {write.key.length, write.key.kind, DSM_CODEC_LOST, write.operation, 0, 0};
+    uint8_t *to = out->copy.bytes + length;
+    length += sizeof head + head.key_bytes;
+    if (length > DSM_OP_BYTES) break;
+    memcpy(to, &head, sizeof head);
+    memcpy(to + sizeof head, write.key.bytes, head.key_bytes);
+  }
+  out->own_parts[0] = (dsm_part){out->copy.bytes, length};
+  out->value = (dsm_value){out->own_parts, 1, record->value.codec, length};
+  if (dsm_op_fits(out))
+    out->flags |= DSM_OP_OUTLINED;
+  else
+    out->value.length = out->value.part_count = out->key.length = 0;
+}
+
 dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                             dsm_op *record) {
   DSM_TRY(dsm_slot_vacate(call, group, log, tail));
@@ -87,7 +108,13 @@ dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log
   dsm_oplog_announce(group, log, tail, record->payload);
   DSM_CRASH_POINT("submit.announced");
   DSM_TRY(dsm_payload_put(call, group, record));
-  return dsm_prepared_overwrite(call, group, log, tail, record);
+  dsm_op brief;
+  outline(record, &brief);
+  DSM_TRY(dsm_prepared_overwrite(call, group, log, tail, &brief));
+  record->stamp = brief.stamp;
+  record->position = brief.position;
+  record->log = brief.log;
+  return DSM_OK;
 }
 
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,

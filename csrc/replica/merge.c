@@ -55,7 +55,7 @@ static bool add_in_order(const dsm_op *record, const dsm_present *old, dsm_merge
   int64_t before = 0;
   if (is_there(old)) {
     if (old->codec != DSM_CODEC_INT64 || old->length != sizeof before + TRAILER)
-      return say(out, DSM_WRONG_TYPE, old->codec);
+      return say(out, dsm_no_counter(old->codec), old->codec);
     memcpy(&before, old->bytes, sizeof before);
   }
   if (__builtin_add_overflow(before, (int64_t)record->argument, &out->total))

@@ -3,7 +3,8 @@
  * The value of an object in a copy ends with the stamp of the latest record that changed it. Before
  * that come, if the key was ever added to, its sums (dsm_sums_shm): the codec is then COUNTED, and
  * the value's own codec is among them. A key that was deleted is an object with the codec ABSENT,
- * which reads as absent; so an older record that comes late does not bring it back.
+ * which reads as absent; so an older record that comes late does not bring it back. Likewise a
+ * value that was lost with its payload is one with the codec LOST, and the stamp of its record.
  *
  *   sequential         a record is judged as it is applied, in one order, the same at every copy
  *   last write wins    the greatest stamp; an addition counts for its seat, and a put or delete
@@ -65,6 +66,11 @@ static inline uint64_t dsm_present_stamp(const dsm_present *object) {
   if (object && object->length >= sizeof stamp)
     memcpy(&stamp, object->bytes + object->length - sizeof stamp, sizeof stamp);
   return stamp;
+}
+
+/* Why nothing can be added to a value. */
+static inline dsm_status dsm_no_counter(uint8_t codec) {
+  return codec == DSM_CODEC_LOST ? DSM_NO_REPLICAS : DSM_WRONG_TYPE;
 }
 
 /* The sums of an object, if it has any. */

@@ -21,14 +21,12 @@ dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail) 
   return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &log->sync, "tail of a log");
 }
 
-/* Sums, key and value lie end to end; `key_bytes` counts the sums in. */
+/* Payload's number, sums, key and value lie end to end; `key_bytes` counts the first three. */
 static void fill(dsm_op_shm *slot, const dsm_op *record) {
   uint8_t *to = slot->bytes;
   if (record->flags & DSM_OP_ELSEWHERE) {
     memcpy(to, &record->payload, sizeof record->payload);
-    slot->key_bytes = sizeof record->payload;
-    slot->value_bytes = 0;
-    return;
+    to += sizeof record->payload;
   }
   if (record->flags & DSM_OP_COUNTED) {
     memcpy(to, record->sums, sizeof record->sums);
@@ -88,25 +86,18 @@ dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t positio
   out->flags = copy->home_flags & 15;
   out->log = (uint8_t)log;
   const uint8_t *from = copy->bytes;
-  bool has_sums = out->flags & DSM_OP_COUNTED && !(out->flags & DSM_OP_ELSEWHERE);
-  uint32_t before_key = has_sums ? sizeof out->sums : 0;
-  out->value = (dsm_value){.codec = copy->codec};
-  out->parts = NULL;
+  uint32_t before_sums = out->flags & DSM_OP_ELSEWHERE ? sizeof out->payload : 0;
+  uint32_t before_key =
+      before_sums + (out->flags & DSM_OP_COUNTED ? (uint32_t)sizeof out->sums : 0);
   if (out->home >= DSM_SEATS_MAX || copy->key_bytes + copy->value_bytes > DSM_OP_BYTES ||
       copy->key_bytes < before_key)
     return DSM_RETRY;
-  if (out->flags & DSM_OP_ELSEWHERE) {
-    out->key = (dsm_key){.kind = copy->key_kind};
-    memcpy(&out->payload, from, sizeof out->payload);
-    return DSM_OK;
-  }
-  if (before_key) memcpy(out->sums, from, before_key);
+  if (before_sums) memcpy(&out->payload, from, sizeof out->payload);
+  if (out->flags & DSM_OP_COUNTED) memcpy(out->sums, from + before_sums, sizeof out->sums);
   out->key = (dsm_key){
       .bytes = from + before_key, .length = copy->key_bytes - before_key, .kind = copy->key_kind};
   out->parts = out->own_parts;
   out->parts[0] = (dsm_part){from + copy->key_bytes, copy->value_bytes};
-  out->value.parts = out->parts;
-  out->value.part_count = 1;
-  out->value.length = copy->value_bytes;
+  out->value = (dsm_value){out->parts, 1, copy->codec, copy->value_bytes};
   return DSM_OK;
 }

@@ -27,9 +27,10 @@ typedef enum dsm_op_kind {
   DSM_OP_TRANSACTION = 5, /* several writes, if they are decided (prepared.h) */
 } dsm_op_kind;
 
-#define DSM_OP_ELSEWHERE 1u /* the bytes are the number of the payload (payload.h) */
+#define DSM_OP_ELSEWHERE 1u /* the bytes begin with the number of the payload (payload.h) */
 #define DSM_OP_COUNTED 2u   /* the sums that it has seen come before the key */
 #define DSM_OP_CONDITION 4u /* only if the key has the version `argument`; 0: if it is absent */
+#define DSM_OP_OUTLINED 8u  /* behind that number is what the record does if its payload is lost */
 
 typedef struct dsm_op_shm {
   uint64_t check; /* over `stamp` and all that follows */
@@ -77,13 +78,13 @@ dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail);
 
 /* Has the next slot name a payload before it is put. The log's lock is held, here and below. */
 void dsm_oplog_announce(const dsm_group *group, unsigned log, uint64_t tail, uint64_t payload);
-/* Draws the record's stamp and appends it, where there is room. Key and value are copied unless
- * they are in a payload. */
+/* Draws the record's stamp and appends it, where there is room. It must fit. */
 dsm_status dsm_oplog_write(dsm_call *call, const dsm_group *group, unsigned log, dsm_op *record);
 
-/* Whether key, sums and value fit a slot. */
+/* Whether the number of its payload, sums, key and value fit a slot. */
 static inline bool dsm_op_fits(const dsm_op *record) {
-  return (record->flags & DSM_OP_COUNTED ? sizeof record->sums : 0) + record->key.length +
+  return (record->flags & DSM_OP_ELSEWHERE ? sizeof record->payload : 0) +
+             (record->flags & DSM_OP_COUNTED ? sizeof record->sums : 0) + record->key.length +
              record->value.length <=
          DSM_OP_BYTES;
 }

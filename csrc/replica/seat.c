@@ -19,6 +19,16 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
   return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &self->sync, "position in a log");
 }
 
+bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position) {
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t at;
+    if (dsm_seat_position(call, group, seat, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
+        at > position)
+      return false;
+  }
+  return true;
+}
+
 void dsm_seat_begin(const dsm_seat *seat, unsigned log, uint64_t stamp) {
   dsm_atomic_u64 *begun = &seat->state->applied[log].begun;
   if (dsm_load_relaxed_u64(begun) < stamp) dsm_store_release_u64(begun, stamp);
@@ -102,7 +112,7 @@ static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned s
                               uint64_t *result) {
   dsm_payload held;
   bool none = record->operation == DSM_OP_NONE;
-  bool elsewhere = record->flags & DSM_OP_ELSEWHERE && !record->parts && !none;
+  bool elsewhere = record->flags & DSM_OP_ELSEWHERE && record->parts == record->own_parts && !none;
   if (elsewhere) DSM_TRY(dsm_payload_get(call, group, record, &held));
   dsm_seat_begin(&group->seats[seat], record->log, record->stamp);
   dsm_status status = none ? DSM_OK
@@ -185,10 +195,23 @@ dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat
   return DSM_OK;
 }
 
+/* If its payload is lost and no copy has applied it, then its keys are lost. */
+static dsm_status apply_what_is_left(dsm_call *call, const dsm_group *group, unsigned seat,
+                                     dsm_op *record) {
+  uint64_t result;
+  dsm_status status = dsm_seat_apply(call, group, seat, record, &result);
+  if (DSM_LIKELY(status != DSM_NOT_FOUND) || !(record->flags & DSM_OP_OUTLINED) ||
+      !dsm_seat_is_furthest(call, group, record->log, record->position))
+    return status;
+  record->flags &= (uint8_t)~DSM_OP_ELSEWHERE;
+  record->value.codec = DSM_CODEC_LOST;
+  return dsm_seat_apply(call, group, seat, record, &result);
+}
+
 /* One log, as far as it goes. */
 static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
                              dsm_follow *self) {
-  uint64_t position, tail, result;
+  uint64_t position, tail;
   DSM_TRY(end_of(call, group, seat, log, self, &tail));
   DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
   for (; position < tail || position == DSM_PLACE_LOST; position++) {
@@ -205,7 +228,7 @@ static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned se
     bool decided;
     dsm_status status = is_decided(call, group, &record, self, &decided);
     if (!decided) return DSM_OK;
-    if (status == DSM_OK) status = dsm_seat_apply(call, group, seat, &record, &result);
+    if (status == DSM_OK) status = apply_what_is_left(call, group, seat, &record);
     if (status == DSM_NOT_FOUND || status == DSM_NO_REPLICAS) {
       /* The payload is gone: whoever has applied the record makes this copy up. */
       dsm_seat_lose(call->space, group, seat, log);

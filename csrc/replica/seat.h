@@ -49,6 +49,9 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
 void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
                    uint64_t stamp, uint64_t position);
 
+/* Whether nobody who still follows the log is beyond that position. For anybody. */
+bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position);
+
 /* The log goes on without this seat. By anybody: if the seat applies a record at that very moment
  * it keeps its place, and finds out by itself when its next record is gone. */
 void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log);

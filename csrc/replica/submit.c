@@ -40,7 +40,8 @@ static const dsm_value *see(void *context, const dsm_present *object) {
 static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen, uint64_t *result) {
   int64_t difference = (int64_t)record->argument, total, sum;
   if (seen->there && seen->codec != DSM_CODEC_INT64)
-    return dsm_fail(call, DSM_WRONG_TYPE, "counter", -1, -1, seen->codec, DSM_CODEC_INT64);
+    return dsm_fail(call, dsm_no_counter(seen->codec), "counter", -1, -1, seen->codec,
+                    DSM_CODEC_INT64);
   if (__builtin_add_overflow(seen->there ? seen->total : 0, difference, &total) ||
       __builtin_add_overflow(seen->sums.sums[record->home], difference, &sum))
     return dsm_fail(call, DSM_OVERFLOW, "counter", -1, -1, (uint64_t)seen->total,
@@ -76,17 +77,6 @@ static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, ui
          dsm_os_monotonic_ns() > oldest.written_ns + patience;
 }
 
-/* Whether nobody who still follows the log is beyond that position. */
-static bool is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position) {
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t at;
-    if (dsm_seat_position(call, group, seat, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
-        at > position)
-      return false;
-  }
-  return true;
-}
-
 dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
   uint64_t tail, position, until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   unsigned who = 0;
@@ -106,7 +96,7 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
     }
     if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
     if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
-    if (is_furthest(call, group, log, position))
+    if (dsm_seat_is_furthest(call, group, log, position))
       dsm_os_pause(BUSY_US); /* from whom would it be made up? */
     else
       dsm_seat_lose(call->space, group, who, log);

@@ -13,7 +13,7 @@ from dsm_native._native.core cimport (
     DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
     dsm_key, dsm_key_hash, dsm_space, int64_t, uint16_t, uint32_t, uint64_t, uint8_t,
 )
-from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_SEATS_MAX, dsm_sums_shm
+from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_SEATS_MAX, dsm_sums_shm
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
 from libc.string cimport memcpy
 
@@ -23,7 +23,9 @@ from operator import itemgetter
 
 from dsm_native._native.dtypes import dtype_of, key_of, text_of
 from dsm_native._native.keys import SHOWN_AS_BOOL, decoded, encoded
-from dsm_native.exceptions import CorruptError, KeyTypeError, ValueTypeError
+from dsm_native.exceptions import (
+    CorruptError, KeyTypeError, NoReplicasAvailableError, ValueTypeError,
+)
 
 cdef object numpy = None  # imported when the first array is met: it costs a tenth of a second
 cdef dict dtypes = {}     # text -> dtype
@@ -376,6 +378,8 @@ cdef object decode_object(uint8_t codec, object buffer):
         return unpickled(buffer, ())
     if codec == CODEC_SIBLINGS:
         return decode_siblings(buffer)
+    if codec == DSM_CODEC_LOST:  # among siblings, or before sums
+        raise NoReplicasAvailableError("the value was lost with its last replica")
     if codec != CODEC_PICKLE_BUFFERS:
         raise CorruptError(f"value of unknown codec {codec}")
     return unpickled_in_place(buffer)

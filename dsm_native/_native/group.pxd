@@ -20,6 +20,7 @@ cdef extern from "base/status.h" nogil:
 cdef extern from "stripe/object.h" nogil:
     enum:
         DSM_CODEC_ABSENT
+        DSM_CODEC_LOST
 
 cdef extern from "replica/group.h" nogil:
     enum:

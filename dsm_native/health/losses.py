@@ -62,12 +62,12 @@ def accept_lost(handle: Handle, regions: Iterable[Region]) -> LossReport:
 
 
 def _forget(region: Region, key: Any) -> None:
-    if isinstance(region, ReplicatedRegion):  # no copy has it: each is a region of its own
-        for copy in region.copies():
+    try:
+        region.delete(key)
+    except KeyNotFoundError:  # lost by the copies, not the log: each is a region of its own
+        for copy in region.copies() if isinstance(region, ReplicatedRegion) else ():
             with contextlib.suppress(KeyNotFoundError):
                 copy.delete(key)
-    else:
-        region.delete(key)
 
 
 def _is_lost(region: Region, key: Any) -> bool:

@@ -1,8 +1,11 @@
 /* Replicated regions in the simulated system: levels, links, sums, deletions, making up. */
 #include "os_sim.h"
+#include "../../csrc/replica/append.h"
 #include "../../csrc/replica/clock.h"
+#include "../../csrc/replica/follow.h"
 #include "../../csrc/replica/graves.h"
 #include "../../csrc/replica/link.h"
+#include "../../csrc/replica/payload.h"
 #include "../../csrc/replica/request.h"
 #include "../../csrc/replica/seat.h"
 #include "check_main.h"
@@ -253,26 +256,60 @@ static void a_source_has_lost_a_log_too(void) {
   end(&owner);
 }
 
-/* The log does not go round over what a waiting writer is yet to be told. */
-static void outcomes_wait_for_their_writers(void) {
+/* The logs go round at once, whether a writer is slow or dead; if he comes back he is told. */
+static void outcomes_wait_for_their_writers(bool agreed) {
   dsm_sim_start(1);
   fixture owner = world();
-  replica_fixture feed = replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
+  replica_fixture feed =
+      agreed ? replica_open_agreed(&owner) : replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
   dsm_op late = {.operation = DSM_OP_ADD, .argument = 5, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
-  uint64_t result;
+  uint64_t result, added = 0;
   CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);
   CHECK_EQUAL(dsm_submit(&owner.call, &feed.group, 2, &late, &result), DSM_RETRY);
+  uint64_t first = late.stamp;
   dsm_link_heal(owner.call.space);
-  for (unsigned i = 1; i <= DSM_OPLOG_SLOTS; i++)
-    CHECK_EQUAL(replica_add(&feed, 0, 1, 1, &result), i < DSM_OPLOG_SLOTS ? DSM_OK : DSM_BEHIND);
+  for (unsigned i = 0; i < 3 * DSM_OPLOG_SLOTS; i++) {
+    added += replica_add(&feed, 2, 1, 1, &result) == DSM_OK;
+    replica_follow(&feed);
+  }
+  CHECK_EQUAL(added, 3 * DSM_OPLOG_SLOTS);
+  dsm_sim_clock_advance(UINT64_C(3600000000000));
   CHECK_EQUAL(dsm_submit_done(&owner.call, &feed.group, 2, &late, &result), DSM_OK);
   CHECK_EQUAL(result, 5);
-  CHECK_EQUAL(replica_add(&feed, 0, 1, 1, &result), DSM_OK);
+  CHECK_EQUAL(dsm_payload_bytes(&owner.call, &feed.group, first), 0);
+  CHECK_EQUAL(dsm_payload_bytes(&owner.call, &feed.group, late.stamp), 0);
+  end(&owner);
+}
+
+/* Its writer was killed before he applied it. If a copy has the value, nothing is lost. */
+static void a_payload_is_lost(dsm_level level, bool applied) {
+  dsm_sim_start(1);
+  fixture owner = world();
+  replica_fixture feed = replica_open(&owner, level, 0);
+  uint64_t result, value[100];
+  fixture_key key;
+  fixture_key_make(&owner, &key, 0);
+  pattern_fill(value, sizeof value, 7);
+  dsm_part part = {value, sizeof value};
+  dsm_op put = {
+      .operation = DSM_OP_PUT, .key = key.key, .parts = &part, .value = {&part, 1, 7, part.length}};
+  CHECK_EQUAL(dsm_oplog_append(&owner.call, &feed.group, 0, 0, &put), DSM_OK);
+  if (applied) CHECK_EQUAL(dsm_seat_follow(&owner.call, &feed.group, 1, &DSM_FOLLOW_ALL), DSM_OK);
+  CHECK_EQUAL(dsm_payload_drop(&owner.call, &feed.group, put.payload), DSM_OK);
+  fixture_require(!replica_follow(&feed), "copies go on without the payload");
+  for (unsigned seat = 0; seat < 3; seat++)
+    if (applied)
+      CHECK_EQUAL(replica_get(&feed, seat, 0).seed, 7);
+    else
+      CHECK_EQUAL(replica_add(&feed, seat, 0, 1, &result), DSM_NO_REPLICAS);
+  CHECK_EQUAL(replica_put(&feed, 2, 0, 8, 64, &result), DSM_OK);
+  replica_require_equal(&feed, 1);
   end(&owner);
 }
 
 int main(void) {
-  outcomes_wait_for_their_writers();
+  outcomes_wait_for_their_writers(false);
+  outcomes_wait_for_their_writers(true);
   a_source_is_being_made_up();
   a_source_has_lost_a_log_too();
   stamps_only_rise();
@@ -281,6 +318,8 @@ int main(void) {
   for (dsm_level level = DSM_LEVEL_SEQUENTIAL; level <= DSM_LEVEL_EVENTUAL; level++) {
     changes_arrive(level);
     partitions_heal(level, 0);
+    a_payload_is_lost(level, true);
+    a_payload_is_lost(level, false);
   }
   partitions_heal(DSM_LEVEL_EVENTUAL, 1);
   conditions_are_judged_in_order();
