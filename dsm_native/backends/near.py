@@ -34,7 +34,12 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
         return "on this host"
 
     def wait(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Until the host's copy has a version above `newer_than`; as in a region of this host."""
         if timeout is not None:
@@ -44,4 +49,6 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
             except ReplicaBehindError as error:
                 raise WaitTimeoutError(str(error)) from error
             timeout = left(end)
-        return StampedWait.wait(self, key, newer_than=newer_than, timeout=timeout)
+        return StampedWait.wait(
+            self, key, newer_than=newer_than, timeout=timeout, consistency=consistency
+        )

@@ -282,16 +282,28 @@ class EtcdRegion(EtcdReader):
         return transact(self, function, retries, timeout, begin)
 
     def wait(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """As in a region of this host. Woken by the host's copy, some ms after the put returned."""
         end = None if timeout is None else self._application.gateway.end_of(timeout)
         newer_than = self._present(key, newer_than, timeout)
         near = self._application.near(self._label, allow_pickle=self._pickles)
-        return near.wait(key, newer_than=newer_than, timeout=end and left(end))
+        return near.wait(
+            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        )
 
     async def wait_async(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """wait() for asyncio."""
         import asyncio  # here, so that whoever never awaits does not pay for it
@@ -301,7 +313,9 @@ class EtcdRegion(EtcdReader):
         near = await asyncio.to_thread(
             self._application.near, self._label, allow_pickle=self._pickles
         )
-        return await near.wait_async(key, newer_than=newer_than, timeout=end and left(end))
+        return await near.wait_async(
+            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        )
 
     def _present(self, key: Any, newer_than: int | None, timeout: float | None) -> int:
         if newer_than is not None:

@@ -26,6 +26,7 @@ from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.objects.key_lock import KeyLock
 from dsm_native.objects.key_wait import wait_for, wait_for_async
 from dsm_native.objects.transaction import RETRIES, Result, Transaction, pause, transact
+from dsm_native.settings import check_level
 
 if TYPE_CHECKING:
     from dsm_native._native.handle import Handle
@@ -244,7 +245,12 @@ class Region(MutableMapping[Any, Any]):
         raise AssertionError("unreachable")
 
     def wait(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Blocks until the key has a version above `newer_than`; returns (value, version).
 
@@ -252,14 +258,22 @@ class Region(MutableMapping[Any, Any]):
         A deletion counts as a change: (None, 0) is returned at once for an absent key, unless
         newer_than is 0. Changes in between may be missed, the latest never. Woken by the writer, of
         whatever process, or by who repairs its change; nothing is polled. WaitTimeoutError after
-        `timeout` seconds, ClosedError when the cluster stops; Ctrl-C works.
+        `timeout` seconds, ClosedError when the cluster stops; Ctrl-C works. With `consistency` it
+        looks at the key as such a `get` does, and may block and fail as that.
         """
+        check_level(consistency)
         return wait_for(self, key, newer_than, timeout)
 
     async def wait_async(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """wait() for asyncio: other tasks go on; a cancelled wait leaves nothing behind."""
+        check_level(consistency)
         return await wait_for_async(self, key, newer_than, timeout)
 
     def lock(self, key: Any) -> KeyLock:

@@ -214,8 +214,8 @@ class ResolvingRegion(ReplicatedRegion):
         note_shown(self, key, version, parts)
         return value, version
 
-    def _merged(self, key: Any, consistency: str | None = None) -> tuple[Any, int, Any]:
-        siblings = super().get_versioned(key, consistency=consistency)[0]
+    def _merged(self, key: Any, level: str | None) -> tuple[Any, int, Any]:
+        siblings = super().get_versioned(key, consistency=level)[0]
         return *self._chosen(key, siblings), [stamp for stamp, _ in siblings]
 
     def __getitem__(self, key: Any) -> Any:

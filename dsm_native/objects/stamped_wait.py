@@ -34,17 +34,18 @@ class StampedWait(Region):
         @property
         def _place(self) -> str: ...
 
-    def _merged(self, key: Any) -> Found:
+    def _merged(self, key: Any, level: str | None) -> Found:
         """Value, version, and what tells the value from others of that version."""
-        value, version = copy_context().run(self.get_versioned, key)  # not shown yet
+        unshown = copy_context()
+        value, version = unshown.run(self.get_versioned, key, consistency=level)
         return value, version, value if type(value) is int else None
 
-    def _look(self, key: Any, base: int) -> tuple[int, Found | None]:
+    def _look(self, key: Any, base: int, level: str | None) -> tuple[int, Found | None]:
         """The copy's own version of the object, then what there is; None if it has not come yet."""
         local = version_of(self, key)
         applied = base > 0 and self.has_applied(base)  # first: it may come after the read
         try:
-            return local, self._merged(key)
+            return local, self._merged(key, level)
         except KeyNotFoundError:
             return local, (None, 0, None) if applied else None
 
@@ -54,9 +55,9 @@ class StampedWait(Region):
         note_shown(self, key, version, parts)
         return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 
-    def _base(self, key: Any, newer_than: int | None) -> int:
+    def _base(self, key: Any, newer_than: int | None, level: str | None) -> int:
         if newer_than is None:
-            _, version, parts = self._look(key, 0)[1] or (None, 0, None)
+            _, version, parts = self._look(key, 0, level)[1] or (None, 0, None)
             note_shown(self, key, version, parts)
             return version
         if type(newer_than) is not int or not 0 <= newer_than < 1 << 64:
@@ -70,15 +71,20 @@ class StampedWait(Region):
         )
 
     def wait(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """As in a strong region: until the home's copy has a version above `newer_than`."""
         if timeout is not None:
             check_lock_timeout(timeout, "timeout")
-        base = self._base(key, newer_than)
+        base = self._base(key, newer_than, consistency)
         end = math.inf if timeout is None else time.monotonic() + timeout
         while True:
-            local, found = self._look(key, base)
+            local, found = self._look(key, base, consistency)
             if found is not None and self._is_news(key, base, found):
                 return found[:2]
             left = end - time.monotonic()
@@ -87,15 +93,20 @@ class StampedWait(Region):
             wait_version(self, key, local, min(SLICE_S, left), True)
 
     async def wait_async(
-        self, key: Any, *, newer_than: int | None = None, timeout: float | None = None
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """wait() for asyncio. A thread of the loop's executor looks, and none sleeps there."""
         import asyncio  # here, so that whoever never awaits does not pay for it
 
-        base = self._base(key, newer_than)
+        base = self._base(key, newer_than, consistency)
         end = math.inf if timeout is None else time.monotonic() + timeout
         while True:
-            local, found = await asyncio.to_thread(self._look, key, base)
+            local, found = await asyncio.to_thread(self._look, key, base, consistency)
             if found is not None and self._is_news(key, base, found):
                 return found[:2]
             left = end - time.monotonic()

@@ -46,6 +46,7 @@ def test_pickles_are_allowed_at_all_levels_or_at_none(application):
     region = application.region("pickles", allow_pickle=True)
     version = region.put("a", {1})
     assert region.wait("a", newer_than=0, timeout=20) == ({1}, version)
+    assert region.wait("a", newer_than=0, timeout=20, consistency="strong") == ({1}, version)
     near = application.region("pickles", allow_pickle=True, consistency="causal")
     for level in ("strong", "sequential", "causal", "eventual"):
         assert region.get("a", consistency=level) == near.get("a", consistency=level) == {1}

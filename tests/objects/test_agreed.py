@@ -152,6 +152,7 @@ def test_a_side_without_majority_refuses_and_changes_nothing(cluster, region):
     assert others.put("x", "majority", timeout=10)
     assert others["x"] == "majority"
     assert alone.get("x", consistency="sequential") == "before"
+    assert alone.wait("x", newer_than=0, consistency="sequential")[0] == "before"
     brief = dsm.attach(cluster.name, lock_timeout=SHORT_S)
     with pytest.raises(dsm.UnreachableError, match="no majority"):
         brief.region("config").at(0).get("x")

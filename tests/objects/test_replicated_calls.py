@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 
 import pytest
 
@@ -218,6 +219,7 @@ def test_calls_take_a_level(region):
         (region.get, "n"),
         (region.get_versioned, "n"),
         (region.get_many, ["n"]),
+        (partial(region.wait, newer_than=0), "n"),
         (region.keys,),
         (region.values,),
         (region.items,),
@@ -252,6 +254,10 @@ def test_strong_calls_come_after_all_earlier_ones(cluster, region):
     assert there.view("c", consistency="strong") == b"new"
     here["d"] = 1
     assert "d" in there.keys(consistency="strong")
+    here["d"] = 2
+    assert there.wait("d", newer_than=0, consistency="strong")[0] == 2
+    here["d"] = 3
+    assert asyncio.run(there.wait_async("d", newer_than=0, consistency="strong"))[0] == 3
 
 
 # ---- waiting ----
