@@ -210,6 +210,7 @@ static void raft_close(dsm_member *member) {
 }
 
 static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
+  uint64_t seats = (1ull << member->group.seat_count) - 1, voters = seats >> member->group.learners;
   dsm_raft_config config = {.seed = dsm_os_random_u64(),
                             .election_timeout_us = ELECTION_US,
                             .heartbeat_us = HEARTBEAT_US,
@@ -224,7 +225,8 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
                             .node = (uint8_t)member->seat,
                             .pre_vote = true,
                             .check_quorum = true,
-                            .voters = (1ull << member->group.seat_count) - 1};
+                            .voters = voters,
+                            .learners = seats & ~voters};
   raft_state *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
   member->state = self;

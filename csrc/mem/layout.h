@@ -157,7 +157,8 @@ typedef struct dsm_region_shm {
   uint8_t level, seat_count, conflict, chooser_bytes;
   uint8_t seat_nodes[DSM_SEATS_MAX];
   uint8_t protocol; /* dsm_protocol_id (replica/group.h): how the seats agree on the order */
-  uint8_t reserved_bytes[2];
+  uint8_t learners; /* so many of the seats, the last ones, have no vote */
+  uint8_t reserved_byte;
   char chooser[DSM_CHOOSER_BYTES]; /* module:name: what chooses among siblings; the protocol */
   uint8_t reserved[32];
 } dsm_region_shm;

@@ -52,6 +52,7 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
                              .seat_count = settings->seat_count,
                              .conflict = settings->conflict,
                              .protocol = settings->protocol,
+                             .learners = settings->learners,
                              .chooser_bytes = settings->chooser_bytes};
   memcpy(record->name, name, name_bytes);
   memcpy(record->seat_nodes, settings->seat_nodes, sizeof record->seat_nodes);
@@ -101,6 +102,7 @@ static dsm_status open_locked(dsm_call *call, const char *name, uint32_t name_by
                                   .seat_count = record->seat_count,
                                   .conflict = record->conflict,
                                   .protocol = record->protocol,
+                                  .learners = record->learners,
                                   .chooser_bytes = record->chooser_bytes};
   memcpy(actual->seat_nodes, record->seat_nodes, sizeof actual->seat_nodes);
   memcpy(actual->chooser, record->chooser, sizeof actual->chooser);

@@ -29,6 +29,10 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
 }
 
 void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
+  if (!(raft->config.voters & dsm__raft_bit(raft->config.node))) { /* a learner waits on */
+    dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
+    return;
+  }
   if (pre_vote) {
     /* Neither term nor vote change: it only asks whether an election could be won. */
     dsm__raft_reset_role(raft, raft->term);

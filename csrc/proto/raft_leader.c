@@ -6,7 +6,7 @@
 #include "raft_state.h"
 
 static uint64_t peers(const dsm_raft *raft) {
-  return raft->config.voters & ~dsm__raft_bit(raft->config.node);
+  return (raft->config.voters | raft->config.learners) & ~dsm__raft_bit(raft->config.node);
 }
 
 /* Whether an entry of this term is committed: only then does a leader know all that is (8). */
@@ -190,7 +190,7 @@ void dsm__raft_leader_step(dsm_raft *raft, const dsm_raft_message *m) {
     dsm__raft_read_request(raft, m->source, m->context);
     return;
   }
-  if (!(raft->config.voters & dsm__raft_bit(m->source))) return;
+  if (!((raft->config.voters | raft->config.learners) & dsm__raft_bit(m->source))) return;
   raft->progress[m->source].recently_active = true;
   if (m->kind == DSM_RAFT_APPEND_REPLY && m->reject)
     take_refusal(raft, m);
@@ -241,7 +241,8 @@ dsm_status dsm_raft_propose(dsm_raft *raft, dsm_raft_entry *entries, uint32_t co
 dsm_status dsm_raft_transfer(dsm_raft *raft, uint8_t target, uint64_t now) {
   dsm__raft_input_begin(raft, now);
   if (raft->role != DSM_RAFT_LEADER) return DSM_RETRY;
-  if (target >= DSM_RAFT_NODES_MAX || !(peers(raft) & dsm__raft_bit(target))) return DSM_USAGE;
+  if (target >= DSM_RAFT_NODES_MAX || !(peers(raft) & raft->config.voters & dsm__raft_bit(target)))
+    return DSM_USAGE;
   raft->transfer_target = target;
   raft->transfer_until = raft->now + raft->config.election_timeout_us;
   if (raft->progress[target].match == raft->log.last)

@@ -52,7 +52,7 @@ static bool usable(const dsm_raft_config *c) {
   if (c->read_capacity == 0 || c->node >= DSM_RAFT_NODES_MAX) return false;
   if (c->election_timeout_us == 0 || c->heartbeat_us == 0) return false;
   if (c->heartbeat_us >= c->election_timeout_us) return false;
-  return (c->voters & dsm__raft_bit(c->node)) != 0;
+  return c->voters && ((c->voters | c->learners) & dsm__raft_bit(c->node)) != 0;
 }
 
 dsm_status dsm_raft_init(void *memory, size_t bytes, const dsm_raft_config *config,

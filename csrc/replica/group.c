@@ -30,6 +30,7 @@ dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
                      .seat_count = record->seat_count,
                      .conflict = record->conflict,
                      .protocol = record->protocol,
+                     .learners = record->learners,
                      .replicas = record->replicas};
   bool ordered = dsm_group_ordered(out), agreed = dsm_group_agreed(out);
   uint64_t records = ordered && !agreed ? 0 : DSM_OPLOG_SLOTS;

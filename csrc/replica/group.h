@@ -52,7 +52,7 @@ typedef struct dsm_oplog {
 
 typedef struct dsm_group {
   uint16_t region, payloads; /* itself, which holds locks of keys, and where long records are */
-  uint8_t level, seat_count, log_count, conflict, protocol;
+  uint8_t level, seat_count, log_count, conflict, protocol, learners;
   uint8_t nodes[DSM_SEATS_MAX]; /* at which the seats were put */
   uint32_t replicas;            /* physical copies of each seat's copy */
   dsm_seat seats[DSM_SEATS_MAX];

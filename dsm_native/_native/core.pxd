@@ -294,6 +294,7 @@ cdef extern from "node/registry.h" nogil:
         uint8_t chooser_bytes
         uint8_t seat_nodes[5]
         uint8_t protocol
+        uint8_t learners
         char chooser[128]
         uint32_t first
     dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes,

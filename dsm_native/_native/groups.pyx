@@ -25,9 +25,9 @@ cdef extern from *:
 
 
 def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, int level, nodes,
-               int conflict, str chooser, int protocol=0):
+               int conflict, str chooser, int protocol=0, uint8_t learners=0):
     """Opens or makes a region, with a copy at each of these nodes if it is replicated: (index,
-    replicas, allow_pickle, level, copies, conflict, chooser, protocol), as it is."""
+    replicas, allow_pickle, level, copies, learners, chooser, protocol), as it is."""
     handle_ready(handle)
     cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
     cdef dsm_region_settings settings, actual
@@ -46,6 +46,7 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
     settings.level = <uint8_t>level
     settings.conflict = <uint8_t>conflict
     settings.protocol = <uint8_t>protocol
+    settings.learners = learners
     settings.seat_count = <uint8_t>len(nodes)
     for i, node in enumerate(nodes):
         settings.seat_nodes[i] = <uint8_t>node
@@ -56,7 +57,7 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
     if status != DSM_OK:
         raise fault_error(status, &call.fault, name, handle.lock_timeout)
     return (region, actual.replicas, bool(actual.allow_pickle), actual.level, actual.seat_count,
-            actual.conflict, actual.chooser[:actual.chooser_bytes].decode(), actual.protocol)
+            actual.learners, actual.chooser[:actual.chooser_bytes].decode(), actual.protocol)
 
 
 def remake_copies(Handle handle, uint32_t region, uint64_t clock):

@@ -92,6 +92,7 @@ class Application:
         allow_pickle: bool | None = None,
         conflict: Any = None,
         protocol: str | None = None,
+        learners: int | None = None,
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> EtcdRegion:

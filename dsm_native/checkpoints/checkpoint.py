@@ -66,13 +66,13 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
     for the first copy of a replicated region."""
     table = []
     for name in handle.region_names():
-        _, replicas, pickles, level, copies, _, choice, protocol = open_group(
+        _, replicas, pickles, level, copies, learners, choice, protocol = open_group(
             handle, name, 1, True, 0, (), 0, ""
         )
         entry = {"name": name, "replicas": replicas, "allow_pickle": bool(pickles)}
         if level:  # the clock is read after the snapshot: no saved stamp is later
             entry |= {"level": level, "copies": copies, "conflict": choice}
-            entry["protocol"] = protocol
+            entry |= {"protocol": protocol, "learners": learners}
             entry["clock"] = clock_now(handle)
         table.append(entry)
     return table

@@ -54,6 +54,7 @@ class Data:
         allow_pickle: bool | None = None,
         conflict: str | Callable[..., Any] | None = None,
         protocol: str | None = None,
+        learners: int | None = None,
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> Region:
@@ -67,13 +68,14 @@ class Data:
         (default True). conflict: what becomes of concurrent writes in an eventual region:
         "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
         that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft",
-        "paxos", "two_phase_commit" or "module:Class" (see `AgreedRegion`). ttl, max_bytes:
+        "paxos", "two_phase_commit" or "module:Class" (see `AgreedRegion`). learners: with "raft",
+        so many of the copies follow the log and have no vote. ttl, max_bytes:
         objects expire after so many seconds, or make room for others; the region is then the
         `cache` of its name, and takes none of the other settings.
         Settings that differ from those of the existing region raise UsageError; left out, they are
         taken from it.
         """
-        settings = (consistency, replication_factor, allow_pickle, conflict, protocol)
+        settings = (consistency, replication_factor, allow_pickle, conflict, protocol, learners)
         handle = self._handle  # which joins the next cluster of the name, when one has ended
         region = self._regions.get(name) if type(name) is str else None
         if region is None:  # the package's own are opened by other ways, and known then

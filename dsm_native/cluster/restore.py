@@ -164,9 +164,19 @@ class Loader:
         choice = reader.field(entry, "conflict", str)
         protocol = reader.field(entry, "protocol", int, 0, 255) if "protocol" in entry else 0
         copies = seats_for(self._handle, reader.field(entry, "copies", int, 1, SEATS_MAX))
+        learners = reader.field({"learners": 0} | entry, "learners", int, 0, len(copies) - 1)
         resolves = int(bool(choice) and not protocol)
         made = open_group(
-            self._handle, name, replicas, pickles, level, copies, resolves, choice, protocol
+            self._handle,
+            name,
+            replicas,
+            pickles,
+            level,
+            copies,
+            resolves,
+            choice,
+            protocol,
+            learners,
         )
         remake_copies(self._handle, made[0], reader.field(entry, "clock", int, 0, 1 << 63))
         return made[0]

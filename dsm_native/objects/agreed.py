@@ -72,6 +72,12 @@ class AgreedRegion(ReplicatedRegion):
         *_, choice, number = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
         return protocol_name(number, choice)
 
+    @property
+    def voters(self) -> tuple[int, ...]:
+        """The `members` of which a majority decides; the others are learners."""
+        *_, seats, learners, _, _ = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
+        return self.members[: seats - learners]
+
     def put_many(
         self,
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
@@ -152,14 +158,14 @@ class AgreedRegion(ReplicatedRegion):
         """Has that node's member lead from now on; for regions with `protocol="raft"`.
 
         Blocks until it does, some milliseconds; LockTimeoutError after `timeout` seconds (default:
-        lock_timeout): it may still come. UsageError: the node has no member.
+        lock_timeout): it may still come. UsageError: the node has no vote.
         """
         if self.protocol != "raft":
             raise UsageError(
                 f"protocol {self.protocol!r} finds its leader by itself; raft's is chosen"
             )
-        if node not in self.members:
-            raise UsageError(f"node must be one of {self.members}, not {node!r}")
+        if node not in self.voters:
+            raise UsageError(f"node must be one of {self.voters}, not {node!r}")
         for status in self._watch(timeout, f"node {node} did not come to lead"):
             if status.leader == node:
                 return

@@ -38,6 +38,7 @@ def open_region(
     allow_pickle: bool | None = None,
     conflict: Any = None,
     protocol: Any = None,
+    learners: int | None = None,
 ) -> Region:
     """Opens or makes the region. UsageError if it exists with other settings than those given."""
     check_level(consistency)
@@ -65,14 +66,19 @@ def open_region(
     copies = handle.replicas if level or replication_factor is None else replication_factor
     if not level:
         check_count("replication_factor", copies, 1, handle.replicas)
-    number, has_copies, pickles, has_level, seats, _, has_choice, has_protocol = open_group(
+    if learners and protocol != "raft":
+        raise UsageError('learners are for regions with protocol="raft"')
+    if learners is not None:
+        check_count("learners", learners, 0, len(nodes[1:]))
+    number, has_copies, pickles, has_level, seats, voteless, has_choice, has_protocol = open_group(
         handle, name, copies, allow_pickle is not False, level, nodes,
-        int(bool(choice) and not agreed), choice, agreed,
+        int(bool(choice) and not agreed), choice, agreed, learners or 0,
     )  # fmt: skip
     for label, asked, found in (
         ("protocol", protocol, protocol_name(has_protocol, has_choice)),
         ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
         ("replication_factor", replication_factor, seats or has_copies),
+        ("learners", learners, voteless),
         ("allow_pickle", allow_pickle, pickles),
         ("conflict", None if conflict is None else choice or LAST, has_choice or LAST),
     ):

@@ -83,6 +83,7 @@ cdef extern from "proto/raft.h" nogil:
         bint pre_vote
         bint check_quorum
         uint64_t voters
+        uint64_t learners
 
 
 cdef extern from "raft_inside.h" nogil:

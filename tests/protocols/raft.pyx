@@ -34,7 +34,7 @@ cdef class Raft:
     cdef readonly object started
     """The outputs of starting."""
 
-    def __init__(self, node, voters, *, seed=0, durable=None, now=0,
+    def __init__(self, node, voters, *, learners=(), seed=0, durable=None, now=0,
                  election_timeout_us=150_000, heartbeat_us=30_000,
                  log_capacity=1024, payload_capacity_bytes=1 << 16, entries_per_message_max=64,
                  payload_bytes_per_message_max=1 << 14, inflight_max=16, message_capacity=512,
@@ -55,7 +55,7 @@ cdef class Raft:
         config.message_capacity = room(message_capacity, "message_capacity")
         config.read_capacity = room(read_capacity, "read_capacity")
         config.pre_vote, config.check_quorum = pre_vote, check_quorum
-        config.voters = mask(voters)
+        config.voters, config.learners = mask(voters), mask(learners)
         cdef size_t size = dsm_raft_bytes(&config)
         self.memory = PyMem_Malloc(size)
         if self.memory is NULL:

@@ -217,3 +217,23 @@ def test_every_prefix_of_the_writes_is_a_state_to_start_from():
         assert again.valid()
         assert again.term == durable.get("vote", (0, None))[0]
         assert again.commit == (durable["snapshot"].index if "snapshot" in durable else 0)
+
+
+def test_learners_are_sent_the_log_and_commit_nothing():
+    node = Stepper(learners=(3, 4))
+    node.lead()
+    sent = node.take_sent()
+    assert [message.target for message in sent if message.kind == "vote"] == [1, 2]
+    appends = {message.target: message for message in sent if message.kind == "append"}
+    for follower in (3, 4, 1):
+        assert not node.applied
+        node.receive(accept(appends[follower]))
+    assert node.applied
+
+
+def test_a_learner_never_campaigns():
+    node = Stepper(3, learners=(3,))
+    node.follow(0, 1)
+    node.step("timeout_now", 0, 1)
+    node.run(1000)
+    assert (node.raft.role, node.raft.term, node.take_sent()) == ("follower", 1, [])
