@@ -16,8 +16,7 @@ from dsm_native.exceptions import CorruptError
 
 
 cdef extern from "checkpoint/reload.h" nogil:
-    enum:
-        DSM_RELOAD_SKIPPED
+    const uint32_t DSM_RELOAD_SKIPPED
     ctypedef struct dsm_reload:
         uint32_t stripe
         const uint32_t *replicas
