@@ -49,7 +49,7 @@ bool dsm_array_stamp_raise(const dsm_array *array, uint64_t tile, bool held) {
   uint64_t salt = dsm_array_tile_salt(array, tile);
   uint64_t stamp = dsm_unseal(dsm_load_relaxed_u64(word), salt, &ok);
   if (!ok) return false;
-  stamp = held ? (stamp + 1) | 1 : (stamp | 1) + 1;
+  stamp = held ? (stamp + 1) | 1 : stamp + (stamp & 1); /* a reader leaves it even */
   dsm_store_seq_cst_u64(word, dsm_seal(stamp & DSM_SEAL_VALUE_MASK, salt));
   return true;
 }
@@ -148,6 +148,11 @@ bool dsm_array_copy_back(const dsm_array *array, uint64_t low, uint64_t high) {
   return true;
 }
 
+void dsm_array_unlock(const dsm_array *array, uint64_t tile) {
+  dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
+  if (dsm_exchange_acq_rel_u32(lock, 0) & DSM_ARRAY_AWAITED) dsm_os_word_wake(lock, 1);
+}
+
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   dsm_array_session_shm *words = dsm_array_session(array, session);
   for (uint64_t tile = first; tile <= last; tile++) {
@@ -155,7 +160,7 @@ void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first,
     if ((dsm_load_acquire_u32(lock) & ~DSM_ARRAY_AWAITED) != session + 1) continue;
     dsm_array_stamp_raise(array, tile, false);
     DSM_CRASH_POINT("tile.released");
-    if (dsm_exchange_acq_rel_u32(lock, 0) & DSM_ARRAY_AWAITED) dsm_os_word_wake(lock, 1);
+    dsm_array_unlock(array, tile);
   }
   dsm_array_phase_set(array, session, DSM_ARRAY_FREE);
   dsm_array_session_wake(array, session);

@@ -31,6 +31,8 @@ bool dsm_array_marked(const dsm_array *array, uint32_t copy, uint32_t session, u
                       uint64_t *last);
 /* The image to the primary; false if there is none. */
 bool dsm_array_copy_back(const dsm_array *array, uint64_t low, uint64_t high);
+/* Frees the lock of a tile, and leaves its stamp alone. */
+void dsm_array_unlock(const dsm_array *array, uint64_t tile);
 /* Frees the tiles that the session holds, then the session. */
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last);
 

@@ -6,6 +6,7 @@
 #include "array_phase.h"
 
 #define SPIN_ROUNDS 400
+#define WRITERS_LET_PASS 1u /* who waits for a single one, maybe a stopped one, holds nobody up */
 
 dsm_array_block dsm_array_block_make(const dsm_array *array, uint64_t low, uint64_t high) {
   dsm_array_block block = {.session = DSM_ARRAY_NO_SESSION, .low = low, .high = high, .first = 1};
@@ -100,7 +101,7 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
   return DSM_OK;
 }
 
-static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
+static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
                             uint64_t tile) {
   dsm_array_tile_shm *words = dsm_array_tile(array, tile);
   uint64_t until = deadline(call);
@@ -117,6 +118,12 @@ static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_ar
     if (dsm_cas_acq_rel_u32(&words->lock, &word, mine)) break;
   }
   DSM_CRASH_POINT("tile.locked");
+  return DSM_OK;
+}
+
+static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
+                            uint64_t tile) {
+  DSM_TRY(lock_tile(call, array, block, tile));
   bool sound = dsm_array_stamp_raise(array, tile, true);
   DSM_CRASH_POINT("tile.stamped");
   if (sound || block->holds) return DSM_OK;
@@ -188,17 +195,30 @@ dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_arr
 }
 
 /* DSM_OK if no tile is held by a writer, now that we are announced. */
-static dsm_status look_at_tiles(dsm_call *call, const dsm_array *array,
-                                const dsm_array_block *block, uint64_t until) {
+static dsm_status look_at_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block,
+                                uint64_t until) {
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
     uint32_t word = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock);
     if ((word & ~DSM_ARRAY_AWAITED) == 0) continue;
     /* Withdrawn first: the writer may be waiting for us. */
     dsm_array_phase_set(array, block->session, DSM_ARRAY_CLAIMED);
     dsm_array_session_wake(array, block->session);
+    uint64_t stamp = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->stamp);
+    block->writers_met += stamp != block->stamp_met;
+    block->stamp_met = stamp;
     dsm_status status = await_tile(call, array, tile, word, until);
     return status == DSM_OK ? DSM_RETRY : status;
   }
+  return DSM_OK;
+}
+
+/* Writers of different tiles may never leave all of them free at once. So the reader queues for
+ * each as they do, and gives them back as soon as it is announced. */
+static dsm_status queue_for_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
+  for (; block->taken <= block->last - block->first; block->taken++)
+    DSM_TRY(lock_tile(call, array, block, block->first + block->taken));
+  dsm_array_phase_set(array, block->session, DSM_ARRAY_READING);
+  for (uint64_t tile = block->first; tile <= block->last; tile++) dsm_array_unlock(array, tile);
   return DSM_OK;
 }
 
@@ -207,6 +227,10 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
   uint64_t until = deadline(call);
   dsm_status status;
   do {
+    if (block->writers_met > WRITERS_LET_PASS) {
+      status = queue_for_tiles(call, array, block);
+      break;
+    }
     dsm_array_phase_set(array, block->session, DSM_ARRAY_READING);
     DSM_CRASH_POINT("session.reading");
     dsm_fence_seq_cst();

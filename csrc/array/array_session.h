@@ -22,6 +22,7 @@
  *   I  only bytes in [low, high) of a session differ between primary and copies, and only by it
  *   I  writers hold tile locks; readers hold none: they announce themselves in their session, and a
  *      writer that has its locks waits for those announced before. New readers wait for the lock.
+ *      One that meets writer after writer takes the locks too, until it is announced
  *   I  what stores to copies looks, with its tiles held, whether the array still has the number
  * that the mapping is of, and whether its primary is trusted; who replaces a copy holds all tiles
  *   I  recovery begins by making the session one's own, so a killed recoverer is recovered in turn
@@ -60,6 +61,8 @@ typedef struct dsm_array_block {
   uint64_t first, last; /* tiles */
   uint64_t low, high;   /* bytes */
   uint64_t taken;       /* tiles from `first` on that are held */
+  uint64_t stamp_met;   /* of the tile that a reader waited for last */
+  uint32_t writers_met; /* how often that was another */
 } dsm_array_block;
 
 /* A block over the bytes [low, high); an empty range takes no tile. */

@@ -159,7 +159,7 @@ class ArraysSaver:
         """Copies ahead, then sets the snapshot point while nobody writes to an array."""
         patience = self._handle.lock_timeout
         deadline = time.monotonic() + patience
-        tries = 0
+        tries, hold = 0, HOLD_S
         while True:
             total = cut.arrays_sum
             self.write_rest(writer)  # of an attempt that failed: it is as good as copied ahead
@@ -167,7 +167,7 @@ class ArraysSaver:
             if not all(saver.copy_ahead(writer) for saver in self._savers.values()):
                 continue
             most = REST_BYTES if tries < PASSES else 1 << 62
-            wait = HOLD_S if time.monotonic() < deadline else patience
+            wait = hold if time.monotonic() < deadline else patience
             started = time.perf_counter()
             try:
                 with ExitStack() as stack:
@@ -176,6 +176,7 @@ class ArraysSaver:
             except LockTimeoutError:
                 if wait == patience:
                     raise
+                hold = min(2 * hold, patience / 10)  # their blocks may just be longer
                 time.sleep(HOLD_S / 4)
             finally:
                 paused = time.perf_counter() - started if self._savers else 0.0
