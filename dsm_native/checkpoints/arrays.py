@@ -9,6 +9,7 @@ that of the checkpoint before, under the same segment number, is not copied at a
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -155,7 +156,7 @@ class ArraysSaver:
             savers[name] = known
         self._savers = savers
 
-    def open(self, cut: Cut, writer: FrameWriter, gens_before: bytes | None) -> None:
+    def open(self, cut: Cut, writer: FrameWriter, set_point: Callable[[int], bool]) -> None:
         """Copies ahead, then sets the snapshot point while nobody writes to an array."""
         patience = self._handle.lock_timeout
         deadline = time.monotonic() + patience
@@ -169,12 +170,13 @@ class ArraysSaver:
             most = REST_BYTES if tries < PASSES else 1 << 62
             wait = hold if time.monotonic() < deadline else patience
             started = time.perf_counter()
+            held = False
             try:
                 with ExitStack() as stack:
-                    if self._hold(stack, wait, most) and cut.open(total, gens_before):
+                    if (held := self._hold(stack, wait, most)) and set_point(total):
                         return
             except LockTimeoutError:
-                if wait == patience:
+                if held or wait == patience:
                     raise
                 hold = min(2 * hold, patience / 10)  # their blocks may just be longer
                 time.sleep(HOLD_S / 4)

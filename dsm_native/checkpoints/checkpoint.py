@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import io
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import index
@@ -78,10 +78,9 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
     return table
 
 
-@contextmanager
-def copies_up_to_date(handle: Handle) -> Iterator[None]:
-    """What was written to replicated regions before the block is in the copy that is saved. Within
-    it ordered regions stand still, so that no transaction over them is there in part."""
+def catch_up(handle: Handle) -> list[ReplicaCore]:
+    """Brings what was written to replicated regions into the copies that are saved; those of them
+    that are ordered."""
     ordered = []
     for number, name in enumerate(handle.region_names()):
         _, replicas, pickles, level, *_ = open_group(handle, name, 1, True, 0, (), 0, "")
@@ -90,11 +89,18 @@ def copies_up_to_date(handle: Handle) -> Iterator[None]:
             copy.join(number, 0)
             copy.catch_up()
             ordered += [copy] if copy.ordered else []
+    return ordered
+
+
+def set_point(handle: Handle, cut: Cut, before: Before | None, arrays_sum: int) -> bool:
+    """`Cut.open` while ordered regions stand still, so that no transaction is there in part."""
+    ordered = catch_up(handle)
     used = DECISIONS in handle.region_numbers()
     with held(handle, ordered) if used else nullcontext():
-        yield
+        opened = cut.open(arrays_sum, before.generations if before else None)
     if not used and DECISIONS in handle.region_numbers():
         raise LockTimeoutError("a replicated region's first transaction came just now; try again")
+    return opened
 
 
 def write_checkpoint(
@@ -127,8 +133,8 @@ def write_checkpoint(
         }
         writer.add_text(BEGIN, began)
         arrays = ArraysSaver(handle, before.arrays if before else {})
-        with copies_up_to_date(handle):
-            arrays.open(cut, writer, before.generations if before else None)
+        catch_up(handle)  # most of it, before writers of arrays wait
+        arrays.open(cut, writer, partial(set_point, handle, cut, before))
         table = region_table(handle)
         for start in range(0, len(table), REGIONS_OF_FRAME):
             writer.add_text(REGIONS, table[start : start + REGIONS_OF_FRAME])

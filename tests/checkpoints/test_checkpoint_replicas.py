@@ -96,3 +96,11 @@ def test_what_is_written_after_a_restore_replaces_what_came_back(tmp_path):
         del region["deleted"]
         assert dict(region) == {"put": "new"}
         assert region.wait("deleted", newer_than=version, timeout=0) == (None, 0)
+
+
+def test_ordered_regions_go_on_while_arrays_are_copied_ahead(cluster):
+    """They stand still for two seconds at most, and a large array may take longer."""
+    region = cluster.region("feed", consistency="sequential")
+    region.transact(lambda transaction: transaction.put(0, 0))
+    cluster.array("large", 32 << 20, "u1")
+    assert cluster.checkpoint(Busy(region)).arrays == 1
