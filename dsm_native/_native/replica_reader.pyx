@@ -20,6 +20,7 @@ from dsm_native._native.group cimport (
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader, level_of
+from dsm_native._native.waiting cimport Patience
 from libc.string cimport memcmp, memcpy
 from libcpp cimport bool as cbool
 
@@ -56,9 +57,17 @@ cdef class ReplicaReader(RegionReader):
     def join(self, uint32_t region, unsigned seat):
         """Takes the group of that region, and the seat as home."""
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_status status = dsm_group_open(&call, <uint16_t>region, &self.group)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
+        cdef Patience patience = Patience(self.handle, None)
+        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef dsm_status status
+        while True:
+            dsm_cluster_enter(cluster)
+            with nogil:
+                status = dsm_group_open(&call, <uint16_t>region, &self.group)
+                dsm_cluster_exit(cluster)
+            if status == DSM_OK:
+                break
+            patience.again(status, &call.fault, self.name)
         self.sit(seat)
 
     def share(self, ReplicaReader other, unsigned seat):

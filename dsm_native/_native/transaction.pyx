@@ -18,8 +18,8 @@ from dsm_native._native.codec cimport (
 from dsm_native._native.core cimport (
     DSM_ABORTED, DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND,
     DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
-    dsm_cluster_forked, dsm_key, dsm_os_monotonic_ns, dsm_part, dsm_read_copy, dsm_space,
-    dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
+    dsm_cluster_forked, dsm_key, dsm_os_monotonic_ns, dsm_part, dsm_read_copy, dsm_read_pin,
+    dsm_read_unpin, dsm_space, dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -34,6 +34,7 @@ from dsm_native.exceptions import (
 )
 
 cdef enum:
+    UNPINNED_BYTES = 4096  # copied, then validated
     UNLOCKED_GIL_BYTES = 65536  # commits and copies of this size run without the GIL
     FEW_READS = 256  # are looked at again one by one; further ones stripe by stripe
 
@@ -226,14 +227,23 @@ cdef class TransactionCore:
         cdef int codec = access.sight.read.header.codec
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
-        cdef object copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
+        # Pinned if it can be: or any change of the stripe would have a long copy begin again.
+        if length > UNPINNED_BYTES and dsm_read_pin(call, &access.sight.read) == DSM_RETRY:
+            return NotImplemented
+        try:
+            copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
+        except MemoryError:
+            dsm_read_unpin(&cluster.space, &access.sight.read)
+            raise
         cdef char *target = PyBytes_AS_STRING(copy)
         if length < UNLOCKED_GIL_BYTES:
             status = dsm_read_copy(call, &access.sight.read, target)
+            dsm_read_unpin(&cluster.space, &access.sight.read)
         else:
             dsm_cluster_enter(cluster)
             with nogil:
                 status = dsm_read_copy(call, &access.sight.read, target)
+                dsm_read_unpin(&cluster.space, &access.sight.read)
                 dsm_cluster_exit(cluster)
         if status == DSM_CORRUPT:
             self.repair(access)
