@@ -3,10 +3,12 @@
 
 #include <stdlib.h>
 
+#include "../base/crash.h"
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "../repair/verify.h"
 #include "../repair/repair.h"
+#include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "stripe_lock.h"
 #include "../stripe/losses.h"
@@ -78,8 +80,11 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   dsm_verify_stripe(verify, &unsound);
   verify->tell = tell;
   *verify->report = before;
+  /* Off the route nobody else gives back what a mover had to leave while the arena was busy. */
+  if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
+    status = dsm_stripe_release_reserved(verify->call, stripe, node);
   dsm_run run;
-  if (!verify->starved && !dsm_verify_claimed(verify, node, page) &&
+  if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_claimed(verify, node, page) &&
       dsm_arena_look(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "run is in use but nothing refers to it", node, page, run.pages);
@@ -100,6 +105,8 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
     broken = true;
   } else {
     status = dsm_arena_valid(verify->call, node, suspect, &found);
+    if (status == DSM_CORRUPT && !dsm_space_present(verify->call->space, node))
+      status = DSM_OK; /* it has left since we began */
     if (status == DSM_CORRUPT) {
       dsm_verify_fault(verify);
       status = DSM_OK;
@@ -153,6 +160,7 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *co
   }
   for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++)
     status = check_stripe(verify, stripe);
+  DSM_CRASH_POINT("check.claimed"); /* where tests let others change what was looked at */
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++)
     if (verify->claimed[node] && dsm_space_present(space, node)) status = check_node(verify, node);
   for (uint32_t node = 0; node < space->node_count; node++) free(verify->claimed[node]);

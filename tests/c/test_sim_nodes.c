@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "../../csrc/base/crash.h"
+#include "../../csrc/mem/run.h"
 #include "../../csrc/node/node_lifecycle.h"
 #include "../../csrc/object/move.h"
 #include "../../csrc/object/scan.h"
@@ -392,7 +393,60 @@ static void killed_anywhere(bool removes) {
   CHECK(points > 10);
 }
 
+static fixture remover;
+static uint32_t remover_pid;
+
+static void leave(const char *name) {
+  if (strcmp(name, "check.claimed") != 0) return;
+  uint32_t checker_pid = dsm_sim_process_pid();
+  dsm_crash_hook = NULL;
+  dsm_sim_process_run(remover_pid);
+  CHECK_EQUAL(dsm_node_drain(&remover.call, 0), DSM_OK);
+  move_all(&remover, (uint8_t[]){1}, 1);
+  CHECK_EQUAL(dsm_node_leave(&remover.call, 0), DSM_OK);
+  dsm_sim_process_run(checker_pid);
+}
+
+/* That its arena is gone is no damage. */
+static void a_node_leaves_during_a_check(void) {
+  remover = begin(2, 1);
+  remover_pid = dsm_sim_process_pid();
+  run_new();
+  fixture checker = fixture_attach(CLUSTER);
+  dsm_crash_hook = leave;
+  fixture_check_clean(&checker);
+  CHECK(dsm_crash_hook == NULL);
+  fixture_close(&checker, false);
+  dsm_sim_process_run(remover_pid);
+  end(&remover);
+}
+
+/* What it could not give back at the old node is still the stripe's, and no leak. */
+static void a_mover_meets_a_busy_arena(void) {
+  fixture owner = begin(2, 1);
+  uint32_t owner_pid = dsm_sim_process_pid();
+  dsm_move move;
+  bool done;
+  move_all(&owner, (uint8_t[]){0}, 1);
+  uint32_t other_pid = run_new();
+  fixture other = fixture_attach(CLUSTER);
+  CHECK_EQUAL(dsm__arena_lock(&other.call, 0), DSM_OK);
+  dsm_sim_process_run(owner_pid);
+  dsm_call brief = dsm_call_make(owner.call.space, 0);
+  dsm_move_begin(&move, 0, (uint8_t[]){1}, 1, 0);
+  while (!move.published) fixture_require(dsm_move_step(&brief, &move, &done) == DSM_OK, "fills");
+  CHECK_EQUAL(dsm_move_step(&brief, &move, &done), DSM_LOCK_TIMEOUT);
+  dsm_sim_process_run(other_pid);
+  dsm__arena_unlock(&other.call, 0);
+  fixture_close(&other, false);
+  dsm_sim_process_run(owner_pid);
+  fixture_check_clean(&owner);
+  end(&owner);
+}
+
 int main(void) {
+  a_mover_meets_a_busy_arena();
+  a_node_leaves_during_a_check();
   an_id_is_used_again();
   a_route_to_an_unknown_node_is_whole();
   what_is_refused();
