@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -76,8 +77,9 @@ def open_array(
     array = Array(handle, name)
     while True:
         if array._find() is not None:
-            array._compare(shape, dtype, settings)
-            return array
+            with suppress(KeyNotFoundError):  # deleted meanwhile
+                array._compare(shape, dtype, settings)
+                return array
         if shape is None:
             raise KeyNotFoundError(f"no array {name!r}; give a shape to create it")
         asked = geometry_of(

@@ -234,7 +234,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
                 if isinstance(region, ReplicatedRegion)
             },
             "links": list(self.links),
-            "arrays": {array.name: array.stats() for array in self._each_array()},
+            "arrays": dict(self._array_stats()),
             "participants": participants,
             **shared_by_name(self.default, participants),
             "recovery": counters(handle),

@@ -188,11 +188,11 @@ class Data:
         """Names of the arrays, sorted."""
         return array_names(self._handle)
 
-    def _each_array(self) -> Iterable[Array]:
+    def _array_stats(self) -> Iterable[tuple[str, dict[str, Any]]]:
         for name in self.arrays:
             # It was deleted meanwhile, or it is damaged, which is for check() to tell.
             with contextlib.suppress(KeyNotFoundError, CorruptError, NoReplicasAvailableError):
-                yield self.array(name)
+                yield name, self.array(name).stats()
 
     @property
     def regions(self) -> list[str]:

@@ -251,3 +251,19 @@ def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(hasty):
     finally:
         over.set()
         writer.join()
+
+
+def test_figures_leave_out_an_array_that_is_deleted_meanwhile(hasty, monkeypatch):
+    hasty.array("brief", 4)
+    stats = dsm.Array.stats
+    monkeypatch.setattr(dsm.Array, "stats", lambda array: array.delete() or stats(array))
+    assert hasty.stats()["arrays"] == {}
+
+
+def test_an_array_that_is_deleted_while_it_is_opened_is_made_anew(hasty, monkeypatch):
+    hasty.array("brief", 4).fill(1)
+    compare = dsm.Array._compare
+    monkeypatch.setattr(
+        dsm.Array, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
+    )
+    assert not hasty.array("brief", 4).snapshot().any()
