@@ -137,6 +137,7 @@ class Worker:
         """Lets the process of a removed node end, which it does when its socket closes."""
         if self.socket is not None:
             self.dismissed_at = time.monotonic()
+            self.socket.shutdown(_socket.SHUT_RDWR)  # forked children have it too
             self.socket.close()
             self.socket = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -138,3 +139,16 @@ def test_nodes_are_listed_while_they_come_and_go(cluster):
         for looker in lookers:
             looker.join()
     assert wrong == []
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_a_removed_node_ends_by_itself_though_a_forked_child_has_its_socket(cluster):
+    process = cluster._supervisor.workers[2].process
+    child = multiprocessing.get_context("fork").Process(target=signal.pause)
+    child.start()
+    try:
+        cluster.remove_node(2)
+        assert process.wait() == 0
+    finally:
+        child.kill()
+        child.join()
