@@ -5,6 +5,7 @@ program on each, and name the addresses of your etcd.
 """
 
 import contextlib
+import socket
 import subprocess
 import sys
 import tempfile
@@ -13,31 +14,32 @@ import urllib.request
 
 import dsm_native as dsm
 
-ETCD = "127.0.0.1:23790"
-HOSTS = ("left", "right")
 PAGES = 200
 
 
 @contextlib.contextmanager
 def etcd():
-    """One member for a trial."""
+    """One member for a trial, on ports that are free; its address."""
+    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
+        url, peers = (f"http://127.0.0.1:{each.getsockname()[1]}" for each in (a, b))
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        url = f"http://{ETCD}"
-        words = ["etcd", "--data-dir", folder, "--listen-peer-urls", "http://127.0.0.1:23800"]
+        words = ["etcd", "--data-dir", folder, "--listen-peer-urls", peers]
         words += ["--listen-client-urls", url, "--advertise-client-urls", url]
         with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:
-            for _ in range(1000):
-                with contextlib.suppress(OSError):
-                    urllib.request.urlopen(f"{url}/health").close()
-                    break
-                time.sleep(0.02)
-            yield
-            process.kill()
+            try:
+                for _ in range(1000):
+                    with contextlib.suppress(OSError):
+                        urllib.request.urlopen(f"{url}/health").close()
+                        break
+                    time.sleep(0.02)
+                yield url.replace("http", "etcd")
+            finally:
+                process.kill()
 
 
-def work(host: str) -> None:
+def work(address: str, host: str) -> None:
     """What runs on each host; one begins at the first page, the other at the last."""
-    with dsm.open(f"etcd://{ETCD}/shop", host=host) as shop:  # on one machine: dsm.open("shop")
+    with dsm.open(f"{address}/shop", host=host) as shop:  # on one machine: dsm.open("shop")
         pages = shop.region("pages", consistency="causal")
 
         def visit(number: int) -> None:
@@ -48,12 +50,12 @@ def work(host: str) -> None:
 
 
 def main() -> None:
-    with etcd():
-        left, right = (subprocess.Popen([sys.executable, __file__, host]) for host in HOSTS)
-        with dsm.open(f"etcd://{ETCD}/shop", host="left") as shop:
+    with etcd() as address:
+        program = [sys.executable, __file__, address]
+        left, right = (subprocess.Popen([*program, host]) for host in ("left", "right"))
+        with dsm.open(f"{address}/shop", host="left") as shop:
             pages = shop.region("pages")
-            while not any("left" in text for text in pages.values()):
-                time.sleep(0.01)
+            pages.wait(0, newer_than=0)  # the left one's first page
             left.kill()
             left.wait()
             print("the other host ended well:", right.wait() == 0)
@@ -62,4 +64,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    work(sys.argv[1]) if len(sys.argv) > 1 else main()
+    work(*sys.argv[1:]) if len(sys.argv) > 1 else main()

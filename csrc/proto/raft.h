@@ -138,9 +138,8 @@ typedef struct dsm_raft_config {
   uint8_t node;
   bool pre_vote;
   bool check_quorum;
-  uint64_t voters; /* bit i stands for node i; this node is one of them, … */
-  uint64_t
-      learners; /* … or of those who are sent the log, and count for nothing (dissertation 4.2.1) */
+  uint64_t voters;   /* bit i stands for node i; this node is one of them, … */
+  uint64_t learners; /* … or of those who only get the log (dissertation 4.2.1) */
 } dsm_raft_config;
 
 typedef struct dsm_raft dsm_raft;
