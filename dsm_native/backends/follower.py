@@ -24,11 +24,13 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark, encoded_key
 from dsm_native.backends.gateway import CompactedError, LostError, Watch
 from dsm_native.backends.keyspace import (
+    ENGINE_ID,
     after,
     coded,
     parts_of,
     plain,
     revision_of,
+    unchanged,
 )
 from dsm_native.exceptions import (
     ClosedError,
@@ -87,6 +89,7 @@ class Follower:
         # Its number is that of a region which holds nothing.
         seen_by(self._handle).add(_Revisions(self.mark, self.opened("")[0]))
         self._writers: dict[str, MirrorWriter] = {}
+        self._id = os.urandom(8)
         self._pid = 0
         self._thread = threading.Thread()
         self._error: DSMError | None = None
@@ -165,11 +168,21 @@ class Follower:
         text = f". Process {holder.pid} follows etcd for this host" if holder else ""
         return text + (f"; latest error: {self._error}" if self._error else "")
 
+    def _identify(self, timeout: float | None = None) -> tuple[int, int]:
+        """A number that no other etcd has, and its latest revision. Its own number comes from its
+        settings, so the first to come leaves a random one; who knew that puts it back."""
+        key = coded(ENGINE_ID)
+        while "kvs" not in (answer := self._gateway.read("/v3/kv/range", {"key": key}, timeout)):
+            put = {"request_put": {"key": key, "value": coded(self._id)}}
+            once = {"compare": [unchanged(key, 0)], "success": [put]}
+            self._gateway.read("/v3/kv/txn", once, timeout)  # it may be repeated, as a read
+        self._id = plain(answer["kvs"][0]["value"])[:8]
+        return int(answer["header"]["cluster_id"]) ^ int.from_bytes(self._id), revision_of(answer)
+
     def _compare(self, timeout: float | None = None) -> int:
         """The latest revision. UsageError if the copy is of another etcd."""
-        body = {"key": coded(self._prefix), "count_only": True}
-        answer = self._gateway.read("/v3/kv/range", body, timeout)
-        engine, found = self.mark.engine, int(answer["header"]["cluster_id"])
+        found, revision = self._identify(timeout)
+        engine = self.mark.engine
         if engine not in (0, found):
             raise UsageError(
                 f"host {self._host.name!r} has a copy of {self._name!r} from another etcd "
@@ -178,7 +191,7 @@ class Follower:
                 f"`dsm stop {self._host.name}` first"
             )
         self._compared = engine != 0
-        return revision_of(answer)
+        return revision
 
     # ---- the thread ----------------------------------------------------------------------------
 
@@ -299,7 +312,7 @@ class Follower:
             limit = max(1, min(4 * limit, limit * PAGE_BYTES // size))
             if not answer.get("more"):
                 self._drop_others(there)
-                self.mark.engine = int(answer["header"]["cluster_id"])
+                self.mark.engine = self._identify()[0]
                 self.mark.finish(int(body["revision"]))
                 return
             body["key"] = coded(plain(answer["kvs"][-1]["key"]) + b"\0")

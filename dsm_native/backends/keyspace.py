@@ -2,6 +2,7 @@
 
     shop/pages/…   an object of region "pages" of the application "shop": kind and bytes of its key
     shop/tick      changed by who wants to see how far his host's copy is
+    dsm_native.id  random bytes, by which a host tells this etcd from one that is set up alike
 
 A value is its codec and its bytes, as they lie in shared memory too. Names are quoted as in URLs,
 so they hold no "/". The gateway's JSON has all bytes in base64, and numbers of 64 bits as texts.
@@ -17,6 +18,7 @@ from dsm_native._native.mirror import check_pickle, encoded_key, encoded_value
 from dsm_native._native.reload import key_of, value_of
 from dsm_native.exceptions import CorruptError, LimitError, UsageError
 
+ENGINE_ID = b"dsm_native.id"
 VALUE_BYTES_MAX = 1 << 20  # etcd takes requests of 1.5 MiB
 KEY_BYTES_MAX = 1 << 16  # of kind and key, as in shared memory
 OPERATIONS_MAX = 128  # of one transaction, as etcd is set by default

@@ -226,3 +226,20 @@ def test_items_of_the_hosts_queues_carry_what_was_seen(application):
             jobs.put(number)
             assert done.get(timeout=20) == (number, number)
         jobs.put(None)
+
+
+def test_two_etcds_that_were_set_up_alike_share_no_copy():
+    """etcd derives its number from its settings: all that run by the defaults have the same."""
+    host = fresh_name()
+    with dsm.open(host), etcd(1) as members:
+        with dsm.open(f"{members.address}/shop", host=host) as shop:
+            shop.region("a", consistency="sequential")["of"] = "the first"
+        members.kill(0)
+        shutil.rmtree(members._folder / "m0")
+        start(members)
+        with (
+            dsm.open(f"{members.address}/shop", host=host) as shop,
+            pytest.raises(dsm.UsageError, match="another etcd"),
+        ):
+            shop.region("a", consistency="eventual")
+    gone(host)
