@@ -182,9 +182,7 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   DSM_TRY(dsm_oplog_has_room(call, group, 0, tail));
   bool whole = dsm_oplog_read(group, log, position, &request) == DSM_OK;
   if (!whole) { /* damaged: its place is kept, so that all members count alike */
-    request.flags = 0;
-    request.key = (dsm_key){0};
-    request.value = (dsm_value){0};
+    request = (dsm_op){0};
     tell(slot, WITHDRAWN);
   }
   if (dsm_load_acquire_u64(&slot->outcome) == WITHDRAWN) request.operation = DSM_OP_NONE;

@@ -221,6 +221,9 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   uint8_t flags = record->flags;
   uint64_t argument = record->argument;
   record->stamp = 0;
+  /* Both are stored and merged as a whole, also beyond the group's logs. */
+  memset(record->sums, 0, sizeof record->sums);
+  if (record->operation != DSM_OP_TRANSACTION) memset(record->seen, 0, sizeof record->seen);
   if (dsm_group_agreed(group)) {
     if (DSM_UNLIKELY(!dsm_requests_fit(call, group)) && dsm_make_room(call, group, 0) != DSM_OK) {
       if (call->wait_ms) dsm_os_pause(BUSY_US);
