@@ -5,11 +5,11 @@ BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 
-.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan kill crash levels sim mutations litmus clean
+.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus clean
 
 help:
 	@echo "make demo | test | test-all | others | bench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make levels | mutations | litmus | clean"
+	@echo "make memcheck | levels | mutations | litmus | clean"
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -99,6 +99,10 @@ types: $(VENV)/lint
 
 ctest asan tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
+
+# What the skins hand to the core, under Valgrind.
+memcheck: build
+	$(BIN)/python tests/objects/memcheck.py
 
 # Every instruction of put and delete, and some thousands of damaged segments.
 kill:
