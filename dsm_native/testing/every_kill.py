@@ -7,6 +7,7 @@ SIGKILL before its first call, the next one before its second, and so on, until 
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import os
@@ -17,6 +18,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native.exceptions import UsageError
 from dsm_native.testing.invariants import InvariantError
 
 _PACKAGE = __name__.partition(".")[0]
@@ -41,8 +43,9 @@ def every_kill(
     with its arguments and line.
     setup: called here before each run, to begin from the same state; without it, each begins
     with what the one before has left. Calls count that the function's own process makes, also
-    within others: `update` is several. The function runs in a forked child and must come to an end
-    by itself. Blocks.
+    within others: `update` is several. Not counted is a method that was bound before
+    (`put = region.put`); UsageError if none is. The function, which may be `async`, runs in a
+    forked child and must come to an end by itself. Blocks.
     """
     name = getattr(function, "__qualname__", repr(function))
     step = 0
@@ -54,6 +57,11 @@ def every_kill(
         where = f"killed before call {step} of {name}(), {told}" if killed else f"after {name}()"
         if told and not killed:
             raise InvariantError(f"{name}() raised in run {step}, which no kill ended:\n{told}")
+        if step == 1 and not killed:
+            raise UsageError(
+                f"{name}() made no call of the engine, so nothing was tried; calls by other "
+                f"processes do not count, nor those by a name bound earlier (put = region.put)"
+            )
         try:
             holds = invariant()
         except Exception as error:
@@ -85,7 +93,8 @@ def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
     status = 1
     try:
         _count_calls(step, pipe)
-        function()
+        if inspect.iscoroutine(begun := function()):
+            asyncio.run(begun)
         status = 0
     except BaseException:
         os.write(pipe, traceback.format_exc().encode()[-4096:])

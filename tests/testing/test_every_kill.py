@@ -7,6 +7,7 @@ import signal
 import numpy as np
 import pytest
 
+from dsm_native import UsageError
 from dsm_native.testing import InvariantError, every_kill
 
 
@@ -69,3 +70,18 @@ def test_what_numpy_calls_false_is_broken(bank):
 def test_a_death_of_its_own_is_not_taken_for_a_kill():
     with pytest.raises(InvariantError, match="status -9"):
         every_kill(lambda: signal.raise_signal(signal.SIGKILL), lambda: True)
+
+
+def test_a_coroutine_function_is_run(bank):
+    async def hasty():
+        bank.add("alice", -10)
+        bank.add("bob", 10)
+
+    with pytest.raises(InvariantError, match="before call 2"):
+        every_kill(hasty, lambda: bank["alice"] + bank["bob"] == 100)
+
+
+def test_a_function_that_was_never_killed_does_not_pass(bank):
+    add = bank.add
+    with pytest.raises(UsageError, match="no call of the engine"):
+        every_kill(lambda: add("alice"), lambda: True)
