@@ -134,7 +134,8 @@ class Tasks:
         try:
             shared: Any = Namespaces()
             shared.initialize(self.payloads.decode, codec, payload)
-            self.endpoint.functions[setup] = shared
+            # One that has brought nothing of the script's leaves functions as without any.
+            self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) and self.endpoint.unwanted():
                 raise  # it is for this task: the next one runs the initializer again

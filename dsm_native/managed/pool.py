@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.managed.results import AsyncResult, ResultIterator
+from dsm_native.managed.workers import Preparation
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.settings import NODES_MAX, check_count
 from dsm_native.tasks.executor import ClusterExecutor
@@ -36,7 +37,7 @@ class Pool:
 
     processes: default, the number of processors. A worker that is killed is replaced, and its task
     runs again, once; then WorkerLostError. Functions may be lambdas. cluster: run on its nodes.
-    There are 63 workers at most.
+    There are 63 workers at most. As there, the program's end does not wait for calls.
     """
 
     def __init__(
@@ -52,18 +53,25 @@ class Pool:
             check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
         if processes is not None and processes < 1:
             raise ValueError("Number of processes must be at least 1")
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
         self._own = None
+        first, arguments = initializer, () if initializer is None else tuple(initargs)
         if cluster is None:
+            first = Preparation(initializer)
             count = min(processes or os.cpu_count() or 1, NODES_MAX)
             cluster = self._own = Cluster(count, 1, stripes=STRIPES, _private=True)
         self._processes = processes or cluster.node_count
         self._limit = maxtasksperchild
-        self._executor = cluster.executor(initializer=initializer, initargs=tuple(initargs))
+        self._executor = ClusterExecutor(cluster._backend(), 1, None, first, arguments, False)
         self._running = True
         self._results: weakref.WeakSet[Any] = weakref.WeakSet()
         if self._own is not None:
             parts = os.getpid(), self._results, self._executor, self._own
             weakref.finalize(self, _forsake, *parts).atexit = False  # it is closed then anyway
+            if initializer is not None:  # it may be all that they are to do
+                for node in range(count):
+                    self._executor.submit_to(node, int, (), {})
 
     def _submit(self, func: Call, /, *args: Any, **kwds: Any) -> Future[Any]:
         """One task, as `maxtasksperchild` counts them."""
@@ -217,7 +225,7 @@ def _forsake(
     if pid != os.getpid() or cluster.closed or (executor.idle() and not results):
         cluster.close()
     else:
-        threading.Thread(target=_end, args=(results, executor, cluster)).start()
+        threading.Thread(target=_end, args=(results, executor, cluster), daemon=True).start()
 
 
 def _same_pool(executor: Any, processes: int, limit: int | None) -> Pool:

@@ -22,7 +22,7 @@ from dsm_native.tasks.pickling import pickled
 
 _CALLERS = {
     *("node.py", "worker_endpoint.pyx", "namespaces.py"),
-    *("maps.py", "pool.py", "joblib_backend.py"),
+    *("maps.py", "pool.py", "workers.py", "joblib_backend.py"),
 }
 _WITHOUT_LINE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 

@@ -27,7 +27,7 @@ import cloudpickle  # type: ignore[import-untyped]
 from dsm_native._native.pickles import needs_reducers, reducers
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.import_guard import being_imported
-from dsm_native.tasks import namespaces
+from dsm_native.tasks import inheritance, namespaces
 
 MAIN = ("__main__", "__mp_main__")
 _unimportable: set[str] = set()
@@ -60,9 +60,9 @@ def pickled(
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
             pass  # of those that cloudpickle cannot pickle either, it tells
-        except RuntimeError as error:
-            _name_manager(error)
-            raise
+        except RuntimeError as error:  # the same, as `multiprocessing` raises it
+            if type(error) is not RuntimeError:
+                raise
     begin_again()
     # In a spawned child; elsewhere that is another name for __main__.
     if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
@@ -73,8 +73,9 @@ def pickled(
             pickler.arrays = arrays
             pickler.dump(value)
         except Exception as error:
-            _name_global(value, error)
-            _name_manager(error)
+            if not isinstance(error, UsageError) and not inheritance.is_refused(error):
+                _name_global(value, error)
+            inheritance.advise(error)
             if _marks:
                 error.add_note(
                     f"{', '.join(sorted(_unimportable))} had tasks run while it was imported, so "
@@ -97,15 +98,6 @@ class Pickled:
 
 def _unpickled(data: bytes, *buffers: Any) -> Any:
     return pickle.loads(data, buffers=buffers)
-
-
-def _name_manager(error: Exception) -> None:
-    """`multiprocessing` advises to inherit its objects, which no node can."""
-    if type(error) is RuntimeError and "through inheritance" in str(error):
-        error.add_note(
-            "nodes inherit nothing, not by initargs either: take the Lock, Value, Array, Queue or "
-            "Event of a dsm_native.Manager(), which go anywhere"
-        )
 
 
 def _name_global(function: Any, error: Exception) -> None:
@@ -196,6 +188,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return (self.arrays and self.arrays(value)) or reducer(value)
         reduction: Any = sys.modules.get("multiprocessing.reduction")
         if reduction is not None:
+            if str(type(value).__module__).startswith("multiprocessing."):
+                inheritance.note(value)
             reducer = reduction.ForkingPickler._extra_reducers.get(type(value))
             if reducer is not None:
                 return reducer(value)
@@ -314,7 +308,7 @@ class _Finder:
             frame = frame.f_back
         if frame.f_code is pickled.__code__:
             raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
-        if name != "multiprocessing.reduction":
+        if name not in _AMENDED:
             return None
         spec = PathFinder.find_spec(name, path)
         loader: Any = spec and spec.loader
@@ -322,7 +316,7 @@ class _Finder:
 
         def load_and_amend(module: Any) -> None:
             load(module)
-            _amend(module)
+            _AMENDED[name](module)
 
         loader.exec_module = load_and_amend
         return spec
@@ -347,6 +341,23 @@ def _arrive_in_child(data: bytes, address: int, number: int) -> Any:
         if id(made := known()) == address and number_of(made) == number:
             return made
     return cloudpickle.loads(data)
+
+
+def _track_no_memory(tracker: Any) -> None:
+    """A node's resource tracker would delete every `SharedMemory` that a task has opened."""
+
+    def but_memory(tell: Callable[[str, str], None], name: str, rtype: str) -> None:
+        if rtype != "shared_memory":
+            tell(name, rtype)
+
+    tracker.register = functools.partial(but_memory, tracker.register)
+    tracker.unregister = functools.partial(but_memory, tracker.unregister)
+
+
+_AMENDED = {
+    "multiprocessing.reduction": _amend,
+    "multiprocessing.resource_tracker": _track_no_memory,
+}
 
 
 def serve(arrive: Callable[[str, Any, int], None]) -> None:

@@ -15,6 +15,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
 from dsm_native._native.payload import StoredBuffer, address, checksum, living, store
 from dsm_native.exceptions import DSMError
+from dsm_native.tasks import inheritance
 from dsm_native.tasks.payloads import Encoded, Payloads, place_of
 
 BUFFERS_MAX = 64  # of one call that are shared; more are stored together, for this call alone
@@ -31,7 +32,14 @@ class TaskPayloads(Payloads):
 
     def encode_function(self, function: Any) -> Encoded:
         """A function, or an initializer with its arguments."""
-        return self._encode(function, PICKLE, SPLIT_PICKLE)
+        try:
+            return self._encode(function, PICKLE, SPLIT_PICKLE)
+        except RuntimeError as error:
+            if not inheritance.is_refused(error):
+                raise
+        with inheritance.spawning() as inherited:
+            payload, codec, held = self._encode(function, PICKLE, SPLIT_PICKLE)
+        return payload, codec, (held, inherited)
 
     def keep(self, parts: list[Any]) -> tuple[bytes, Any]:
         """Stores what is not stored yet; see Payloads.keep."""

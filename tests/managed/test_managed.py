@@ -244,7 +244,7 @@ def test_a_script_changes_one_import(tmp_path):
     page = (ROOT / "docs/from-multiprocessing.md").read_text()
     (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S)
     (expected,) = re.findall(r"^```text\n(.*?)^```$", page, re.M | re.S)
-    changed = program.replace("from dsm_native import", "from multiprocessing import")
+    changed = program.replace("from dsm_native.multiprocessing ", "from multiprocessing ")
     assert changed != program
     (tmp_path / "program.py").write_text(changed)
     ran = subprocess.run([sys.executable, tmp_path / "program.py"], env=environment(),

@@ -47,7 +47,7 @@ PYTHON_ORDER = [
     "attached",
     "objects", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
     "backends", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
-    "django", "cachelib", "dogpile", "chaos", "cli", "__main__", "__init__",
+    "multiprocessing", "django", "cachelib", "dogpile", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 
 

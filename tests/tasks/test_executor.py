@@ -302,11 +302,8 @@ def test_a_future_has_all_fields_of_its_base_class(shared):
 
 
 def test_what_can_only_be_inherited_is_refused_with_a_way_that_works(shared):
-    with (
-        shared.executor(initializer=set_up, initargs=(CLEAN.Value("i", 7),)) as pool,
-        pytest.raises(RuntimeError, match=r"dsm_native\.Manager"),
-    ):
-        pool.submit(look_up, 0).result()
+    with pytest.raises(RuntimeError, match=r"dsm_native\.Manager"):
+        shared.submit(id, CLEAN.Value("i", 7))
     with dsm.Manager() as manager:
         value = manager.Value("i", 7)
         with shared.executor(initializer=setattr, initargs=(value, "value", 8)) as pool:

@@ -1,0 +1,33 @@
+"""All of `multiprocessing` under its names: a script imports this module in its place.
+
+`Manager` and `Pool` are ours. Locks, values, arrays, queues and events are the standard library's,
+made so that workers of our pools can get them, by `initargs` or as globals of the script. The rest
+is the standard library's as it is.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+from typing import Any
+
+from dsm_native.managed.objects import Manager as Manager
+from dsm_native.managed.pool import Pool as Pool
+
+__all__ = list(multiprocessing.__all__)
+
+# Those of this start method have semaphores with names, and serve children of every other one too.
+_SPAWN = multiprocessing.get_context("spawn")
+_WITH_SEMAPHORES = {
+    *("Lock", "RLock", "Semaphore", "BoundedSemaphore", "Condition", "Event", "Barrier"),
+    *("Queue", "JoinableQueue", "SimpleQueue", "Value", "Array"),
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("_"):  # with its __path__, its modules would be imported a second time
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "shared_memory":
+        from multiprocessing import shared_memory
+
+        return shared_memory
+    return getattr(_SPAWN if name in _WITH_SEMAPHORES else multiprocessing, name)

@@ -1,0 +1,91 @@
+"""What `multiprocessing` lets a child inherit: locks, values, arrays, queues, events.
+
+They may be among a function's globals and an initializer's arguments, as those of a spawned child.
+Their semaphores go by name, and their pipes and memory are opened through /proc, by any number of
+nodes and for as long as the sender has them. Semaphores of the start method "fork" have no name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from dsm_native.exceptions import UsageError
+
+
+def is_refused(error: BaseException) -> bool:
+    """Whether `multiprocessing` has refused to pickle something because no child is being made."""
+    return type(error) is RuntimeError and "through inheritance" in str(error)
+
+
+def advise(error: Exception) -> None:
+    """Notes what to do about such a refusal."""
+    if is_refused(error):
+        error.add_note(
+            "nodes inherit by initargs and by the globals of a task's function; elsewhere take the "
+            "Lock, Value, Array, Queue or Event of a dsm_native.Manager(), which go anywhere"
+        )
+
+
+class _Descriptor:
+    """One of this process, which `detach` opens anew in another."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._path = f"/proc/{os.getpid()}/fd/{descriptor}"
+        self._flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_NONBLOCK)
+        self._inode = os.fstat(descriptor).st_ino
+
+    def detach(self) -> int:
+        opened = os.open(self._path, self._flags)
+        if os.fstat(opened).st_ino != self._inode:
+            os.close(opened)
+            raise UsageError(f"{self._path} was closed before a node could open it")
+        return opened
+
+
+class _Spawning(list[Any]):
+    """Stands for the child that is being made, and has what it is to inherit."""
+
+    def duplicate_for_child(self, descriptor: int) -> int:
+        return descriptor
+
+    def DupFd(self, descriptor: int) -> Any:  # noqa: N802 - its name there
+        if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            return _Descriptor(descriptor)
+        from multiprocessing import resource_sharer
+
+        return resource_sharer.DupFd(descriptor)  # for one node alone
+
+
+@contextlib.contextmanager
+def spawning() -> Iterator[list[Any]]:
+    """This thread may pickle them meanwhile. Yields those that it does: they are to be kept."""
+    context: Any = sys.modules["multiprocessing.context"]
+    before, child = context.get_spawning_popen(), _Spawning()
+    try:
+        context.set_spawning_popen(child)
+        yield child
+    finally:
+        context.set_spawning_popen(before)
+
+
+def note(value: Any) -> None:
+    """An object of `multiprocessing` is being pickled."""
+    child = sys.modules["multiprocessing.context"].get_spawning_popen()
+    if type(child) is not _Spawning:
+        return
+    if type(value).__module__ == "multiprocessing.synchronize" and _has_no_name(value):
+        raise UsageError(
+            'a Lock, Value, Array, Queue or Event of multiprocessing\'s start method "fork" is for '
+            "forked children, and nodes are none: import it from dsm_native.multiprocessing"
+        )
+    child.append(value)
+
+
+def _has_no_name(value: Any) -> bool:
+    return hasattr(value, "_semlock") and value._semlock.name is None
