@@ -90,7 +90,7 @@ async def wait_version_async(
     version = wait_version(region, key, newer_than, 0.0)
     if version is not None or seconds <= 0:
         return version
-    name = region.handle, region.index, repr(key), newer_than  # 1, 1.0 and True are three keys
+    name = region.handle, region.index, repr(key), newer_than
     with _guard:
         change = _changes.get(name)
         known = change is not None
@@ -101,7 +101,9 @@ async def wait_version_async(
         if not known:
             _begin(name, change)
         told = asyncio.shield(asyncio.wrap_future(change.told))
-        return await asyncio.wait_for(told, None if seconds == math.inf else seconds)
+        # Not wait_for: that of Python 3.11 drops a cancellation that comes with the change.
+        async with asyncio.timeout(None if seconds == math.inf else seconds):
+            return await told
     except TimeoutError:
         return wait_version(region, key, newer_than, 0.0)
     finally:

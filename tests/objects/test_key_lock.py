@@ -313,3 +313,23 @@ def test_who_waits_is_told(shared, region):
         one.kill()
         other.kill()
         eventually(lambda: waiting() == {"1": set(), "2": set()}, "the dead wait no more")
+
+
+def test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends(region, monkeypatch):
+    shielded = []
+    shield = asyncio.shield
+    monkeypatch.setattr(
+        asyncio, "shield", lambda told: shielded.append(shield(told)) or shielded[-1]
+    )
+
+    async def race():
+        async with region.lock("till"):
+            waiting = asyncio.create_task(region.lock("till").acquire_async())
+            await asyncio.sleep(0)
+        shielded[-1].set_result(1)  # as the change is told
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+
+    asyncio.run(race())
+    assert not region.lock("till").locked()
