@@ -210,7 +210,7 @@ cdef class Arrays:
         dtype = value.dtype
         shape.letter = ord(dtype.char)
         known = dtypes.get(shape.letter)
-        if dtype is not known and (dtype != known or dtype.metadata is not None):
+        if dtype is not known and (dtype != known or dtype.metadata is not None or dtype.names):
             return False  # of another byte order, of records, or with something to say besides
         try:
             PyObject_GetBuffer(value, view, PyBUF_ND | PyBUF_STRIDES | PyBUF_ANY_CONTIGUOUS)

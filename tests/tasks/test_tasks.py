@@ -112,6 +112,7 @@ LARGE_ARRAYS = {
         np.arange(60_000).astype("M8[s]"),
         np.full(20_000, "text"),
         np.zeros(60_000, np.dtype("f8", metadata={"unit": "m"})),
+        np.zeros(60_000, ("i4", [("low", "i2"), ("high", "i2")])),
         np.arange(60_000.0).view(Tagged),
         np.array([{}, 1] * 30_000, dtype=object)[:9000],
     ],
