@@ -11,17 +11,15 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from functools import partial
 from typing import Any, TypeVar
 
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.managed.results import AsyncResult, ResultIterator
+from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
 from dsm_native.managed.workers import Preparation
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.settings import NODES_MAX, check_count
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import Chunk
-from dsm_native.tasks.pickling import tasks_are_submitted
 
 CHUNKS_PER_WORKER = 4  # as `multiprocessing` cuts what it maps
 STRIPES = 64  # a pool's cluster keeps little
@@ -73,11 +71,13 @@ class Pool:
                 for node in range(count):
                     self._executor.submit_to(node, int, (), {})
 
-    def _submit(self, func: Call, /, *args: Any, **kwds: Any) -> Future[Any]:
-        """One task, as `maxtasksperchild` counts them."""
-        if self._limit is not None:
-            func = _Counted(func, self._limit)
-        return self._executor.submit(func, *args, **kwds)
+    def _counted(self, func: Call) -> Call:
+        return func if self._limit is None else _Counted(func, self._limit)
+
+    def _submitter(self, func: Call) -> Callable[[list[Any]], Future[Any]]:
+        """What submits chunks of arguments. The globals of `func` may be large: they go once."""
+        prepared = self._executor.prepared(self._counted(Chunk(func)))
+        return lambda chunk: self._executor.submit_to(-1, prepared, (chunk,), {})
 
     # ---- one call --------------------------------------------------------------------------------
 
@@ -95,7 +95,7 @@ class Pool:
     ) -> AsyncResult:
         """The same without waiting; a thread calls `callback` or `error_callback`."""
         self._check()
-        parts = [self._submit(func, *args, **(kwds or {}))]
+        parts: Parts = [self._executor.submit(self._counted(func), *args, **(kwds or {}))]
         return self._noted(AsyncResult(parts, _only, callback, error_callback))
 
     # ---- many calls ------------------------------------------------------------------------------
@@ -153,8 +153,7 @@ class Pool:
         self._check()
         rows = list(rows)
         size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
-        call = Chunk(func)
-        parts = [self._submit(call, chunk) for chunk in _chunks(iter(rows), size)]
+        parts = [*map(self._submitter(func), _chunks(iter(rows), size))]
         return self._noted(AsyncResult(parts, _all, callback, error_callback))
 
     def _imap(
@@ -163,8 +162,7 @@ class Pool:
         self._check()
         if chunksize < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
-        tasks_are_submitted()  # which the iterator's thread cannot see
-        submit = partial(self._submit, Chunk(func))
+        submit = self._submitter(func)
         return self._noted(ResultIterator(submit, _chunks(_rows(iterable), chunksize), ordered))
 
     # ---- its end ---------------------------------------------------------------------------------

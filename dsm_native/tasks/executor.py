@@ -85,9 +85,9 @@ class ClusterExecutor(futures.Executor):
         return self.submit_to(-1, fn, args, kwargs)
 
     def submit_to(
-        self, node: int, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, node: int, fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> TaskFuture:
-        """The same on one node, or with -1 on any."""
+        """The same on one node, or with -1 on any. `fn` may be what `prepared` has returned."""
         self._check()
         backend = self._backend
         entry = self._entry(fn)
@@ -112,12 +112,17 @@ class ClusterExecutor(futures.Executor):
             raise
         return future
 
+    def prepared(self, fn: Callable[..., Any]) -> Function:
+        """The function as it is now, pickled once for many tasks."""
+        self._check()
+        return self._entry(fn)
+
     def _entry(self, function: Any, mapped: bool = False) -> Function:
         functions = self._functions
         if functions is None:
             with self._lock:
                 functions = self._functions = self._functions or self._own_functions()
-        entry = functions.entry(function, mapped)
+        entry = function if type(function) is Function else functions.entry(function, mapped)
         self._backend.forget_surplus()
         self._backend.follow(entry)
         return entry

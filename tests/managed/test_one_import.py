@@ -132,3 +132,18 @@ memory.unlink()
 
 def test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened(tmp_path):
     assert printed(tmp_path, OPENS_MEMORY) == ["None 7"]
+
+
+@pytest.mark.parametrize("method", ["map", "imap", "imap_unordered"])
+def test_what_a_function_takes_along_is_pickled_once_for_all_chunks(shared, method):
+    pickles = []
+
+    class Table:
+        def __reduce__(self):
+            pickles.append(None)
+            return dict, ()
+
+    table = Table()
+    with dsm.Pool(cluster=shared) as pool:
+        assert sum(getattr(pool, method)(lambda _: bool(table), range(20), 1)) == 0
+    assert len(pickles) == 1
