@@ -15,7 +15,6 @@ import contextlib
 import http.client
 import json
 import os
-import random
 import select
 import socket
 import threading
@@ -23,6 +22,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
+from dsm_native.chance import chance
 from dsm_native.exceptions import (
     DSMError,
     LimitError,
@@ -81,7 +81,7 @@ class Gateway:
 
     def __init__(self, members: tuple[str, ...], patience_s: float) -> None:
         self.members, self.patience_s = members, patience_s
-        self._at = random.randrange(len(members))
+        self._at = chance.randrange(len(members))
         self._own = _Thread()
 
     def end_of(self, timeout: float | None) -> float:

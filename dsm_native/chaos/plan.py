@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass, field
 
+from dsm_native.chance import chance
 from dsm_native.chaos.injuries import INJURIES
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -35,7 +35,7 @@ class Plan:
     keys: int = 60
     rounds: int | None = None
     gap: float = 0.15
-    seed: int = field(default_factory=lambda: random.randrange(SEEDS))
+    seed: int = field(default_factory=lambda: chance.randrange(SEEDS))
 
     def __post_init__(self) -> None:
         unknown = [kind for kind in self.kinds if kind not in INJURIES]

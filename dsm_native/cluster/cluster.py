@@ -10,7 +10,6 @@ The class is the package's public face; most of its methods come by kind, from f
 from __future__ import annotations
 
 import atexit
-import html
 import os
 import sys
 import weakref
@@ -313,6 +312,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         return f"<Cluster {self._handle.name!r}, {state}>"
 
     def _repr_html_(self) -> str:
+        import html  # here, since few need it
+
         if self.closed:
             return html.escape(repr(self))
         nodes = self.nodes

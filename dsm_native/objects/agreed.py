@@ -7,10 +7,10 @@ same in a hundredth of the time.
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsm_native._native.groups import open_group
@@ -229,7 +229,7 @@ def protocol_name(number: int, choice: str) -> str:
 
 def note_path(handle: Handle, region: str) -> None:
     """The nodes are to find the modules that this process finds."""
-    hidden_region(handle, PATHS)[region] = [str(Path(entry).resolve()) for entry in sys.path]
+    hidden_region(handle, PATHS)[region] = [os.path.realpath(entry) for entry in sys.path]
 
 
 def factory_finder(handle: Handle) -> Callable[[int], Any]:

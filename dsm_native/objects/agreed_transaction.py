@@ -9,7 +9,6 @@ rest, and what follows from a kill.
 from __future__ import annotations
 
 import contextlib
-import secrets
 import threading
 import time
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.waiting import version_of
+from dsm_native.chance import chance
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -90,7 +90,7 @@ class TwoPhaseCommit:
     def commit(self) -> None:
         self.ready()
         words = decisions(self.handle)
-        number = secrets.randbits(62)
+        number = chance.getrandbits(62)
         undecided = words.put(number, 0, if_version=0)
         try:
             stamps = self._prepare(words, number)
@@ -264,7 +264,7 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
     LockTimeoutError at the end, if they did not wait so long.
     """
     words = decisions(handle)
-    number = secrets.randbits(62)
+    number = chance.getrandbits(62)
     undecided = words.put(number, 0, if_version=0)
     try:
         for place, region in enumerate(regions):

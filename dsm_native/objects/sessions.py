@@ -11,9 +11,8 @@ Threads of a process share their home and what they were handed.
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import secrets
 import struct
+from _blake2 import blake2b  # hashlib's own; that would load OpenSSL into every node
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dsm_native._native.groups import any_stamps, open_group
@@ -23,6 +22,7 @@ from dsm_native._native.members import sizes
 from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
+from dsm_native.chance import chance
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -155,7 +155,7 @@ def seen_by(handle: Handle) -> Seen:
 def _sealed(handle: Handle, body: bytes) -> bytes:
     """Tokens come back as cookies, and a stamp that never was would be waited for for ever."""
     key = sizes(handle)["identity"].to_bytes(8, "little")
-    return hashlib.blake2b(body, digest_size=_SEAL_BYTES, key=key).digest() + body
+    return blake2b(body, digest_size=_SEAL_BYTES, key=key).digest() + body
 
 
 def _packed(handle: Handle, stamps: Stamps) -> bytes:
@@ -278,7 +278,7 @@ def give(handle: Handle, *by: Any) -> None:
             break
         except VersionConflictError:
             continue
-    if not version and not secrets.randbelow(SWEEP_EVERY):
+    if not version and not chance.randrange(SWEEP_EVERY):
         with contextlib.suppress(LockTimeoutError):
             _sweep(handle)
 
@@ -286,7 +286,7 @@ def give(handle: Handle, *by: Any) -> None:
 def _sweep(handle: Handle) -> None:
     """Drops the notes of some stripe that tell nothing any more: locks come and go by millions."""
     region = kept_region(handle, REGION)
-    for by in region.stripe_keys(secrets.randbelow(handle.stripes)):
+    for by in region.stripe_keys(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
             found, version = region.get_versioned(by)
             if seen_by(handle).is_everywhere(handle, _unpacked(handle, found)):

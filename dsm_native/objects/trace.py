@@ -6,7 +6,6 @@ import re
 import struct
 import time
 from collections.abc import Iterable, Iterator
-from html import escape
 from typing import NamedTuple
 
 from dsm_native._native.handle import Handle
@@ -75,7 +74,7 @@ def chart(messages: Iterable[PassedMessage], title: str = "") -> str:
         '<marker id="head" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="8" markerHeight="8" '
         'orient="auto"><path d="M0 0L8 4L0 8z"/></marker>',
         '<rect width="100%" height="100%" fill="white"/>',
-        f'<text x="{width / 2}" y="18" font-weight="bold">{escape(title)}</text>',
+        f'<text x="{width / 2}" y="18" font-weight="bold">{_escaped(title)}</text>',
     ]
     for node, x in lanes.items():
         parts += [
@@ -85,6 +84,10 @@ def chart(messages: Iterable[PassedMessage], title: str = "") -> str:
     for message in passed:
         parts += _arrow(message, lanes, rows)
     return "\n".join([*parts, "</svg>\n"])
+
+
+def _escaped(text: str) -> str:
+    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
 
 
 def _arrow(message: PassedMessage, lanes: dict[int, int], rows: dict[float, int]) -> list[str]:
@@ -97,5 +100,5 @@ def _arrow(message: PassedMessage, lanes: dict[int, int], rows: dict[float, int]
     said = f"{message.text} ×" if lost else message.text
     return [
         f'<line x1="{x1}" y1="{y1}" x2="{x2}" y2="{y2}" {style} marker-end="url(#head)"/>',
-        f'<text x="{x}" y="{y}">{escape(said)}</text>',
+        f'<text x="{x}" y="{y}">{_escaped(said)}</text>',
     ]

@@ -6,13 +6,13 @@ was read with what there is, changes everything, or nothing. See docs/guarantees
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
+from dsm_native.chance import chance
 from dsm_native.exceptions import (
     CounterOverflowError,
     KeyNotFoundError,
@@ -223,7 +223,7 @@ def await_commit(region: RegionCore, *keys: Any) -> None:
 def pause(attempt: int) -> None:
     """Sleeps before the next attempt: a random time up to a bound that doubles."""
     bound = min(_LONGEST_PAUSE_S, _FIRST_PAUSE_S * 2.0 ** min(attempt, 20))
-    time.sleep(random.uniform(0, bound))
+    time.sleep(chance.uniform(0, bound))
 
 
 def transact(

@@ -270,7 +270,9 @@ def test_transact_runs_again_until_it_fits(region):
         tx["n"] = value + 1
         return value
 
+    before = random.getstate()
     assert region.transact(slowly) == 300
+    assert random.getstate() == before  # the program's own numbers are not drawn from
     assert (len(runs), region["n"]) == (4, 301)
 
 
