@@ -19,6 +19,7 @@ cdef class RegionReader:
     cdef uint32_t stamp_bytes  # that values end with; 0, or 8 in a copy of a replicated region
 
     cdef object look_up(self, object key, object default)
+    cdef object item(self, object key)
     cdef object fetch(self, const dsm_key *encoded, object key, uint64_t *version)
     cdef object fetch_long(self, const dsm_key *encoded, object key, uint64_t *version)
     cdef int get_batch(self, list asked, list result, Py_ssize_t first, Py_ssize_t count) except -1

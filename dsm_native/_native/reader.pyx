@@ -266,13 +266,11 @@ cdef class RegionReader:
         return value, version
 
     def __getitem__(self, key):
-        cdef dsm_key encoded
-        cdef unsigned char scratch[8]
-        cdef uint64_t version
         handle_ready(self.handle)
-        if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
-        value = self.fetch(&encoded, key, &version)
+        return self.item(key)
+
+    cdef object item(self, object key):
+        value = self.look_up(key, MISSING)
         if value is MISSING:
             raise fault_error(DSM_NOT_FOUND, NULL, key, 0)
         return value
@@ -378,7 +376,8 @@ cdef class RegionReader:
         if consistency is not None:
             level_of(consistency)
         handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+        if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
+            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         status = DSM_RETRY
         while True:

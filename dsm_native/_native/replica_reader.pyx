@@ -51,6 +51,14 @@ cpdef note_shown(RegionReader copy, key, version, parts):
         shown.set(known)
 
 
+cdef inline int ready_here(ReplicaReader self) except -1:
+    # No method, which would be called by its table: that is a twentieth of a get.
+    handle_ready(self.handle)
+    if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+        self.settle()
+    return 0
+
+
 cdef class ReplicaReader(RegionReader):
     """Reads of a replicated region from one of its seats. See `ReplicatedRegion`."""
 
@@ -182,14 +190,11 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
 
-    cdef inline int ready(self) except -1:
-        handle_ready(self.handle)
-        if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
-            self.settle()
-        return 0
+    cdef int ready(self) except -1:
+        return ready_here(self)
 
-    cdef inline int ready_to_read(self) except -1:
-        self.ready()
+    cdef int ready_to_read(self) except -1:
+        ready_here(self)
         if self.group.protocol:
             self.catch_up()
         return 0
@@ -346,7 +351,7 @@ cdef class ReplicaReader(RegionReader):
         `consistency`: a stronger level than the region's own has the home first apply all that was
         written before the call (ReplicaBehindError if it cannot be reached within lock_timeout).
         """
-        self.ready()
+        ready_here(self)
         if consistency is not None or self.group.protocol:
             self.strengthen(consistency)
         return self.look_up(key, default)
@@ -364,7 +369,7 @@ cdef class ReplicaReader(RegionReader):
 
     def __getitem__(self, key):
         self.ready_to_read()
-        return RegionReader.__getitem__(self, key)
+        return self.item(key)
 
     def __contains__(self, key):
         self.ready_to_read()
