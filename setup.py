@@ -89,21 +89,23 @@ def skin(path: str) -> Extension:
     )
 
 
-setup(
-    cmdclass={"build_ext": Build},
-    ext_modules=cythonize(
-        [
-            *map(skin, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
-            Extension(SHARED, ["dsm_native/_native/_cyutility.c"], extra_compile_args=SKIN_FLAGS),
-        ],
-        nthreads=PROCESSORS,
-        shared_utility_qualified_name=SHARED,
-        compiler_directives={
-            "language_level": 3,
-            "boundscheck": False,
-            "wraparound": False,
-            "binding": False,
-            "embedsignature": True,
-        },
-    ),
-)
+# From Python 3.14 on, the processes in which Cython works import this file.
+if __name__ == "__main__":
+    setup(
+        cmdclass={"build_ext": Build},
+        ext_modules=cythonize(
+            [
+                *map(skin, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
+                Extension(SHARED, [SHARED.replace(".", "/") + ".c"], extra_compile_args=SKIN_FLAGS),
+            ],
+            nthreads=PROCESSORS,
+            shared_utility_qualified_name=SHARED,
+            compiler_directives={
+                "language_level": 3,
+                "boundscheck": False,
+                "wraparound": False,
+                "binding": False,
+                "embedsignature": True,
+            },
+        ),
+    )
