@@ -4,7 +4,7 @@ Attaches, starts the service thread, says in its slot that it is ready, then run
 come. It ends when the cluster stops, which it learns from the control segment, or when the owner
 has died with nobody attached; a detached cluster's node goes on without its owner. Started by
 another node (csrc/node/spawner.h), it has no owner to begin with: DESCRIPTOR is -1, or, for the
-first one, a claim on being that.
+first one, holds the file lock that keeps others from starting one too.
 """
 
 from __future__ import annotations
@@ -294,8 +294,8 @@ def _watch(
     os._exit(0)
 
 
-def _let_go_of_claim(descriptor: int) -> int:
-    """Started by whoever found no node, this process held a claim on that until it had joined."""
+def _let_go_of_file_lock(descriptor: int) -> int:
+    """Started by whoever found no node, this process held the file lock until it had joined."""
     if descriptor < 0 or stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         return descriptor
     os.close(descriptor)
@@ -312,7 +312,7 @@ def main() -> None:
         os.set_inheritable(descriptor, False)
     try:
         handle = Handle.attach(name, node)
-        descriptor = _let_go_of_claim(descriptor)
+        descriptor = _let_go_of_file_lock(descriptor)
         note_command(handle, os.environ)
         # At once: from its joining on the others expect it to beat.
         stopping = handle.start_service(node)

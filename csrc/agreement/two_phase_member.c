@@ -13,7 +13,7 @@
  * Reading: a majority has answered, so the record may be looked at; it has all that was decided.
  *
  * What is prepared are requests, which lie in their logs anyway, and who has voted is bound to
- * nothing. So no member keeps anything, and a participant has no doubts to settle. Killed before
+ * nothing. So no member keeps anything, and a participant has no doubts to clear. Killed before
  * the write: the cuts are asked for again; after it: the next one finds it.
  */
 #include <inttypes.h>

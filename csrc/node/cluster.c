@@ -125,7 +125,7 @@ static dsm_status follow_patiently(dsm_call *call) {
 /* A control segment that is not whole yet is being made, or its maker was killed. */
 static dsm_status look_at_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
-  if (status == DSM_NO_CLUSTER && dsm_os_segment_claimed(&call->space->control, 0))
+  if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, 0))
     return dsm_fail(call, DSM_RETRY, "the cluster is being made", -1, -1, 0, 0);
   return status;
 }
@@ -208,7 +208,7 @@ void dsm_cluster_fork_end(dsm_cluster *cluster) {
   bool heir = cluster->heir >= 0;
   if (dsm_cluster_forked(cluster)) {
     if (heir) dsm_os_segment_inherit(&cluster->space.control, cluster->heir);
-    cluster->keeps = heir; /* otherwise the claim is the parent's */
+    cluster->keeps = heir; /* otherwise the file lock is the parent's */
   } else if (heir) {
     dsm_os_heir_close(cluster->heir);
   }
@@ -251,9 +251,9 @@ static dsm_status clear_half_made(const dsm_space *space, const char *name) {
 static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool deserted,
                         dsm_clearing which) {
   const dsm_space *space = call->space;
-  bool sole = dsm_os_segment_claim(&space->control, 0, DSM_OS_SOLE);
+  bool exclusive = dsm_os_file_lock(&space->control, 0, DSM_OS_EXCLUSIVE);
   dsm_status status = check_control(call, cluster, name);
-  if (status == DSM_NO_CLUSTER) return sole ? clear_half_made(space, name) : DSM_RETRY;
+  if (status == DSM_NO_CLUSTER) return exclusive ? clear_half_made(space, name) : DSM_RETRY;
   if (status == DSM_CORRUPT || status == DSM_LAYOUT || status == DSM_USAGE) {
     /* Damaged, of another version or PID namespace: only the presence lock tells. */
     if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
@@ -262,7 +262,7 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   }
   DSM_TRY(status); /* our own trouble, which says nothing of it */
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
-  bool used = !sole || is_kept(space);
+  bool used = !exclusive || is_kept(space);
   if (runs && which != DSM_CLEAR_ANY &&
       (used || (which == DSM_CLEAR_EXPIRED && !dsm_lifetime_expired(cluster))))
     return DSM_EXISTS;

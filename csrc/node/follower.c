@@ -3,7 +3,7 @@
 
 #include <stdlib.h>
 
-#include "../replica/graves.h"
+#include "../replica/tombstones.h"
 #include "../replica/follow.h"
 #include "../replica/wake.h"
 #include "../mem/region_record.h"
@@ -19,7 +19,7 @@
 
 typedef struct followed {
   dsm_group group;
-  dsm_graves graves;
+  dsm_tombstones tombstones;
 } followed;
 
 struct dsm_follower {
@@ -48,7 +48,7 @@ static void find_groups(dsm_follower *self) {
     }
     followed *next = &self->groups[self->count];
     if (dsm_group_open(&call, (uint16_t)self->regions, &next->group) != DSM_OK) return;
-    next->graves = (dsm_graves){0};
+    next->tombstones = (dsm_tombstones){0};
     self->count++;
   }
 }
@@ -93,7 +93,7 @@ static void tidy(dsm_follower *self) {
   if (all) self->tidy_ns = now_ns + TIDY_NS;
   for (uint32_t i = 0; i < self->count; i++) {
     dsm_call call = dsm_call_make(&self->cluster->space, 0);
-    dsm_graves_step(&call, &self->groups[i].group, &self->groups[i].graves, all);
+    dsm_tombstones_step(&call, &self->groups[i].group, &self->groups[i].tombstones, all);
   }
 }
 

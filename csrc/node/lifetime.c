@@ -1,10 +1,10 @@
-/* The claim that keeps a cluster, and the two words that say how long it stays without. */
+/* The file lock that keeps a cluster, and the two words that say how long it stays without. */
 #include "lifetime.h"
 
 #include "../base/crash.h"
 #include "registry.h"
 
-#define KEEPING 0u /* the number of the claim; 1 + n is for who starts node n */
+#define KEEPING 0u /* the number of the file lock; 1 + n is for who starts node n */
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
 
@@ -35,15 +35,15 @@ void dsm_lifetime_init(const dsm_space *space, uint64_t ms) {
 
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone) {
   const dsm_os_segment *control = &call->space->control;
-  *alone = dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE);
-  if (*alone || dsm_os_segment_claim(control, KEEPING, DSM_OS_SHARED)) return DSM_OK;
+  *alone = dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE);
+  if (*alone || dsm_os_file_lock(control, KEEPING, DSM_OS_SHARED)) return DSM_OK;
   return dsm_fail(call, DSM_RETRY, "the cluster is being made or ended", -1, -1, 0, 0);
 }
 
 void dsm_lifetime_begin(dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   if (ends_ms(space)) note_end(space, 0);
-  dsm_os_segment_claim(&space->control, KEEPING, DSM_OS_SHARED);
+  dsm_os_file_lock(&space->control, KEEPING, DSM_OS_SHARED);
   cluster->keeps = true;
 }
 
@@ -56,9 +56,9 @@ static void end(dsm_cluster *cluster) {
 
 /* Of several that leave at once, the last to let go finds nobody else. */
 static bool last(const dsm_os_segment *control) {
-  if (dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE)) return true;
-  dsm_os_segment_claim(control, KEEPING, DSM_OS_FREE);
-  return dsm_os_segment_claim(control, KEEPING, DSM_OS_SOLE);
+  if (dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE)) return true;
+  dsm_os_file_lock(control, KEEPING, DSM_OS_UNLOCKED);
+  return dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE);
 }
 
 static bool owner_ended(const dsm_cluster *cluster) {
@@ -90,11 +90,11 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
     else
       note_end(space, now_ms() + linger);
   }
-  dsm_os_segment_claim(&space->control, KEEPING, DSM_OS_FREE);
+  dsm_os_file_lock(&space->control, KEEPING, DSM_OS_UNLOCKED);
 }
 
 bool dsm_lifetime_bequeath(const dsm_cluster *cluster) {
-  bool heirs = dsm_os_segment_claimed(&cluster->space.control, KEEPING);
+  bool heirs = dsm_os_file_locked(&cluster->space.control, KEEPING);
   if (heirs) disown(&cluster->space);
   return heirs;
 }
@@ -105,7 +105,7 @@ bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
 
 bool dsm_lifetime_kept(const dsm_cluster *cluster) {
   return dsm_lifetime_linger_ms(&cluster->space) >= DSM_LINGER_SERVED ||
-         dsm_os_segment_claimed(&cluster->space.control, KEEPING);
+         dsm_os_file_locked(&cluster->space.control, KEEPING);
 }
 
 /* The first to ask begins to count. */

@@ -1,7 +1,7 @@
 /* How long a cluster lives: who keeps it, who is alone with it, and when it ends.
  *
- * Whoever works with a cluster keeps it, by a shared claim on its control segment, which the kernel
- * drops with the process. Nodes, and whoever only looks, do not. Who has the sole claim is alone:
+ * Whoever works with a cluster keeps it, by a shared file lock on its control segment, which the
+ * kernel drops with the process. Nodes and observers do not. Who has it exclusively is alone:
  *
  *   makes it      from the instant that it has a name until it is whole; who comes tries again
  *   takes it up   the first to come to a cluster that nobody keeps
@@ -13,7 +13,7 @@
  *      DSM_ABANDONED_MS. Who comes clears the word that says when it ends
  *   I  what cannot be read, or asked, is taken for what keeps the data
  *
- * Any process may be killed anywhere: its claim is gone, and what it noted is true or was not
+ * Any process may be killed anywhere: its file lock is gone, and what it noted is true or was not
  * noted.
  */
 #ifndef DSM_NODE_LIFETIME_H

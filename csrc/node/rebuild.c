@@ -98,8 +98,8 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
     if (dsm_stripe_repair(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
   }
   dsm_move move;
-  bool arrived = false, sole = kept == 0 && loss != DSM_LOSS_UNNAMED;
-  dsm_move_begin(&move, stripe, nodes, count, sole ? 0 : lost);
+  bool arrived = false, only_copy = kept == 0 && loss != DSM_LOSS_UNNAMED;
+  dsm_move_begin(&move, stripe, nodes, count, only_copy ? 0 : lost);
   move.salvages = kept == 0;
   for (uint32_t step = 0; !arrived && step < STEPS_MAX; step++) {
     DSM_TRY(dsm_move_step(call, &move, &arrived));

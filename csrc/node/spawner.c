@@ -177,7 +177,7 @@ dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) {
   const dsm_atomic_u32 *incarnation = &dsm_space_participant(space, 1 + node)->incarnation;
   uint32_t former = dsm_load_acquire_u32(incarnation);
   if (!dsm_spawner_due(space)) return DSM_EXISTS;
-  complete(self, texts, node, DSM_OS_CLAIM_DESCRIPTOR);
+  complete(self, texts, node, DSM_OS_LOCK_DESCRIPTOR);
   dsm_status status = dsm_os_process_release(&space->control, 1 + node, incarnation, former,
                                              self->command, self->environment);
   self->command[self->words] = NULL;

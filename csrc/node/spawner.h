@@ -10,7 +10,7 @@
  *   I  what we start we reap, and nothing else: other children are Python's
  *
  *   I  of any number of processes that start the first node at once, one does: the new process has
- *      a claim on it from before its start until it has joined
+ *      a file lock on it from before its start until it has joined
  *
  * In the service thread alone, but for dsm_spawner_set, which any thread may call, and
  * dsm_spawner_begin, which is for processes that have none, one thread at a time.

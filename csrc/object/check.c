@@ -25,7 +25,7 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
   verify->report->stripes++;
   uint64_t objects = verify->report->objects, value_bytes = verify->report->value_bytes;
   if (!dsm_verify_stripe(verify, &unsound) && verify->repair && !verify->starved) {
-    /* Once more: what the repairing moved must be claimed, and the counts must be the new ones. */
+    /* Once more: what the repairing moved must be marked, and the counts must be the new ones. */
     verify->report->objects = objects;
     verify->report->value_bytes = value_bytes;
     dsm_verify_repaired(verify, unsound);
@@ -34,7 +34,7 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
   return verify->starved ? DSM_OS : DSM_OK;
 }
 
-/* Runs in use that no copy claimed. They may have changed hands since, so each is looked at again.
+/* Runs in use that no copy marked. They may have changed hands since, so each is looked at again.
  */
 typedef struct suspects {
   dsm_verify *verify;
@@ -48,7 +48,7 @@ typedef struct suspects {
 static void suspect(void *context, uint64_t page, const dsm_run *run) {
   suspects *self = context;
   if (run->kind < DSM_RUN_SLAB || run->kind > DSM_RUN_COLD ||
-      dsm_verify_claimed(self->verify, self->node, page))
+      dsm_verify_marked(self->verify, self->node, page))
     return;
   if (self->count == self->room) {
     uint64_t room = self->room ? self->room * 2 : 64;
@@ -84,12 +84,12 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
     status = dsm_stripe_release_reserved(verify->call, stripe, node);
   dsm_run run;
-  if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_claimed(verify, node, page) &&
+  if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_marked(verify, node, page) &&
       dsm_arena_look(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "run is in use but nothing refers to it", node, page, run.pages);
     if (verify->repair && dsm_repair_leak(verify, node, page))
-      dsm_verify_tell_repair(verify, "unclaimed memory was given back", (int)node, stripe);
+      dsm_verify_tell_repair(verify, "unmarked memory was given back", (int)node, stripe);
   }
   dsm_stripe_drop(verify->call, stripe, &verify->route);
   return DSM_OK;
@@ -155,15 +155,15 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *co
   if (status == DSM_OK) status = check_regions(verify);
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++) {
     if (!dsm_space_present(space, node)) continue;
-    verify->claimed[node] = calloc(space->layout.page_count / 64 + 1, 8);
-    if (!verify->claimed[node]) status = DSM_OS;
+    verify->marked[node] = calloc(space->layout.page_count / 64 + 1, 8);
+    if (!verify->marked[node]) status = DSM_OS;
   }
   for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++)
     status = check_stripe(verify, stripe);
-  DSM_CRASH_POINT("check.claimed"); /* where tests let others change what was looked at */
+  DSM_CRASH_POINT("check.marked"); /* where tests let others change what was looked at */
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++)
-    if (verify->claimed[node] && dsm_space_present(space, node)) status = check_node(verify, node);
-  for (uint32_t node = 0; node < space->node_count; node++) free(verify->claimed[node]);
+    if (verify->marked[node] && dsm_space_present(space, node)) status = check_node(verify, node);
+  for (uint32_t node = 0; node < space->node_count; node++) free(verify->marked[node]);
   free(verify->extents);
   free(verify->regions);
   free(verify);

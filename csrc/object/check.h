@@ -2,10 +2,10 @@
  *
  * Stripe by stripe under its lock: copy, table, slots, objects with their checksums (missing ones
  * are filled in), slabs and their bits, replicas against the primary, region counters. Then each
- * arena: runs tile the segment, counters agree, and every run in use is claimed by a stripe.
+ * arena: runs tile the segment, counters agree, and every run in use is marked by a stripe.
  *
  * With repair, what another replica or the objects themselves still tell is repaired: a damaged
- * object or slot is taken from a replica that validates, counters are recomputed, unclaimed runs go
+ * object or slot is taken from a replica that validates, counters are recomputed, unmarked runs go
  * back to the arena. What no replica can tell is reported, and stays. A damaged arena that it does
  * not repair is for the coordinator (node/rebuild.h), who is asked.
  */

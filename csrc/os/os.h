@@ -5,7 +5,7 @@
  *
  *   segments    named shared memory of full reserved size; backed before use (I-9); mode 0600
  *   presence    a shared file lock on a segment, held for life; the exclusive one is the sweeper's
- *   claims      locks by number on a mapping of a segment, shared or sole, which end with it
+ *   file locks  by number, on a mapping of a segment; shared or exclusive, and they end with it
  *   mutex       process-shared and robust: the death of the owner is reported to the next one
  *   words       waiting for a word of a segment to change; a wake can be lost, so waits are sliced
  *   processes   identity is (pid, start time), so that a reused pid is told from the old one
@@ -38,21 +38,21 @@ typedef struct dsm_os_segment {
 } dsm_os_segment;
 
 /* Creates a segment of zero bytes and maps it. When its name appears we are present, its first word
- * is `mark`, and, if wanted, we have the sole claim 0 on it. DSM_EXISTS, DSM_STORE_FULL. */
-dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool sole,
+ * is `mark`, and, if wanted, file lock 0 is ours alone. DSM_EXISTS, DSM_STORE_FULL. */
+dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool exclusive,
                                  dsm_os_segment *out);
 /* Maps an existing segment and takes the shared presence lock. DSM_NO_CLUSTER if there is none of
  * that name; DSM_CORRUPT if it was cut to nothing; DSM_OS. */
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out);
 void dsm_os_segment_close(dsm_os_segment *segment);
 
-typedef enum dsm_os_claim { DSM_OS_FREE, DSM_OS_SHARED, DSM_OS_SOLE } dsm_os_claim;
-/* Changes this mapping's claim at one instant. False, and nothing is changed, if another mapping's
- * is in the way. Forked children share the mapping's claims, until they have an heir's. */
-bool dsm_os_segment_claim(const dsm_os_segment *segment, uint32_t number, dsm_os_claim claim);
-/* Whether another mapping has that claim; true if it cannot be told. */
-bool dsm_os_segment_claimed(const dsm_os_segment *segment, uint32_t number);
-/* Before a fork: an heir, a second presence with the shared claim, for the child; -1 if there can
+typedef enum dsm_os_lock_mode { DSM_OS_UNLOCKED, DSM_OS_SHARED, DSM_OS_EXCLUSIVE } dsm_os_lock_mode;
+/* Changes this mapping's lock at one instant. False, and nothing is changed, if another mapping's
+ * is in the way. Forked children share the mapping's locks, until they have an heir's. */
+bool dsm_os_file_lock(const dsm_os_segment *segment, uint32_t number, dsm_os_lock_mode mode);
+/* Whether another mapping has that file lock; true if it cannot be told. */
+bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number);
+/* Before a fork: an heir, a second presence with the shared lock, for the child; -1 if there can
  * be none. Afterwards the child inherits: it puts the heir in the place of what it shares; the
  * parent closes it. */
 int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number);
@@ -171,11 +171,11 @@ bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os
 dsm_status dsm_os_process_start(char *const *command, char *const *environment,
                                 dsm_os_process *out);
 /* The same as nobody's child, so that our process reaps nothing and gets no signal, and in a
- * session of its own. As its descriptor DSM_OS_CLAIM_DESCRIPTOR the program has the sole claim
+ * session of its own. As its descriptor DSM_OS_LOCK_DESCRIPTOR the program has the exclusive lock
  * `number` on the segment, until it closes that or ends. DSM_EXISTS, and nothing is started, if
- * another process has that claim, or if by the time that we have it the word is not `expected` any
+ * another process has that lock, or if by the time that we have it the word is not `expected` any
  * more. */
-#define DSM_OS_CLAIM_DESCRIPTOR 3
+#define DSM_OS_LOCK_DESCRIPTOR 3
 dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
                                   const dsm_atomic_u32 *word, uint32_t expected,
                                   char *const *command, char *const *environment);

@@ -77,9 +77,9 @@ static int lock_shared(int descriptor) {
 /* Without a name, so that nobody meets the file before our locks are on it. */
 static int create_nameless(uint64_t bytes) {
   int descriptor = open(SHM_FOLDER, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
-  dsm_os_segment claimed = {.handle = descriptor};
+  dsm_os_segment locked = {.handle = descriptor};
   if (descriptor < 0) return -1;
-  if (lock_shared(descriptor) == 0 && dsm_os_segment_claim(&claimed, 0, DSM_OS_SOLE) &&
+  if (lock_shared(descriptor) == 0 && dsm_os_file_lock(&locked, 0, DSM_OS_EXCLUSIVE) &&
       ftruncate(descriptor, (off_t)bytes) == 0)
     return descriptor;
   int saved = errno;
@@ -103,7 +103,7 @@ static dsm_status write_mark(const dsm_os_segment *file, uint64_t mark) {
   return pwrite(file->handle, &mark, sizeof mark, 0) == (ssize_t)sizeof mark ? DSM_OK : DSM_OS;
 }
 
-dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool sole,
+dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool exclusive,
                                  dsm_os_segment *out) {
   int descriptor = create_nameless(bytes);
   if (descriptor < 0) return DSM_OS;
@@ -116,7 +116,7 @@ dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark
     if (status == DSM_OK) status = dsm_os_segment_link(&file, name);
   }
   bool named = status == DSM_OK;
-  if (named && !sole && !reopen_by_name(name, &descriptor)) status = DSM_OS;
+  if (named && !exclusive && !reopen_by_name(name, &descriptor)) status = DSM_OS;
   if (status == DSM_OK) status = map_descriptor(descriptor, bytes, out);
   if (status == DSM_OK) return DSM_OK;
   int saved = errno;

@@ -94,26 +94,26 @@ dsm_status dsm_os_process_start(char *const *command, char *const *environment,
 
 /* Closes all but one, so that a process without free descriptors has room here as well. */
 static void close_others(unsigned kept) {
-  if (kept > DSM_OS_CLAIM_DESCRIPTOR)
-    syscall(SYS_close_range, (unsigned)DSM_OS_CLAIM_DESCRIPTOR, kept - 1, 0u);
+  if (kept > DSM_OS_LOCK_DESCRIPTOR)
+    syscall(SYS_close_range, (unsigned)DSM_OS_LOCK_DESCRIPTOR, kept - 1, 0u);
   syscall(SYS_close_range, kept + 1, ~0u, 0u);
 }
 
 /* In a copy of our process that has one thread: nothing but system calls. Its exit status. */
-static int claim_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
-                         uint32_t expected) {
+static int lock_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
+                        uint32_t expected) {
   char path[32];
   pid_t pid;
   snprintf(path, sizeof path, "/proc/self/fd/%d", file);
   close_others((unsigned)file);
-  int own = open(path, O_RDWR | O_CLOEXEC); /* the claim is the descriptor's, not the process's */
+  int own = open(path, O_RDWR | O_CLOEXEC); /* the lock is the descriptor's, not the process's */
   if (own < 0) return DSM_OS;
-  dsm_os_segment claimed = {.handle = own};
-  if (!dsm_os_segment_claim(&claimed, number, DSM_OS_SOLE) ||
+  dsm_os_segment locked = {.handle = own};
+  if (!dsm_os_file_lock(&locked, number, DSM_OS_EXCLUSIVE) ||
       dsm_load_acquire_u32(word) != expected)
     return DSM_EXISTS;
-  if (own == DSM_OS_CLAIM_DESCRIPTOR ? fcntl(own, F_SETFD, 0) < 0
-                                     : dup2(own, DSM_OS_CLAIM_DESCRIPTOR) < 0)
+  if (own == DSM_OS_LOCK_DESCRIPTOR ? fcntl(own, F_SETFD, 0) < 0
+                                    : dup2(own, DSM_OS_LOCK_DESCRIPTOR) < 0)
     return DSM_OS;
   setsid();
   return program_run(next, &pid) == 0 ? DSM_OK : DSM_OS;
@@ -130,7 +130,7 @@ dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number
   pthread_sigmask(SIG_SETMASK, &all, &before);
   /* Its end sends no signal, and who waits for any child does not see it. */
   long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
-  if (between == 0) _exit(claim_and_run(&next, segment->handle, number, word, expected));
+  if (between == 0) _exit(lock_and_run(&next, segment->handle, number, word, expected));
   pid_t ended;
   do ended = between < 0 ? -1 : waitpid((pid_t)between, &code, __WALL);
   while (ended < 0 && errno == EINTR && between > 0);

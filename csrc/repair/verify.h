@@ -22,9 +22,9 @@ typedef struct dsm_verify {
   void *context;
   dsm_check_report *report;
   bool repair;
-  bool shallow;                     /* objects were verified: headers and keys are enough */
-  uint64_t *claimed[DSM_NODES_MAX]; /* bit per page: some copy refers to its run; NULL: not asked */
-  dsm_verify_extent *extents;       /* small extents that the copy refers to, sorted */
+  bool shallow;                    /* objects were verified: headers and keys are enough */
+  uint64_t *marked[DSM_NODES_MAX]; /* bit per page: some copy refers to its run; NULL: not asked */
+  dsm_verify_extent *extents;      /* small extents that the copy refers to, sorted */
   uint64_t extent_count, extent_room;
   bool starved; /* we have no memory to go on: nothing is wrong by that, and nothing is repaired */
   dsm_verify_region *regions; /* freed by who made this, as the extents are */
@@ -47,7 +47,7 @@ bool dsm_verify_fault(dsm_verify *verify);
 bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_header *header,
                        dsm_key *key);
 
-/* Examines one copy; the stripe's lock is held. Returns whether everything holds. Claims the pages
+/* Examines one copy; the stripe's lock is held. Returns whether everything holds. Marks the pages
  * that the copy refers to. */
 bool dsm_verify_copy(dsm_verify *verify, unsigned node);
 /* Examines what nodes hold of the stripe that its route does not name: parts of moves, whole in
@@ -79,13 +79,13 @@ bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound);
 void dsm_repair_leftover(dsm_verify *verify, unsigned node);
 bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page);
 
-static inline bool dsm_verify_claimed(const dsm_verify *verify, unsigned node, uint64_t page) {
+static inline bool dsm_verify_marked(const dsm_verify *verify, unsigned node, uint64_t page) {
   /* A node that came while the check runs has no map, and is left to the next one. */
-  return !verify->claimed[node] || (verify->claimed[node][page / 64] >> (page % 64) & 1);
+  return !verify->marked[node] || (verify->marked[node][page / 64] >> (page % 64) & 1);
 }
 
-static inline void dsm_verify_claim(dsm_verify *verify, unsigned node, uint64_t page) {
-  if (verify->claimed[node]) verify->claimed[node][page / 64] |= 1ull << (page % 64);
+static inline void dsm_verify_mark(dsm_verify *verify, unsigned node, uint64_t page) {
+  if (verify->marked[node]) verify->marked[node][page / 64] |= 1ull << (page % 64);
 }
 
 #endif

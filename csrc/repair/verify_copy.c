@@ -54,14 +54,14 @@ void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes) {
 }
 
 /* A run that the copy refers to: its page map entry must say the same. */
-static bool claim_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_kind kind,
-                      uint64_t pages) {
+static bool mark_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_kind kind,
+                     uint64_t pages) {
   dsm_run run;
   if (dsm_run_read(verify->call, node, page, &run) != DSM_OK) return dsm_verify_fault(verify);
   if (run.kind != kind || run.stripe != verify->stripe)
     return dsm_verify_problem(verify, "page map knows the run differently", node, run.kind,
                               run.stripe);
-  dsm_verify_claim(verify, node, page);
+  dsm_verify_mark(verify, node, page);
   return pages == run.pages ||
          dsm_verify_problem(verify, "run has another length", node, run.pages, pages);
 }
@@ -91,9 +91,9 @@ static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_
   }
   uint64_t offset = dsm_slot_offset(slot);
   if (header.flags & DSM_OBJECT_ALIGNED)
-    return claim_run(verify, node, offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_VALUE,
-                     (header.value_offset + header.value_bytes + DSM_ARENA_PAGE_BYTES - 1) /
-                         DSM_ARENA_PAGE_BYTES);
+    return mark_run(verify, node, offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_VALUE,
+                    (header.value_offset + header.value_bytes + DSM_ARENA_PAGE_BYTES - 1) /
+                        DSM_ARENA_PAGE_BYTES);
   dsm_verify_remember(verify, offset, header.value_offset + header.value_bytes);
   return true;
 }
@@ -129,8 +129,8 @@ static bool verify_table(dsm_verify *verify, unsigned node) {
     dsm_verify_remember(verify, table.offset, dsm_table_bytes(table.size));
     return sound;
   }
-  return claim_run(verify, node, table.offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_TABLE,
-                   dsm_table_bytes(table.size) / DSM_ARENA_PAGE_BYTES) &&
+  return mark_run(verify, node, table.offset / DSM_ARENA_PAGE_BYTES, DSM_RUN_TABLE,
+                  dsm_table_bytes(table.size) / DSM_ARENA_PAGE_BYTES) &&
          sound;
 }
 
@@ -163,7 +163,7 @@ static bool verify_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool
   uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES;
   bool apart;
   uint64_t wanted = dsm_verify_slab_bits(verify, first, &apart);
-  if (!claim_run(verify, node, page, DSM_RUN_SLAB, 1)) return false;
+  if (!mark_run(verify, node, page, DSM_RUN_SLAB, 1)) return false;
   if (!apart) return dsm_verify_problem(verify, "extents overlap", node, page, wanted);
   dsm_log log = quiet_log(verify);
   unsigned fit;
@@ -230,7 +230,7 @@ static bool verify_words(dsm_verify *verify, unsigned node) {
       dsm_log_get_sealed(&log, node + 1, &words[i]);
   if (log.status != DSM_OK) return dsm_verify_fault(verify);
   uint64_t spare = dsm_log_get_sealed(&log, node + 1, &copy->spare);
-  return spare == 0 || claim_run(verify, node, spare, DSM_RUN_SLAB, 1);
+  return spare == 0 || mark_run(verify, node, spare, DSM_RUN_SLAB, 1);
 }
 
 bool dsm_verify_copy(dsm_verify *verify, unsigned node) {

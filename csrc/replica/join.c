@@ -8,7 +8,7 @@
 #include "../mem/lock.h"
 #include "append.h"
 #include "clock.h"
-#include "graves.h"
+#include "tombstones.h"
 #include "link.h"
 #include "merge.h"
 #include "seat.h"
@@ -225,7 +225,7 @@ dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) {
     for (unsigned log = 0; !dsm_group_agreed(group) && log < group->log_count; log++)
       dsm_store_release_u64(&self->state->applied[log].stamp, now | log);
     dsm_store_relaxed_u32(&self->state->counted, 1); /* perhaps */
-    dsm_store_relaxed_u64(&self->state->graves, DSM_GRAVES_MIN);
+    dsm_store_relaxed_u64(&self->state->tombstones, DSM_TOMBSTONES_MIN);
     dsm_store_release_u32(&self->state->closed, ((1u << group->seat_count) - 1) & ~(1u << seat));
     dsm_lock_drop(&self->sync.record->lock);
   }

@@ -146,7 +146,7 @@ static void tell(dsm_op_shm *slot, uint64_t said) {
 }
 
 /* What follows from a record's being in the ordered log. Twice does no harm. */
-static void settle(const dsm_space *space, const dsm_group *group, const dsm_op *moved) {
+static void complete(const dsm_space *space, const dsm_group *group, const dsm_op *moved) {
   uint64_t position = moved->seen[0] - 1;
   dsm_op_shm *slot = dsm_oplog_slot(group, DSM_REQUESTS(moved->home), position);
   if (moved->flags & DSM_OP_ELSEWHERE)
@@ -160,8 +160,8 @@ static void settle(const dsm_space *space, const dsm_group *group, const dsm_op 
   dsm_sync_set(space, &group->seats[moved->home].state->member.ordered, position + 1);
 }
 
-/* The last record may be that of a killed one, who had not settled it. */
-static dsm_status settle_last(dsm_call *call, const dsm_group *group) {
+/* The last record may be that of a killed one, who had not completed it. */
+static dsm_status complete_last(dsm_call *call, const dsm_group *group) {
   uint64_t tail;
   dsm_op last;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
@@ -169,7 +169,7 @@ static dsm_status settle_last(dsm_call *call, const dsm_group *group) {
   if (last.home >= group->seat_count) return DSM_OK;
   DSM_TRY(count_anew(call, group, last.home));
   if (dsm_requests_ordered(call->space, group, last.home) < last.seen[0])
-    settle(call->space, group, &last);
+    complete(call->space, group, &last);
   return DSM_OK;
 }
 
@@ -192,7 +192,7 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   DSM_TRY(dsm_slot_vacate(call, group, 0, tail));
   DSM_CRASH_POINT("request.announced");
   DSM_TRY(dsm_prepared_overwrite(call, group, 0, tail, &request));
-  settle(call->space, group, &request);
+  complete(call->space, group, &request);
   return DSM_OK;
 }
 
@@ -204,7 +204,7 @@ dsm_status dsm_requests_order(dsm_call *call, const dsm_group *group, unsigned s
   if (upto > tail) upto = tail;
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
   dsm_status status = count_anew(call, group, seat);
-  if (status == DSM_OK) status = settle_last(call, group);
+  if (status == DSM_OK) status = complete_last(call, group);
   while (status == DSM_OK) {
     uint64_t next = dsm_requests_ordered(call->space, group, seat);
     if (next >= upto) break;
@@ -217,7 +217,7 @@ dsm_status dsm_requests_order(dsm_call *call, const dsm_group *group, unsigned s
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record) {
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
   dsm_status status = count_anew(call, group, record->home);
-  if (status == DSM_OK) status = settle_last(call, group);
+  if (status == DSM_OK) status = complete_last(call, group);
   if (status == DSM_OK && dsm_requests_ordered(call->space, group, record->home) > record->position)
     status = DSM_RETRY;
   if (status == DSM_OK) tell(dsm_oplog_slot(group, record->log, record->position), WITHDRAWN);

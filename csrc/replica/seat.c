@@ -65,7 +65,7 @@ static void note(const dsm_seat *seat, const applying *self) {
   if (!self->changes) return;
   uint8_t codec = self->merged.value.codec;
   bool counted = self->merged.value.length > sizeof(dsm_sums_shm);
-  if (codec == DSM_CODEC_ABSENT && !counted) dsm_fetch_add_relaxed_u64(&seat->state->graves, 1);
+  if (codec == DSM_CODEC_ABSENT && !counted) dsm_fetch_add_relaxed_u64(&seat->state->tombstones, 1);
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,

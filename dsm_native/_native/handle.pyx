@@ -6,7 +6,7 @@ from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CLUSTER_NAME_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY,
     DSM_OK, DSM_PARTICIPANTS_MAX, DSM_RETRY, DSM_VISITOR, DSM_PARTICIPANT_DEAD,
     DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX,
-    DSM_REGION_NAME_BYTES, dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make,
+    dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make,
     dsm_cluster, dsm_cluster_attach, dsm_cluster_create, dsm_cluster_detach, dsm_cluster_fork_join,
     dsm_cluster_fork_end, dsm_cluster_fork_prepare, dsm_cluster_forked, dsm_cluster_leave,
     dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
@@ -156,7 +156,7 @@ cdef class Handle:
         if self.cluster == NULL:
             raise ClosedError(f"cluster {self.name!r} is closed in this process")
         if dsm_cluster_forked(self.cluster):
-            self.adopt()
+            self.rejoin()
         if dsm_cluster_stopping(self.cluster):
             raise ClosedError(f"cluster {self.name!r} has stopped")
         if not dsm_cluster_running(self.cluster):
@@ -165,7 +165,7 @@ cdef class Handle:
                 f"damaged; close it where it was started, and begin anew")
         return 0
 
-    def adopt(self):
+    def rejoin(self):
         """In a forked child: joins with an identity of its own, on the inherited mappings."""
         cdef dsm_fault fault
         cdef uint32_t slot = self.fork_slot
@@ -184,11 +184,11 @@ cdef class Handle:
             self.named = {index: count + 1 for index, count in self.named.items()}  # for the child
             self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
 
-    def adopt_pins(self):
+    def inherit_pins(self):
         if self.cluster != NULL:
             dsm_cluster_fork_end(self.cluster)
         if self.fork_slot != DSM_NOBODY:
-            self.adopt()
+            self.rejoin()
 
     def forget_fork(self):
         if self.cluster != NULL:
@@ -382,7 +382,6 @@ def close_all():
 
 
 NAME_BYTES_MAX = DSM_CLUSTER_NAME_BYTES - 1
-REGION_NAME_BYTES_MAX = DSM_REGION_NAME_BYTES
 
 
 def _for_each(method):
@@ -390,5 +389,5 @@ def _for_each(method):
 
 
 os.register_at_fork(before=_for_each(Handle.prepare_fork),
-                    after_in_child=_for_each(Handle.adopt_pins),
+                    after_in_child=_for_each(Handle.inherit_pins),
                     after_in_parent=_for_each(Handle.forget_fork))

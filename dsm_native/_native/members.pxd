@@ -51,10 +51,10 @@ cdef extern from *:
 
 cdef extern from *:
     """
-    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* a claim behind those of who starts a node */
+    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* a file lock behind those of who starts a node */
     static inline dsm_status dsm__guard(const dsm_space *space, const char *const *command,
                                         const char *const *environment) {
-      if (dsm_os_segment_claimed(&space->control, DSM__GUARDING)) return DSM_EXISTS;
+      if (dsm_os_file_locked(&space->control, DSM__GUARDING)) return DSM_EXISTS;
       return dsm_os_process_release(&space->control, DSM__GUARDING,
                                     &dsm_space_control(space)->detached, DSM_DETACHED,
                                     (char *const *)command, (char *const *)environment);
@@ -62,7 +62,7 @@ cdef extern from *:
     """
     dsm_status dsm__guard(const dsm_space *space, const char *const *command,
                           const char *const *environment) noexcept nogil
-    int DSM_OS_CLAIM_DESCRIPTOR
+    int DSM_OS_LOCK_DESCRIPTOR
     const dsm_detection_shm *dsm__watching(const dsm_space *space) noexcept nogil
     const dsm_layout *dsm__layout(const dsm_space *space) noexcept nogil
 

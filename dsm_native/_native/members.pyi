@@ -6,7 +6,7 @@ from typing_extensions import disjoint_base
 from dsm_native._native.handle import Handle
 
 EVENT_FIELDS: tuple[str, ...]
-CLAIM_DESCRIPTOR: int
+LOCK_DESCRIPTOR: int
 ABANDONED_S: float
 
 @disjoint_base

@@ -245,7 +245,7 @@ cdef const char **list_of(entries) except NULL:
     return found
 
 
-CLAIM_DESCRIPTOR = DSM_OS_CLAIM_DESCRIPTOR
+LOCK_DESCRIPTOR = DSM_OS_LOCK_DESCRIPTOR
 ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 

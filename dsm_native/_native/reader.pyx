@@ -402,7 +402,7 @@ cdef class RegionReader:
                         status = DSM_CORRUPT
                 if status == DSM_OK:
                     return self.view_of(found.header.codec,
-                                        PinnedBuffer.adopt(self.handle.cluster, &found))
+                                        PinnedBuffer.of(self.handle.cluster, &found))
             if status == DSM_TOO_MANY:
                 copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
                 status = dsm_read_copy(&call, &found, PyBytes_AS_STRING(copy))

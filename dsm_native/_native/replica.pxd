@@ -6,7 +6,7 @@ from dsm_native._native.replica_reader cimport ReplicaReader
 cdef class ReplicaCore(ReplicaReader):
     cdef bint posts   # changes are left as requests, and waited for together
     cdef dsm_op last  # the latest of them; stamp 0: there is none
-    cdef list posted  # (position, stamp) of all since settled()
+    cdef list posted  # (position, stamp) of all since await_posted()
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0

@@ -139,7 +139,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_status status = dsm_submit(&call, &self.group, self.seat, record, &result)
         if status == DSM_LOCK_TIMEOUT and record.stamp == 0:
             if not dsm_requests_fit(&call, &self.group):  # else somebody had the seat in hand
-                self.settled(timeout)
+                self.await_posted(timeout)
             call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
             status = dsm_submit(&call, &self.group, self.seat, record, &result)
         if status != DSM_OK and record.stamp == 0:
@@ -151,7 +151,7 @@ cdef class ReplicaCore(ReplicaReader):
         self.posted.append((record.position, record.stamp))
         return record.stamp
 
-    def settled(self, timeout=None):
+    def await_posted(self, timeout=None):
         """Blocks until what was left as requests is decided, and the home has it."""
         if self.last.stamp:
             self.submit_patiently(&self.last, self.name, timeout)
@@ -160,7 +160,7 @@ cdef class ReplicaCore(ReplicaReader):
 
     def posting(self, ReplicaReader other):
         """From now on changes through this handle are left as requests at the other's home, until
-        settled()."""
+        await_posted()."""
         self.share(other, other.seat)
         self.posts = True
         self.posted = []

@@ -55,7 +55,7 @@ cdef inline int ready_here(ReplicaReader self) except -1:
     # No method, which would be called by its table: that is a twentieth of a get.
     handle_ready(self.handle)
     if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
-        self.settle()
+        self.await_owed()
     return 0
 
 
@@ -199,7 +199,7 @@ cdef class ReplicaReader(RegionReader):
             self.catch_up()
         return 0
 
-    cdef int settle(self) except -1:
+    cdef int await_owed(self) except -1:
         # The home is made up, or lacks what this session has seen elsewhere or was handed.
         cdef uint64_t wanted[5]
         memcpy(wanted, self.owed, sizeof(wanted))

@@ -8,4 +8,4 @@ cdef class PinnedBuffer:
     cdef Py_ssize_t strides[1]
 
     @staticmethod
-    cdef PinnedBuffer adopt(dsm_cluster *cluster, const dsm_read *read)
+    cdef PinnedBuffer of(dsm_cluster *cluster, const dsm_read *read)

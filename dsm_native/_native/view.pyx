@@ -20,7 +20,7 @@ cdef class PinnedBuffer:
     """Read-only bytes of one object, shared with every process. Supports the buffer protocol."""
 
     @staticmethod
-    cdef PinnedBuffer adopt(dsm_cluster *cluster, const dsm_read *read):
+    cdef PinnedBuffer of(dsm_cluster *cluster, const dsm_read *read):
         cdef PinnedBuffer self = PinnedBuffer.__new__(PinnedBuffer)
         self.read = read[0]
         self.cluster = cluster

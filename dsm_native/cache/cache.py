@@ -263,7 +263,7 @@ class Cache(CacheReader):
 
     def end(self) -> None:
         """Called before the cluster is left."""
-        self.upkeep.end()
+        self.maintenance.end()
         self.news.end()
 
     def cache_info(self) -> CacheInfo:

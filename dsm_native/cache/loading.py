@@ -69,20 +69,20 @@ def steps(cache: CacheReader, key: Any, lives: Lives) -> Steps:
             watch_holder(cache.handle, holders[0][1])
             yield version
             continue
-        claim = (*(entry if usable else NOTHING)[:4], (holder(LOAD),))
+        placeholder = (*(entry if usable else NOTHING)[:4], (holder(LOAD),))
         try:
-            token = RegionCore.put(cache, key, claim, if_version=version)
+            token = RegionCore.put(cache, key, placeholder, if_version=version)
         except VersionConflictError:
             continue
         except StoreFullError as error:
             return _unkept(error, (yield None))
         except BaseException:  # an interrupt, perhaps after the put
-            _give_up(cache, key, claim)
+            _give_up(cache, key, placeholder)
             raise
-        return (yield from _fill(cache, key, claim, token, lives))
+        return (yield from _fill(cache, key, placeholder, token, lives))
 
 
-def _fill(cache: CacheReader, key: Any, claim: Entry, token: int, lives: Lives) -> Steps:
+def _fill(cache: CacheReader, key: Any, placeholder: Entry, token: int, lives: Lives) -> Steps:
     try:
         loaded = yield None
         fresh, expires = cache.times(*lives)
@@ -92,26 +92,26 @@ def _fill(cache: CacheReader, key: Any, claim: Entry, token: int, lives: Lives) 
         except VersionConflictError:
             cache.refused += 1  # changed meanwhile: what was loaded may be old
         except StoreFullError as error:
-            _give_up(cache, key, claim)
+            _give_up(cache, key, placeholder)
             return _unkept(error, loaded)
         return loaded
     except BaseException as error:
-        _give_up(cache, key, claim)
-        if claim[0] != UNKNOWN and isinstance(error, Exception):
+        _give_up(cache, key, placeholder)
+        if placeholder[0] != UNKNOWN and isinstance(error, Exception):
             warnings.warn(f"{key!r} stays as it was: {error!r}", RuntimeWarning, stacklevel=4)
-            return claim[1] if claim[0] == PRESENT else NO_VALUE
+            return placeholder[1] if placeholder[0] == PRESENT else NO_VALUE
         raise
 
 
-def _give_up(cache: CacheReader, key: Any, claim: Entry) -> None:
-    """The key as it was before the claim, if that is still there."""
+def _give_up(cache: CacheReader, key: Any, placeholder: Entry) -> None:
+    """The key as it was before the placeholder, if that is still there."""
     with contextlib.suppress(DSMError):
         entry, version = look(cache, key)
-        if entry[4] == claim[4]:
-            if claim[0] == UNKNOWN:
+        if entry[4] == placeholder[4]:
+            if placeholder[0] == UNKNOWN:
                 drop(cache, key, version)
             else:
-                RegionCore.put(cache, key, (*claim[:4], ()), if_version=version)
+                RegionCore.put(cache, key, (*placeholder[:4], ()), if_version=version)
 
 
 def _unkept(error: Exception, loaded: Any) -> Any:
@@ -158,24 +158,24 @@ def obtain_many(
 ) -> dict[Any, Any]:
     """One load for all of the keys that nobody else loads; the others are left out, since who
     holds a key must wait for nobody."""
-    found, claimed = {}, {}
-    with contextlib.ExitStack() as claims:
+    found, ours = {}, {}
+    with contextlib.ExitStack() as stack:
         for key in keys:
-            taken = claims.enter_context(contextlib.closing(steps(cache, key, (None, None))))
+            taken = stack.enter_context(contextlib.closing(steps(cache, key, (None, None))))
             try:
                 if next(taken) is None:
-                    claimed[key] = taken
+                    ours[key] = taken
             except StopIteration as end:
                 found[key] = end.value
-        cache.misses += len(claimed)
-        names = (_name(cache, key) for key in claimed)
-        claims.callback(_around.reset, _around.set((*_around.get(), *names)))
+        cache.misses += len(ours)
+        names = (_name(cache, key) for key in ours)
+        stack.callback(_around.reset, _around.set((*_around.get(), *names)))
         failure = None
         try:
-            loaded = load(list(claimed)) if claimed else {}
+            loaded = load(list(ours)) if ours else {}
         except Exception as error:
             failure = error
-        for key, taken in claimed.items():
+        for key, taken in ours.items():
             try:
                 taken.send(loaded.get(key, NO_VALUE)) if failure is None else taken.throw(failure)
             except StopIteration as end:

@@ -12,9 +12,9 @@ from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.eviction import COUNTED, LIMIT
 from dsm_native.cache.keeping import Bound
+from dsm_native.cache.maintenance import PAUSE_S, Maintenance
 from dsm_native.cache.news import News
 from dsm_native.cache.storage import Storage
-from dsm_native.cache.upkeep import PAUSE_S, Upkeep
 from dsm_native.cache.write_back import WriteBackCache
 from dsm_native.cache.write_through import WriteThroughCache
 from dsm_native.exceptions import UsageError, VersionConflictError
@@ -90,7 +90,7 @@ def open_cache(
     cache._settings = given
     delay = check_seconds("flush_delay", flush_delay)
     pause = min(PAUSE_S, delay / 4) if write == "back" else PAUSE_S
-    cache.upkeep = Upkeep(cache, Lock(handle, MARKS + name, False), pause)
+    cache.maintenance = Maintenance(cache, Lock(handle, MARKS + name, False), pause)
     if isinstance(cache, WriteBackCache):
         cache.marks = hidden_region(handle, MARKS + name)
         cache.flush_delay = delay

@@ -18,9 +18,9 @@ from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import ABSENT, NOTHING, PRESENT, UNKNOWN, Entry, look, value_of
 from dsm_native.cache.keeping import Bound
 from dsm_native.cache.loading import obtain, obtain_async, obtain_many
+from dsm_native.cache.maintenance import Maintenance
 from dsm_native.cache.news import News
 from dsm_native.cache.storage import NO_VALUE, Storage, from_function, from_function_async
-from dsm_native.cache.upkeep import Upkeep
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.objects.region import BATCH, Region
 from dsm_native.objects.transaction import Transaction
@@ -39,7 +39,7 @@ class CacheReader(NearReader, Region):
     refused: int
     bound: Bound | None
     marks: RegionCore | None = None  # of keys that the storage does not have yet
-    upkeep: Upkeep
+    maintenance: Maintenance
     news: News
     _storage: Storage
     _settings: dict[str, Any]
@@ -72,7 +72,7 @@ class CacheReader(NearReader, Region):
         if self.marks is not None:
             self._storage.prepare()
         if self.bound is not None or self.marks is not None:
-            self.upkeep.start()
+            self.maintenance.start()
 
     def hit(self, key: Any) -> None:
         """Counts a read that found something."""
@@ -228,6 +228,6 @@ class CacheReader(NearReader, Region):
         fresh = self.fresh if fresh is None else check_seconds("fresh", fresh)
         if ttl == fresh == math.inf:
             return ttl, ttl
-        self.upkeep.start()
+        self.maintenance.start()
         now = time.monotonic()
         return now + min(fresh, ttl), now + ttl

@@ -47,11 +47,11 @@ class WriteBackCache(Cache):
         version = keep(self, key, made, if_version, timeout, self.marks)
         if len(self.marks) > UNSAVED_MAX:
             limit = self.handle.lock_timeout if timeout is None else timeout
-            if self.upkeep.lock.acquire(timeout=limit):
+            if self.maintenance.lock.acquire(timeout=limit):
                 try:
                     self._save([key])
                 finally:
-                    self.upkeep.lock.release()
+                    self.maintenance.lock.release()
         return version
 
     def unsaved(self, key: Any) -> bool:
@@ -78,13 +78,13 @@ class WriteBackCache(Cache):
         `timeout` seconds.
         """
         end = time.monotonic() + (threading.TIMEOUT_MAX if timeout is None else timeout)
-        if self.upkeep.lock.acquire(timeout=-1 if timeout is None else timeout):
+        if self.maintenance.lock.acquire(timeout=-1 if timeout is None else timeout):
             try:
                 keys = iter([key for key, _, _ in self._marked()])
                 while time.monotonic() < end and (some := list(islice(keys, BATCH))):
                     self._save(some)
             finally:
-                self.upkeep.lock.release()
+                self.maintenance.lock.release()
         return {key: mark[3] or "not saved yet" for key, mark, _ in self._marked()}
 
     def _marked(self) -> list[tuple[Any, Mark, int]]:
@@ -161,14 +161,14 @@ class WriteBackCache(Cache):
             self._save_last()
         finally:
             standby = self.handle.kept.pop(STANDBY + self.name, None)
-            if standby is not None and self.handle.owner and self.upkeep.pid == os.getpid():
+            if standby is not None and self.handle.owner and self.maintenance.pid == os.getpid():
                 standby.kill()
                 standby.wait()
 
     def _save_last(self) -> None:
         """Not in a child that has only inherited the cache, and with it a storage that is perhaps
         its parent's alone."""
-        inherited = self.idle and self.upkeep.pid != os.getpid()
+        inherited = self.idle and self.maintenance.pid != os.getpid()
         if inherited or self.handle.closed or not len(self.marks):
             return
         left = self.flush(FLUSH_S)

@@ -210,7 +210,7 @@ class Pool:
 def _end(results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster | None) -> None:
     """Waits for all calls, then ends the workers."""
     for result in list(results):
-        result.settle()
+        result.read_done()
     executor.shutdown()
     if cluster is not None:
         cluster.close()

@@ -1,6 +1,6 @@
 """What a pool's calls return: results to wait for, as `multiprocessing.pool` has them.
 
-A call is one task or several, each of which returns a list of results. `settle` reads whatever is
+A call is one task or several, each of which returns a list of results. `read_done` reads what is
 still to come, so that results outlive the pool's nodes.
 """
 
@@ -77,7 +77,7 @@ class AsyncResult:
     def _value(self) -> Any:
         return self._join([part.result() for part in self._parts])
 
-    def settle(self) -> None:
+    def read_done(self) -> None:
         """Reads all results, whatever they are."""
         self.wait()
 
@@ -171,7 +171,7 @@ class ResultIterator:
         with self._submitting:
             self._end(ValueError("Pool not running"))
 
-    def settle(self) -> None:
+    def read_done(self) -> None:
         """Reads all results, whatever they are."""
         with self._changed:
             self._ahead = math.inf

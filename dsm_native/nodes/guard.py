@@ -20,15 +20,15 @@ import struct
 import sys
 import time
 
-CLAIMS = 1 << 48  # csrc/os/os_linux_claim.c; claim 0 is that of keeping
+FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
 ENDS_OFFSET = 240  # docs/segment-format.md
 SEALED_BITS = 44
 LOOK_S = 0.25
 
 
-def claim(descriptor: int, command: int, kind: int) -> int:
-    """Claim 0, by an open file description lock; for F_OFD_GETLK, what is in the way."""
-    asked = struct.pack("hhqqi4x", kind, os.SEEK_SET, CLAIMS, 1, 0)
+def file_lock(descriptor: int, command: int, kind: int) -> int:
+    """File lock 0, by an open file description lock; for F_OFD_GETLK, what is in the way."""
+    asked = struct.pack("hhqqi4x", kind, os.SEEK_SET, FIRST_BYTE, 1, 0)
     return int(struct.unpack("hhqqi4x", fcntl.fcntl(descriptor, command, asked))[0])
 
 
@@ -54,7 +54,7 @@ class Guard:
         """Whether nobody comes in time: that which the last to leave has noted, or our own."""
         began = time.monotonic()
         while (
-            claim(self.descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
+            file_lock(self.descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
             and not self.gone()
         ):
             noted = int.from_bytes(os.pread(self.descriptor, 8, ENDS_OFFSET), "little")
@@ -67,8 +67,8 @@ class Guard:
     def watch(self, remove: list[str]) -> None:
         """Until the cluster has ended."""
         while not self.gone():
-            claim(self.descriptor, fcntl.F_OFD_SETLKW, fcntl.F_WRLCK)
-            claim(self.descriptor, fcntl.F_OFD_SETLK, fcntl.F_UNLCK)
+            file_lock(self.descriptor, fcntl.F_OFD_SETLKW, fcntl.F_WRLCK)
+            file_lock(self.descriptor, fcntl.F_OFD_SETLK, fcntl.F_UNLCK)
             if self.deserted():
                 os.spawnv(os.P_WAIT, remove[0], remove)
             time.sleep(LOOK_S)

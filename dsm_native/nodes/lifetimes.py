@@ -19,7 +19,7 @@ from dsm_native import attached
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import (
     ABANDONED_S,
-    CLAIM_DESCRIPTOR,
+    LOCK_DESCRIPTOR,
     begin_nodes,
     nodes_due,
     set_spawner,
@@ -29,7 +29,7 @@ from dsm_native._native.members import (
 from dsm_native._native.nodes import node_table
 from dsm_native._native.segments import user_number
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.guard import claim
+from dsm_native.nodes.guard import file_lock
 from dsm_native.nodes.preparation import command, environment, interpreter
 from dsm_native.stale_segments import FOLDER
 
@@ -125,7 +125,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     remove = f"from dsm_native._native.segments import clear; clear({handle.name!r})"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
-        *(interpreter(), "-I", "-S", program, str(CLAIM_DESCRIPTOR), str(linger), str(patience)),
+        *(interpreter(), "-I", "-S", program, str(LOCK_DESCRIPTOR), str(linger), str(patience)),
         *(interpreter(), "-P", "-c", remove),
     ]
     start_guard(
@@ -138,8 +138,8 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
 def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subprocess.Popen[bytes]:
     """Starts a Python file that keeps the cluster from this instant on, without having attached.
 
-    Its arguments: descriptors of that claim, of this process and of a file that holds `data`; the
-    cluster's name; the words.
+    Its arguments: descriptors of the file lock, of this process and of a file that holds `data`;
+    the cluster's name; the words.
     """
     import subprocess  # here, so that a node starts without it
 
@@ -148,7 +148,7 @@ def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subpro
         open(os.pidfd_open(os.getpid()), "rb") as process,
         open(os.memfd_create("dsm"), "r+b") as file,
     ):
-        claim(control.fileno(), fcntl.F_OFD_SETLKW, fcntl.F_RDLCK)
+        file_lock(control.fileno(), fcntl.F_OFD_SETLKW, fcntl.F_RDLCK)
         file.write(data)
         file.flush()
         file.seek(0)

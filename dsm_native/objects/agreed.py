@@ -97,16 +97,18 @@ class AgreedRegion(ReplicatedRegion):
         batch.posting(self)
         for key, value in list(items.items()) if isinstance(items, Mapping) else items:
             batch.put(key, value, timeout=timeout, consistency=consistency)
-        batch.settled(timeout)
+        batch.await_posted(timeout)
 
     async def put_async(self, key: Any, value: Any, *, timeout: float | None = None) -> None:
         """put() for asyncio: what coroutines store meanwhile is decided together, as by put_many.
 
         Who awaits one before he begins the next has them in that order.
         """
-        from dsm_native.objects.gathering import gathered  # asyncio, for whom it is there anyway
+        from dsm_native.objects.group_commit import (
+            put_grouped,  # asyncio, for whom it is there anyway
+        )
 
-        await gathered(self, key, value, timeout)
+        await put_grouped(self, key, value, timeout)
 
     def transaction(  # type: ignore[override]
         self, *, timeout: float | None = None, blocking: bool = False

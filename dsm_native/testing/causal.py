@@ -227,7 +227,7 @@ def _try_candidates(
             depth += 1
     raise UndecidedError(
         f"{len(open_reads)} reads of absent keys may return several deletes each; "
-        f"{trials_max} trials did not settle which"
+        f"{trials_max} trials did not decide which"
     )
 
 

@@ -334,7 +334,7 @@ def _successors(search: _Search, configuration: _Configuration) -> list[_Configu
         tried.add(step.symmetry)
         after = register.after(step, token)
         if after != REFUSED:
-            found.append(_settle(search, after, done | bit, used))
+            found.append(_take_reads(search, after, done | bit, used))
     for alike in (*search.opened_blind, *search.opened_of.get(token, ())):
         used_count = (used & alike.mask).bit_count()
         if used_count == len(alike.entries):
@@ -344,11 +344,11 @@ def _successors(search: _Search, configuration: _Configuration) -> list[_Configu
             continue
         after = register.after(step, token)
         if after not in (REFUSED, token):
-            found.append(_settle(search, after, done, used | bit))
+            found.append(_take_reads(search, after, done, used | bit))
     return found
 
 
-def _settle(search: _Search, token: int, done: int, used: int) -> _Configuration:
+def _take_reads(search: _Search, token: int, done: int, used: int) -> _Configuration:
     """Let every pending operation take effect that only looks and likes what it sees."""
     if search.looks_ahead and search.register.is_plain:
         done, used = _hide(search, done, used)

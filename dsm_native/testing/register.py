@@ -117,7 +117,7 @@ def compile_register(
     for position, operation in enumerate(operations):
         if operation.kind != "get" or not operation.is_open:
             register.steps.append(_compile(register, position, operation, of_version))
-    _settle_unreported(register, of_version)
+    _assign_unreported(register, of_version)
     _find_unique(register)
     _check_versions_usable(register)
     if merges_unseen and not register.has_sums:
@@ -161,7 +161,7 @@ def _compile(
         _compile_condition(register, step, register.token(of_version[operation.expected]))
     else:
         # Nobody reports that version. A conflict is what was to be expected; a success must have
-        # found a write that did not live to report its version, which is settled at the end.
+        # found a write that did not live to report its version, which is assigned at the end.
         _compile_condition(register, step, NOTHING)
         register.asking_unreported.append(step)
     return step
@@ -175,7 +175,7 @@ def _compile_condition(register: Register, step: Step, asked: int) -> None:
         step.writes = register.token(step.operation.value)
 
 
-def _settle_unreported(register: Register, of_version: dict[int, Plain]) -> None:
+def _assign_unreported(register: Register, of_version: dict[int, Plain]) -> None:
     """Let who succeeded on an unreported version find any value whose version is unreported."""
     reported = {register.token(value) for value in of_version.values()} | {ABSENT}
     written = {step.writes for step in register.steps if step.writes >= 0} | {register.initial}

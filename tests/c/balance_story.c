@@ -20,7 +20,7 @@ fixture balance_story_begin(const char *cluster, uint32_t replicas) {
   return owner;
 }
 
-void balance_story_settle(fixture *by, bool writes) {
+void balance_story_complete(fixture *by, bool writes) {
   dsm_balancer balancer = {0};
   uint32_t pause = 0;
   dsm_balance_pace(by->call.space, 1ull << 40);
@@ -37,9 +37,9 @@ void balance_story_settle(fixture *by, bool writes) {
 void balance_story_act(fixture *by) {
   unsigned node;
   fixture_require(dsm_node_add(&by->call, DSM_NODE_WEIGHT_ONE, &node) == DSM_OK, "add");
-  balance_story_settle(by, true);
+  balance_story_complete(by, true);
   fixture_require(dsm_node_drain(&by->call, 0) == DSM_OK, "drain");
-  balance_story_settle(by, true);
+  balance_story_complete(by, true);
 }
 
 static void require_shares(fixture *by, uint32_t replicas) {
@@ -71,7 +71,7 @@ static void require_shares(fixture *by, uint32_t replicas) {
 
 void balance_story_judge(fixture *by) {
   fixture_retire_dead(by);
-  balance_story_settle(by, false);
+  balance_story_complete(by, false);
   for (uint64_t key = 0; key < KEYS; key++) {
     item expected = {ITEM_VALUE, bytes_of(key), 100 + key};
     fixture_require(item_equal(fixture_get(by, key), expected), "the value is what was put");

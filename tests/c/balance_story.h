@@ -14,7 +14,7 @@
 fixture balance_story_begin(const char *cluster, uint32_t replicas);
 void balance_story_act(fixture *by);
 /* Goes on until everything is in its place. */
-void balance_story_settle(fixture *by, bool writes);
+void balance_story_complete(fixture *by, bool writes);
 /* The same, with the dead retired first; then ends the test unless all is as it must be. */
 void balance_story_judge(fixture *by);
 

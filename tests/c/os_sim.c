@@ -100,7 +100,7 @@ static void map(sim_segment *segment, dsm_os_segment *out) {
       .base = segment->base, .bytes = segment->bytes, .handle = (int)(segment - world->segments)};
 }
 
-dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool sole,
+dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool exclusive,
                                  dsm_os_segment *out) {
   DSM_ASSERT(strlen(name) < SIM_NAME_BYTES && name[0]);
   if (dsm__sim_fails()) return DSM_OS;
@@ -116,29 +116,30 @@ dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark
   }
   if (mark) memcpy(out->base, &mark, sizeof mark);
   strcpy(segment->names[0], name);
-  segment->claims[world->running - 1] = sole ? DSM_OS_SOLE : DSM_OS_FREE;
+  segment->file_locks[world->running - 1] = exclusive ? DSM_OS_EXCLUSIVE : DSM_OS_UNLOCKED;
   return DSM_OK;
 }
 
-static uint8_t greatest_claim_of_others(const sim_segment *segment) {
-  uint8_t greatest = DSM_OS_FREE;
+static uint8_t strongest_lock_of_others(const sim_segment *segment) {
+  uint8_t greatest = DSM_OS_UNLOCKED;
   for (unsigned i = 0; i < SIM_PROCESSES_MAX; i++)
-    if (i != world->running - 1 && segment->claims[i] > greatest) greatest = segment->claims[i];
+    if (i != world->running - 1 && segment->file_locks[i] > greatest)
+      greatest = segment->file_locks[i];
   return greatest;
 }
 
-bool dsm_os_segment_claim(const dsm_os_segment *segment, uint32_t number, dsm_os_claim claim) {
+bool dsm_os_file_lock(const dsm_os_segment *segment, uint32_t number, dsm_os_lock_mode mode) {
   sim_segment *slot = &world->segments[segment->handle];
   DSM_ASSERT(number == 0);
-  if (claim != DSM_OS_FREE && (unsigned)claim + greatest_claim_of_others(slot) > DSM_OS_SOLE)
+  if (mode != DSM_OS_UNLOCKED && (unsigned)mode + strongest_lock_of_others(slot) > DSM_OS_EXCLUSIVE)
     return false;
-  slot->claims[world->running - 1] = (uint8_t)claim;
+  slot->file_locks[world->running - 1] = (uint8_t)mode;
   return true;
 }
 
-bool dsm_os_segment_claimed(const dsm_os_segment *segment, uint32_t number) {
+bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number) {
   DSM_ASSERT(number == 0);
-  return greatest_claim_of_others(&world->segments[segment->handle]) != DSM_OS_FREE;
+  return strongest_lock_of_others(&world->segments[segment->handle]) != DSM_OS_UNLOCKED;
 }
 
 int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
@@ -169,7 +170,8 @@ void dsm_os_segment_close(dsm_os_segment *segment) {
   if (segment->base) {
     sim_segment *slot = &world->segments[segment->handle];
     DSM_ASSERT(slot->used && slot->mapped[world->running - 1] > 0);
-    if (--slot->mapped[world->running - 1] == 0) slot->claims[world->running - 1] = DSM_OS_FREE;
+    if (--slot->mapped[world->running - 1] == 0)
+      slot->file_locks[world->running - 1] = DSM_OS_UNLOCKED;
     dsm__sim_release(slot);
   }
   *segment = (dsm_os_segment){.handle = -1};

@@ -48,7 +48,7 @@ void dsm_sim_process_kill(uint32_t pid) {
   world->processes[pid - 1] = SIM_DEAD;
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     world->segments[i].mapped[pid - 1] = 0;
-    world->segments[i].claims[pid - 1] = DSM_OS_FREE;
+    world->segments[i].file_locks[pid - 1] = DSM_OS_UNLOCKED;
     dsm__sim_release(&world->segments[i]);
   }
 }

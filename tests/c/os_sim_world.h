@@ -24,7 +24,7 @@ typedef struct sim_segment {
   char names[2][SIM_NAME_BYTES]; /* empty: none; with both empty it is unlinked */
   char former[SIM_NAME_BYTES];   /* the one that it lost last */
   uint32_t mapped[SIM_PROCESSES_MAX];
-  uint8_t claims[SIM_PROCESSES_MAX]; /* dsm_os_claim, of number 0 */
+  uint8_t file_locks[SIM_PROCESSES_MAX]; /* dsm_os_lock_mode, of number 0 */
 } sim_segment;
 
 typedef enum sim_life { SIM_NEVER, SIM_RUNNING, SIM_FROZEN, SIM_ENDING, SIM_DEAD } sim_life;

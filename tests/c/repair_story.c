@@ -107,7 +107,7 @@ static void replace(fixture *by) {
             call->fault.what);
   }
   if (whole) dsm_rebuild_dismiss(call);
-  balance_story_settle(by, false);
+  balance_story_complete(by, false);
 }
 
 void repair_story_mend(const repair_story *self, fixture *by) {

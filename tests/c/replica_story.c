@@ -2,7 +2,7 @@
 #include "replica_story.h"
 
 #include "../../csrc/base/crash.h"
-#include "../../csrc/replica/graves.h"
+#include "../../csrc/replica/tombstones.h"
 #include "../../csrc/replica/seat.h"
 
 #define SEATS 3u
@@ -16,9 +16,9 @@ const replica_kind replica_kinds[] = {
 };
 
 static void collect(replica_fixture *feed) {
-  dsm_graves graves = {0};
+  dsm_tombstones tombstones = {0};
   for (int step = 0; step < 2; step++)
-    fixture_require(dsm_graves_step(&feed->by->call, &feed->group, &graves, true) == DSM_OK,
+    fixture_require(dsm_tombstones_step(&feed->by->call, &feed->group, &tombstones, true) == DSM_OK,
                     "deletions are collected");
 }
 

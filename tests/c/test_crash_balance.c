@@ -22,7 +22,7 @@ static void act(void *context, fixture *self) {
 
 static void go_on(void *context, fixture *self) {
   (void)context;
-  balance_story_settle(self, true);
+  balance_story_complete(self, true);
 }
 
 static bool try_death(uint32_t replicas, unsigned at) {

@@ -19,7 +19,7 @@ static void act(void *context) {
 }
 
 static void go_on(void *context) {
-  balance_story_settle(context, true);
+  balance_story_complete(context, true);
 }
 
 static bool killed_at(uint32_t replicas, unsigned at, unsigned second) {

@@ -397,7 +397,7 @@ static fixture remover;
 static uint32_t remover_pid;
 
 static void leave(const char *name) {
-  if (strcmp(name, "check.claimed") != 0) return;
+  if (strcmp(name, "check.marked") != 0) return;
   uint32_t checker_pid = dsm_sim_process_pid();
   dsm_crash_hook = NULL;
   dsm_sim_process_run(remover_pid);

@@ -3,7 +3,7 @@
 #include "../../csrc/replica/append.h"
 #include "../../csrc/replica/clock.h"
 #include "../../csrc/replica/follow.h"
-#include "../../csrc/replica/graves.h"
+#include "../../csrc/replica/tombstones.h"
 #include "../../csrc/replica/link.h"
 #include "../../csrc/replica/payload.h"
 #include "../../csrc/replica/request.h"
@@ -152,23 +152,23 @@ static void sums_survive_puts(void) {
   end(&owner);
 }
 
-static void graves_go(void) {
+static void tombstones_go(void) {
   dsm_sim_start(5);
   fixture owner = world();
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_CAUSAL, 0);
   uint64_t result;
-  dsm_graves graves = {0};
+  dsm_tombstones tombstones = {0};
   uint64_t empty = fixture_used_pages(&owner);
   for (uint64_t i = 0; i < 200; i++) CHECK_EQUAL(replica_put(&feed, 0, i, i, 64, &result), DSM_OK);
   for (uint64_t i = 0; i < 200; i++) {
     replica_follow(&feed);
     CHECK_EQUAL(replica_delete(&feed, i % 3, i), DSM_OK);
   }
-  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
-  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
+  CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
+  CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
   CHECK(fixture_used_pages(&owner) > empty); /* not everybody has applied everything */
   replica_require_equal(&feed, 200);
-  CHECK_EQUAL(dsm_graves_step(&owner.call, &feed.group, &graves, true), DSM_OK);
+  CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
   CHECK_EQUAL(fixture_used_pages(&owner), empty);
   end(&owner);
 }
@@ -324,7 +324,7 @@ int main(void) {
   partitions_heal(DSM_LEVEL_EVENTUAL, 1);
   conditions_are_judged_in_order();
   sums_survive_puts();
-  graves_go();
+  tombstones_go();
   answers_wait(DSM_LEVEL_CAUSAL, true);
   answers_wait(DSM_LEVEL_EVENTUAL, false);
   return check_result("test_sim_replica");

@@ -19,6 +19,23 @@ from sources import (
 FORBIDDEN_NAMES = re.compile(r"(?:^|_)(?:util|utils|helper|helpers|common|manager|misc)(?:_|$)")
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 HEAD_LINES_MAX = 20
+# Words that stood where the field has a term, or that meant several things.
+RETIRED = {
+    "settle": "complete, release or await",
+    "graves": "tombstones",
+    "upkeep": "maintenance",
+    "vigil": "header_guard",
+    "caretaker": "integrity_worker",
+    "keeper": "coordinator",
+    "bury": "reap",
+    "bell": "wakeup",
+    "knock": "wake",
+    "draft": "new_object",
+    "peek": "fast_read",
+    "parcel": "payload",
+    "strays": "leftovers",
+    "sole": "exclusive",
+}
 
 
 @each(everything())
@@ -30,6 +47,12 @@ def test_names_of_files_are_nouns_of_their_own(path):
 @each([*everything(), *found("docs/**/*.md", "*.md", "Makefile", "tests/*/Makefile")])
 def test_nothing_is_promised(path):
     assert not re.search(rf"\b(?:{PROMISES})\b", text(path))
+
+
+@each([*core(), *python(), *skins()])
+def test_names_are_the_terms_of_the_field(path):
+    words = set(re.findall(r"[a-z]+", text(path).lower()))
+    assert not {word: RETIRED[word] for word in words & RETIRED.keys()}
 
 
 @each(everything())

@@ -1,7 +1,7 @@
-/* The contract with the kernel, on Linux: claims, which are open file description locks.
+/* The contract with the kernel, on Linux: numbered locks on a segment's file.
  *
- * They are on bytes that no segment has, belong to the descriptor with which a segment is mapped,
- * and end with the last copy of that, whatever ends the process.
+ * They are open file description locks, on bytes that no segment has. They belong to the descriptor
+ * with which a segment is mapped, and end with the last copy of that, whatever ends the process.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -12,7 +12,7 @@
 #include "os.h"
 #include "os_linux_file.h"
 
-#define CLAIMS (1ll << 48)
+#define FIRST_BYTE (1ll << 48)
 
 /* Only a mapping knows its file. */
 static bool may_lock(const dsm_os_segment *segment) {
@@ -20,17 +20,17 @@ static bool may_lock(const dsm_os_segment *segment) {
   return !segment->base || ours(segment, &info);
 }
 
-bool dsm_os_segment_claim(const dsm_os_segment *segment, uint32_t number, dsm_os_claim claim) {
+bool dsm_os_file_lock(const dsm_os_segment *segment, uint32_t number, dsm_os_lock_mode mode) {
   static const short kinds[] = {
-      [DSM_OS_FREE] = F_UNLCK, [DSM_OS_SHARED] = F_RDLCK, [DSM_OS_SOLE] = F_WRLCK};
+      [DSM_OS_UNLOCKED] = F_UNLCK, [DSM_OS_SHARED] = F_RDLCK, [DSM_OS_EXCLUSIVE] = F_WRLCK};
   struct flock lock = {
-      .l_type = kinds[claim], .l_whence = SEEK_SET, .l_start = CLAIMS + number, .l_len = 1};
+      .l_type = kinds[mode], .l_whence = SEEK_SET, .l_start = FIRST_BYTE + number, .l_len = 1};
   return may_lock(segment) && fcntl(segment->handle, F_OFD_SETLK, &lock) == 0;
 }
 
-bool dsm_os_segment_claimed(const dsm_os_segment *segment, uint32_t number) {
+bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number) {
   struct flock lock = {
-      .l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = CLAIMS + number, .l_len = 1};
+      .l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = FIRST_BYTE + number, .l_len = 1};
   return !may_lock(segment) || fcntl(segment->handle, F_OFD_GETLK, &lock) < 0 ||
          lock.l_type != F_UNLCK;
 }
@@ -44,7 +44,7 @@ static int reopen(int descriptor) {
 int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
   dsm_os_segment heir = {.handle = reopen(segment->handle)};
   if (heir.handle < 0) return -1;
-  if (flock(heir.handle, LOCK_SH) == 0 && dsm_os_segment_claim(&heir, number, DSM_OS_SHARED))
+  if (flock(heir.handle, LOCK_SH) == 0 && dsm_os_file_lock(&heir, number, DSM_OS_SHARED))
     return heir.handle;
   close(heir.handle);
   return -1;

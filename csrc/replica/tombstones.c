@@ -1,5 +1,5 @@
 /* A horizon, and what lies behind it. */
-#include "graves.h"
+#include "tombstones.h"
 
 #include "../base/crash.h"
 #include "../mem/lock.h"
@@ -11,13 +11,13 @@
 static uint64_t count(const dsm_group *group) {
   uint64_t most = 0;
   for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t graves = dsm_load_relaxed_u64(&group->seats[seat].state->graves);
-    if (graves > most) most = graves;
+    uint64_t tombstones = dsm_load_relaxed_u64(&group->seats[seat].state->tombstones);
+    if (tombstones > most) most = tombstones;
   }
   return most;
 }
 
-static dsm_status take_horizon(dsm_call *call, const dsm_group *group, dsm_graves *self) {
+static dsm_status take_horizon(dsm_call *call, const dsm_group *group, dsm_tombstones *self) {
   uint64_t horizon = dsm_clock_draw(call->space);
   for (unsigned log = 0; log < group->log_count; log++) {
     DSM_TRY(dsm_sync_take(call, &group->logs[log].sync));
@@ -29,7 +29,7 @@ static dsm_status take_horizon(dsm_call *call, const dsm_group *group, dsm_grave
   return DSM_OK;
 }
 
-static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const dsm_graves *self,
+static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
                                 bool *behind) {
   *behind = false;
   for (unsigned seat = 0; seat < group->seat_count; seat++) {
@@ -65,26 +65,27 @@ static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
   key->region = self->copy;
   key->hash = dsm_key_hash(call->space, key->bytes, key->length, key->kind, key->region);
   dsm_status status = dsm_delete_if(call, key, self->replicas, is_old, self);
-  DSM_CRASH_POINT("graves.removed");
+  DSM_CRASH_POINT("tombstones.removed");
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
 static dsm_status sweep(dsm_call *call, const dsm_group *group, uint64_t horizon) {
   for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    dsm_atomic_u64 *graves = &group->seats[seat].state->graves;
-    uint64_t before = dsm_load_relaxed_u64(graves);
+    dsm_atomic_u64 *tombstones = &group->seats[seat].state->tombstones;
+    uint64_t before = dsm_load_relaxed_u64(tombstones);
     sweeping self = {group->seats[seat].copy, group->replicas, horizon, 0};
     if (!before) continue;
     DSM_TRY(dsm_scan_region(call, self.copy, DSM_SCAN_ABSENT, sweep_key, &self));
-    dsm_fetch_add_relaxed_u64(graves, self.left - before);
+    dsm_fetch_add_relaxed_u64(tombstones, self.left - before);
   }
   return DSM_OK;
 }
 
-dsm_status dsm_graves_step(dsm_call *call, const dsm_group *group, dsm_graves *self, bool all) {
-  uint64_t graves = count(group);
+dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
+                               bool all) {
+  uint64_t tombstones = count(group);
   bool behind;
-  if (graves == 0 || (!all && graves < DSM_GRAVES_MIN)) return DSM_OK;
+  if (tombstones == 0 || (!all && tombstones < DSM_TOMBSTONES_MIN)) return DSM_OK;
   if (self->horizon == 0) return take_horizon(call, group, self);
   DSM_TRY(is_behind_all(call, group, self, &behind));
   if (!behind) return DSM_OK;

@@ -13,7 +13,7 @@ _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}
 _storing: set[asyncio.Task[None]] = set()
 
 
-async def gathered(region: AgreedRegion, key: Any, value: Any, timeout: float | None) -> None:
+async def put_grouped(region: AgreedRegion, key: Any, value: Any, timeout: float | None) -> None:
     """Stores the value, together with what others store now. See AgreedRegion.put_async."""
     region.encode_write(key, value)  # what cannot be stored concerns this call alone
     loop = asyncio.get_running_loop()

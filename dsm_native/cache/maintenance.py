@@ -27,11 +27,11 @@ _LOOKED_AT = 200  # keys at a time, and on while a quarter of them has expired
 _LOOKED_AT_MAX = 10_000
 _FORK_S = 10.0  # that a fork waits for a storage
 
-_all: weakref.WeakSet[Upkeep] = weakref.WeakSet()
+_all: weakref.WeakSet[Maintenance] = weakref.WeakSet()
 _kept = threading.local()  # the guards that this thread holds while it forks
 
 
-class Upkeep:
+class Maintenance:
     """The thread of one cache in this process; `start` is cheap when it runs."""
 
     def __init__(self, cache: Cache, lock: Lock, pause: float) -> None:
@@ -99,7 +99,7 @@ class Upkeep:
 
 def _before_fork() -> None:
     end = time.monotonic() + _FORK_S
-    guards = [upkeep.guard for upkeep in list(_all)]
+    guards = [maintenance.guard for maintenance in list(_all)]
     _kept.guards = [one for one in guards if one.acquire(timeout=max(0, end - time.monotonic()))]
 
 
@@ -109,8 +109,8 @@ def _after_fork() -> None:
 
 
 def _in_child() -> None:
-    for upkeep in list(_all):
-        upkeep.begin_again()
+    for maintenance in list(_all):
+        maintenance.begin_again()
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

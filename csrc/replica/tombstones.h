@@ -6,21 +6,22 @@
  * have later stamps. When all seats have applied the logs up to these tails, and none has lost its
  * place, the deletions up to the horizon go, one copy after the other.
  *
- * A dsm_graves is the private memory of who does it; whoever comes next begins anew.
+ * A dsm_tombstones is the private memory of who does it; whoever comes next begins anew.
  */
-#ifndef DSM_REPLICA_GRAVES_H
-#define DSM_REPLICA_GRAVES_H
+#ifndef DSM_REPLICA_TOMBSTONES_H
+#define DSM_REPLICA_TOMBSTONES_H
 
 #include "group.h"
 
-#define DSM_GRAVES_MIN 64u /* fewer are left until there is nothing else to do */
+#define DSM_TOMBSTONES_MIN 64u /* fewer are left until there is nothing else to do */
 
-typedef struct dsm_graves {
+typedef struct dsm_tombstones {
   uint64_t horizon; /* 0: none was taken */
   uint64_t tails[DSM_SEATS_MAX];
-} dsm_graves;
+} dsm_tombstones;
 
 /* Takes a horizon, or removes what is behind it. `all`: however few there are. */
-dsm_status dsm_graves_step(dsm_call *call, const dsm_group *group, dsm_graves *self, bool all);
+dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
+                               bool all);
 
 #endif
