@@ -33,7 +33,6 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
-from dsm_native._native.pickles import make_writable
 from dsm_native.attached import only
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -93,12 +92,7 @@ class Memmaps:
     def sent(self, function: Callable[[], Any]) -> Pickled:
         """What arrives as the batch of calls."""
         buffers: list[Any] = []
-
-        def keep(buffer: Any) -> None:
-            make_writable(buffer)
-            buffers.append(buffer)
-
-        return Pickled(pickled(function, keep, buffers.clear, self._reduce), *buffers)
+        return Pickled(pickled(function, buffers.append, buffers.clear, self._reduce), *buffers)
 
     def _reduce(self, array: Any) -> Any:
         large = self._limit is not None and array.nbytes > self._limit and not array.dtype.hasobject

@@ -56,16 +56,21 @@ cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept:
     return check == 0 or check == pickle_check(text + 8, start - 8, text + start, pickled)
 
 
-def make_writable(buffer):
-    """Has an array that is being pickled, whose buffer this is, come back writable.
+cpdef bint is_read_only(object buffer) except -1:
+    """Whether it is that of an array which would come back read-only, unless `reducers` are used.
 
-    The pickle would say that it was read-only, as views and what pandas hands out are; but what
-    comes back is the receiver's own.
+    Views are, and what pandas hands out; but what comes back is the receiver's own.
     """
-    cdef Py_buffer *view = <Py_buffer *>PyPickleBuffer_GetBuffer(buffer)
+    cdef const Py_buffer *view = PyPickleBuffer_GetBuffer(buffer)
     numpy = sys.modules.get("numpy")
-    if view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray):
-        view.readonly = 0
+    return view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray)
+
+
+cdef tuple writable(tuple reduction):
+    # Before the pickler has the buffer: some versions look at it before they call back.
+    if type(reduction[1][0]) is pickle.PickleBuffer:
+        (<Py_buffer *>PyPickleBuffer_GetBuffer(reduction[1][0])).readonly = 0
+    return reduction
 
 
 def reduce_array(array):
@@ -73,18 +78,18 @@ def reduce_array(array):
     pickle either; nor is what is big-endian, which would come back from there in native order."""
     numpy, dtype = sys.modules["numpy"], array.dtype
     if dtype.hasobject or dtype.num < 0 or array.nbytes < LARGE_BYTES and dtype.byteorder != ">":
-        return array.__reduce_ex__(5)
+        return writable(array.__reduce_ex__(5))
     if type(array).__name__ == "MaskedArray":
         made = partial(type(array), keep_mask=False, fill_value=array._fill_value)
         return made, (array.data, array.mask)
     if type(array) is not numpy.ndarray:
         return numpy.ndarray.view, (numpy.asarray(array), type(array))
     if (array.flags.c_contiguous or array.flags.f_contiguous) and dtype.num < NUMPY_VOID:
-        return array.__reduce_ex__(5)
+        return writable(array.__reduce_ex__(5))
     again = numpy.zeros(1).__reduce_ex__(5)[0]
     order = "F" if array.flags.f_contiguous else "C"
     laid = array.ravel(order).view("u1")
-    return again, (pickle.PickleBuffer(laid), dtype, array.shape, order)
+    return writable((again, (pickle.PickleBuffer(laid), dtype, array.shape, order)))
 
 
 def reducers():
@@ -107,11 +112,7 @@ cpdef bint needs_reducers(bytes pickled, bint large=False):
 
 cdef bytes pickled_with(object value, list buffers, dict table):
     global pickled_by_name
-
-    def keep(buffer):
-        make_writable(buffer)
-        buffers.append(buffer)
-
+    keep = buffers.append
     if pickled_by_name is None:
         if table is None:
             pickled = pickle.dumps(value, 5, buffer_callback=keep)
@@ -132,7 +133,8 @@ cdef bytes pickled_with(object value, list buffers, dict table):
 cdef bytes pickled_object(object value, list buffers):
     if not str(type(value).__module__).startswith(("pandas", "numpy.")):
         pickled = pickled_with(value, buffers, None)
-        if not needs_reducers(pickled, len(pickled) >= COPIED_BYTES_MAX):
+        if not (needs_reducers(pickled, len(pickled) >= COPIED_BYTES_MAX)
+                or any([is_read_only(buffer) for buffer in buffers])):
             return pickled
         pickled = None
         buffers.clear()

@@ -39,7 +39,6 @@ from dsm_native._native.payload import (
     checksum,
     store,
 )
-from dsm_native._native.pickles import make_writable
 from dsm_native._native.region import RegionCore
 from dsm_native._native.view import private
 from dsm_native._native.worker_channel import Outcome, Task
@@ -209,7 +208,6 @@ class Payloads:
         buffers: list[memoryview] = []
 
         def keep(buffer: pickle.PickleBuffer) -> bool:
-            make_writable(buffer)
             raw = buffer.raw()
             if raw.nbytes <= LARGE_BYTES:
                 return True

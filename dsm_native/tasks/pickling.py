@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle  # type: ignore[import-untyped]
 
-from dsm_native._native.pickles import needs_reducers, reducers
+from dsm_native._native.pickles import is_read_only, needs_reducers, reducers
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.import_guard import being_imported
 from dsm_native.tasks import inheritance, namespaces
@@ -52,9 +52,15 @@ def pickled(
     `begin_again` is called when what was kept so far is void. `arrays` is asked first how each
     array of numpy is reduced, and may return None.
     """
+
+    def keep_plain(buffer: pickle.PickleBuffer) -> Any:
+        if is_read_only(buffer):
+            raise pickle.PicklingError  # it needs the reducers
+        return keep is None or keep(buffer)
+
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            data = pickle.dumps(value, 5, buffer_callback=keep)
+            data = pickle.dumps(value, 5, buffer_callback=keep_plain)
             special = b"main__" in data or b"multiprocessing" in data or needs_reducers(data)
             if not special and not (_marks and any(mark in data for mark in _marks)):
                 return data

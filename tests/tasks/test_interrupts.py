@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 from processes import run
 
@@ -136,6 +138,7 @@ print(problems)
 """
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="there `with` loses any lock, theirs too")
 @pytest.mark.parametrize("seed", range(2))
 def test_interrupts_leave_nothing_taken(name, seed):
     result = run(HOLDERS, name, str(seed))
