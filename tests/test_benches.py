@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 BENCHES = Path(__file__).parent.parent / "benches"
 sys.path.append(str(BENCHES))
 
+import against  # noqa: E402
 import rounds  # noqa: E402
 import table  # noqa: E402
 import targets  # noqa: E402
@@ -137,6 +138,18 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
 )
 def test_verdicts(target, value, verdict):
     assert targets.BY_NAME[target].verdict(value) == verdict
+
+
+@pytest.mark.parametrize(
+    ("row", "now", "lost"),
+    [("get_dict", 3.1, True), ("get_dict", 0.5, False), ("tasks_pool", 0.9, True)],
+)
+def test_a_row_has_lost_beyond_the_worse_quartile_of_the_run_before(row, now, lost):
+    def run(*figures):
+        return table.rows(rounds.Findings({row: rounds.Measurement(*figures, 9)}))
+
+    pairs = against.in_both(run(2, 1, 3), run(now, now, now))
+    assert [against.has_lost(*pair) for pair in pairs] == [lost]
 
 
 def test_a_row_that_was_not_measured_stays_in_the_report():
