@@ -11,6 +11,7 @@ import datetime
 import enum
 import struct
 import sys
+import uuid
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -30,12 +31,13 @@ _TEXTS: dict[type, Callable[[Any], str]] = {
     datetime.date: datetime.date.isoformat,
     datetime.datetime: lambda at: _in_utc(at).replace(fold=0).isoformat(),
     datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
+    uuid.UUID: str,
 }
 _MADE: dict[str, Callable[[str], Any]] = {
     "date": datetime.date.fromisoformat,
     "datetime": datetime.datetime.fromisoformat,
     "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
-    "UUID": lambda text: import_module("uuid").UUID(text),
+    "UUID": uuid.UUID,
     "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
     "timedelta64": lambda text: import_module("numpy").timedelta64(int(text), "ns"),
 }
@@ -66,9 +68,6 @@ def encoded(key: Any) -> tuple[int, Any]:
             if base is float:
                 return _real(float.__float__(key))  # type: ignore[arg-type]
             return OTHER, f"{base.__name__} {_TEXTS[base](key)}".encode()
-    uuid: Any = sys.modules.get("uuid")
-    if uuid is not None and isinstance(key, uuid.UUID) and _equals_as(kind, uuid.UUID):
-        return OTHER, f"UUID {key}".encode()
     if isinstance(key, datetime.datetime):  # a Timestamp of pandas
         moment = datetime.datetime.combine(key, datetime.datetime.timetz(key))
         if key == moment:

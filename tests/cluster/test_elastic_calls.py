@@ -18,7 +18,7 @@ import dsm_native as dsm
 from dsm_native._native.worker_channel import Wakeup
 
 HEAVY = ("asyncio", "numpy", "ssl", "subprocess", "multiprocessing", "psutil")
-HEAVY += ("sqlite3", "_hashlib", "html", "uuid", "dsm_native.checkpoints.frames")
+HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native.checkpoints.frames")
 
 
 def test_who_deals_with_nodes_is_called_out_of_its_sleep(shared):
