@@ -45,7 +45,7 @@ static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
   dsm_arena_usage usage = {0};
   dsm_arena_usage_read(call, node, &usage);
   return dsm_fail(
-      call, DSM_STORE_FULL, "no room for the run", (int)node, -1, pages * DSM_ARENA_PAGE_BYTES,
+      call, DSM_STORE_FULL, "the store is full", (int)node, -1, pages * DSM_ARENA_PAGE_BYTES,
       (usage.total_pages - usage.unbacked_pages - usage.free_pages) * DSM_ARENA_PAGE_BYTES);
 }
 

@@ -62,7 +62,8 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
       continue;
     uint64_t bytes = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
     if (DSM_UNLIKELY(bytes < wanted))
-      return dsm_fail(call, DSM_STORE_FULL, "no room for all copies", (int)node, -1, wanted, bytes);
+      return dsm_fail(call, DSM_STORE_FULL, "the store is full", (int)node, -1, wanted,
+                      usage.total_pages * DSM_ARENA_PAGE_BYTES - bytes);
   }
   return DSM_OK;
 }

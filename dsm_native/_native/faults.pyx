@@ -19,6 +19,7 @@ from dsm_native import exceptions
 
 cdef dict STATES = {"T": "stopped", "t": "traced", "R": "running", "S": "sleeping",
                     "D": "in the kernel", "Z": "dead, not yet reaped", "?": "gone"}
+cdef uint64_t SPARE_BYTES = 2 << 20  # more than the core leaves free in /dev/shm
 
 
 def status_table():
@@ -63,15 +64,18 @@ cdef str usage_text(const dsm_fault *fault, object subject):
     return f"{subject!r}: {what} is {fault.right}, asked for was {fault.left}"
 
 
-cdef str limit_met(uint64_t asked):
-    # Which of the limits it is that leaves no room for so many bytes.
+cdef str limit_met(uint64_t asked, bint of_segment):
+    # Which limit it is that leaves no room for so many bytes; of_segment: a node's may be the one.
     shm = os.statvfs("/dev/shm")
-    if shm.f_bavail * shm.f_frsize < asked:
-        return (f"the limit is the size of /dev/shm, {shm.f_blocks * shm.f_frsize:,} bytes (of a "
-                f"container: --shm-size)")
-    if dsm_os_room_bytes() < asked:
-        return "the limit is the memory of this machine or container"
-    return "the limit is the cluster's segment_bytes"
+    free, room = shm.f_bavail * shm.f_frsize, dsm_os_room_bytes()
+    if of_segment and room >= asked + SPARE_BYTES:
+        limit = "the cluster's segment_bytes"
+    elif room + SPARE_BYTES < free:
+        limit = f"the memory of this machine or container, which has {room:,} bytes left"
+    else:
+        limit = (f"the size of /dev/shm, {shm.f_blocks * shm.f_frsize:,} bytes (in a container: "
+                 f"--shm-size)")
+    return f"/dev/shm has {free:,} bytes free; the limit is {limit}. Nothing was changed"
 
 
 cdef str full_text(const dsm_fault *fault, object subject):
@@ -79,18 +83,16 @@ cdef str full_text(const dsm_fault *fault, object subject):
     if fault.stripe >= 0:
         return (f"{what}: {fault.left:,} keys and {subject!r} against {fault.right:,} "
                 f"({where(fault)}). Nothing was changed; make the cluster with more stripes")
+    limit = limit_met(fault.left, "segment" in what or what == "the store is full")
     if fault.node < 0 and fault.right:
         return (f"{what}: {subject!r} takes {fault.left:,} bytes, of which at most {fault.right:,} "
-                f"are possible. Nothing was changed; divide it, or make the cluster with larger "
-                f"segment_bytes")
+                f"are possible. {limit}; divide it, or raise that limit")
     if fault.node < 0 and ("array" in what or "image" in what):
-        return (f"{what}: {subject!r} asked for {fault.left:,} bytes; /dev/shm has "
-                f"{dsm_os_room_bytes():,} left: {limit_met(fault.left)}. Nothing was changed; make "
+        return (f"{what}: {subject!r} asked for {fault.left:,} bytes for each copy. {limit}; make "
                 f"it smaller, delete others, or raise that limit")
     whom = f"node {fault.node}" if fault.node >= 0 else "the control segment"
-    used = f"it has {fault.right:,} bytes in use and " if fault.right else ""
-    return (f"{what}: {whom} asked for {fault.left:,} bytes for {subject!r}; {used}/dev/shm has "
-            f"{dsm_os_room_bytes():,} left: {limit_met(fault.left)}. Nothing was changed; delete "
+    used = f"it has {fault.right:,} bytes in use, and " if fault.right else ""
+    return (f"{what}: {whom} asked for {fault.left:,} bytes for {subject!r}; {used}{limit}; delete "
             f"objects, or raise that limit")
 
 
@@ -152,7 +154,7 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
     if status == DSM_WRONG_TYPE:
         return exceptions.ValueTypeError(
             f"{subject!r}: add() needs an int below 2**63 in size, and the stored value "
-            "is not one")
+            "is not one; apply() changes any value")
     if status == DSM_TORN:
         return exceptions.TornWriteError(
             f"{subject!r}: tile {fault.left} was left torn by pid {fault.right}, which was killed "

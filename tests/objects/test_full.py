@@ -260,3 +260,24 @@ with dsm.Cluster(nodes=1, replication_factor=1, segment_bytes=1 << 30) as cluste
     message = in_full_house(source, 1024 * MIB, prelude)
     assert "node 0" in message
     assert "bytes" in message
+
+
+def test_the_error_names_the_limit_that_was_met():
+    output = in_full_house("""
+import dsm_native as dsm, itertools
+for segment_bytes in (0, 8 << 20):
+    with dsm.Cluster(nodes=2, segment_bytes=segment_bytes) as cluster:
+        for size in (100 << 20 if not segment_bytes else 10 << 20, 1 << 20, 500):
+            try:
+                for number in itertools.count():
+                    cluster[size, number] = bytes(size)
+            except dsm.StoreFullError as error:
+                print(error)
+        try:
+            cluster.array("fits once, not twice", 35 << 20, "u1")
+        except dsm.StoreFullError as error:
+            print(error)
+""")
+    limits = [line.partition("the limit is ")[2][:20] for line in output.splitlines()]
+    shm, segment = "the size of /dev/shm", "the cluster's segmen"
+    assert limits == [shm] * 4 + [segment] * 3 + [shm]
