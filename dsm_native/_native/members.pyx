@@ -5,13 +5,14 @@
 # cluster was dropped ends by itself; in a forked child it reads nothing more.
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
-    DSM_EXISTS, DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_PARTICIPANT_NODE,
-    dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_ref,
-    dsm_cluster_running, dsm_cluster_unref, dsm_key, dsm_os_process, dsm_participant_info,
-    dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
+    DSM_EXISTS, DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_PARTICIPANT_DEAD,
+    DSM_PARTICIPANT_NODE, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_key, dsm_os_process,
+    dsm_participant_info, dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from libc.stdlib cimport calloc, free
+from libcpp cimport bool as cbool
 
 import os
 import weakref
@@ -31,7 +32,32 @@ cdef extern from "object/fast_read.h" nogil:
         int node
     bint dsm_fast_read_find(const dsm_space *space, const dsm_key *key, dsm_place *out) noexcept
 
+
+cdef extern from "node/registry.h" nogil:
+    enum: DSM_CLIENTS_FIRST, DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_CLIENT
+    dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, cbool *retired) noexcept
+
 cdef object readers = weakref.WeakSet()
+
+
+cdef uint32_t watch_client(dsm_space *space, uint32_t before) noexcept nogil:
+    # An opened cluster has no node until its first task, and so nobody who hears of deaths. Then
+    # readers do it: each looks at the client after `before`, retires it if it is dead, and returns
+    # it. One at a time, so that the cost does not grow with the number of processes.
+    cdef dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS)
+    cdef dsm_participant_info info
+    cdef uint32_t i, slot, clients = DSM_PARTICIPANTS_MAX - DSM_CLIENTS_FIRST
+    cdef cbool retired
+    for i in range(DSM_CLIENTS_FIRST):
+        if dsm_participant_read(space, i, &info) and info.kind != DSM_PARTICIPANT_DEAD:
+            return before
+    for i in range(before + 1, before + 1 + clients):
+        slot = DSM_CLIENTS_FIRST + i % clients
+        if slot != space.participant and dsm_participant_read(space, slot, &info):
+            if info.kind == DSM_PARTICIPANT_CLIENT:  # not one that a fork is about to fill
+                dsm_registry_retire(&call, slot, &retired)
+            return i % clients
+    return before
 
 
 cdef class Reader:
@@ -40,6 +66,7 @@ cdef class Reader:
     cdef dsm_cluster *cluster
     cdef readonly uint64_t next  # sequence of the next event
     cdef public bint over        # waits are to end, and the next ones at once
+    cdef uint32_t watched        # see watch_client
     cdef object __weakref__
 
     def __cinit__(self, Handle handle, since=None):
@@ -101,6 +128,8 @@ cdef class Reader:
                     and dsm_event_latest(&cluster.space) < self.next):
                 # In slices: a poster may have been killed between record and wake.
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
+                if not self.over and dsm_cluster_running(cluster):
+                    self.watched = watch_client(&cluster.space, self.watched)
             running = dsm_cluster_running(cluster)
             dsm_cluster_exit(cluster)
         return not self.over and bool(running)

@@ -1,8 +1,8 @@
 """Deaths, replacements and losses go to the logger "dsm_native", each once for a cluster.
 
-Every process that has made or opened the cluster listens. The first to have something to tell takes
-a lock, and with it the log, until it ends; then the next one does. As libraries do, it is silent
-until the program says where its log goes.
+Every process that has made or opened the cluster listens. Of those that have configured logging,
+the first to have something to tell takes a lock, and with it the log, until it ends; then the next
+one does. As libraries do, it is silent until a program says where its log goes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from dsm_native.settings import OWN_REGIONS
 from dsm_native.sync.locks import Lock
 
 LOGGER = logging.getLogger("dsm_native")
-LOGGER.addHandler(logging.NullHandler())
+_SILENCE = logging.NullHandler()
+LOGGER.addHandler(_SILENCE)
 _LOCK = OWN_REGIONS + "log"
 HANDOVER_S = 5.0  # what a dead process held is free long before
 
@@ -38,6 +39,16 @@ _TEXTS = {
 _RESTART = logging.INFO, "node {0.node} (pid {0.pid}) has ended, to be started anew as asked"
 
 
+def _is_heard(level: int) -> bool:
+    """Whether a record of that level would reach a handler that does something with it."""
+    logger: logging.Logger | None = LOGGER if LOGGER.isEnabledFor(level) else None
+    while logger is not None:
+        if any(each.level <= level and each is not _SILENCE for each in logger.handlers):
+            return True
+        logger = logger.parent if logger.propagate else None
+    return False
+
+
 class EventLog:
     """Listens until the cluster ends, or is closed here."""
 
@@ -48,8 +59,10 @@ class EventLog:
         self.subscription = Subscription(handle, self._note, None)
 
     def _note(self, event: NodeEvent) -> None:
-        if event.kind in _TEXTS and (self._is_ours or self._take_over(event)):
-            level, text = _RESTART if event.found == "restart" else _TEXTS[event.kind]
+        if event.kind not in _TEXTS:
+            return
+        level, text = _RESTART if event.found == "restart" else _TEXTS[event.kind]
+        if _is_heard(level) and (self._is_ours or self._take_over(event)):
             LOGGER.log(level, "cluster %r: %s", self._name, text.format(event))
 
     def _take_over(self, event: NodeEvent) -> bool:

@@ -54,3 +54,48 @@ def test_each_death_is_logged_once_by_one_process(name):
         finally:
             logger.removeHandler(handler)
             logger.setLevel(logging.NOTSET)
+
+
+def test_a_process_without_a_log_does_not_take_it(name, caplog):
+    def silent(say):
+        logging.getLogger().handlers.clear()
+        with dsm.open(name) as cluster:
+            say("open")
+            eventually(cluster.failures, "the first death")
+            cluster._log._note(next(each for each in cluster.events() if "dead" in each.kind))
+            say("has seen it")
+            signal.pause()
+
+    def killed():
+        with Child(lambda say: (dsm.open(name), say("open"), signal.pause())) as child:
+            child.hears()
+            child.kill()
+            child.ends()
+            return child.pid
+
+    with Child(silent) as other:
+        other.hears()
+        killed()
+        other.hears()
+        with dsm.open(name):
+            pid = killed()
+            eventually(lambda: f"client (pid {pid}) died" in caplog.text, "it is logged here")
+            other.kill()  # so that this process is the last to leave
+            other.ends()
+
+
+def test_a_cluster_without_nodes_notices_deaths_and_frees_their_views(name):
+    with dsm.open(name) as cluster:
+        cluster["model"] = bytes(1 << 20)
+
+        def look(say):
+            view = cluster.default.view("model")
+            say(len(view))
+            signal.pause()
+
+        with Child(look) as child:
+            child.hears()
+            child.kill()
+            child.ends()
+        eventually(lambda: len(cluster.stats()["participants"]) == 1, "its pins have gone")
+        assert [failure.pid for failure in cluster.failures()] == [child.pid]
