@@ -16,6 +16,7 @@ import json
 import math
 import re
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -27,6 +28,7 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import (
     CounterOverflowError,
     KeyNotFoundError,
+    StoreFullError,
     UsageError,
     ValueTypeError,
     VersionConflictError,
@@ -51,12 +53,15 @@ _MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all",
 _NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
 _LABEL = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*")
 
+_made: weakref.WeakSet[_Metric] = weakref.WeakSet()  # by this process
+
 
 class _Metric:
     """One metric, or the part of it with certain labels."""
 
     kind = ""
     reserved: tuple[str, ...] = ()
+    zero: str | None = None  # the field whose 0 shows a part that has counted nothing yet
 
     def __init__(
         self,
@@ -86,6 +91,8 @@ class _Metric:
         self._about = [documentation, self.kind, list(self._labelnames), more]
         self._mark, self._made = _mark_of(self._about), time.time()
         self._opened: list[RegionCore] = []  # once, for all labels
+        self._used: dict[tuple[str, ...], bool] = {} if self._labelnames else {(): False}
+        _made.add(self)
 
     def labels(self, *labelvalues: Any, **labelkwargs: Any) -> Self:
         """The part with these labels: all of them, in order or by name."""
@@ -93,14 +100,28 @@ class _Metric:
             labelvalues = tuple(labelkwargs[name] for name in self._labelnames)
         elif labelkwargs or len(labelvalues) != len(self._labelnames) or not labelvalues:
             raise UsageError(f"metric {self.name!r} has the labels {self._labelnames}, all needed")
+        return self._part(tuple(str(value) for value in labelvalues))
+
+    def _part(self, labelvalues: tuple[str, ...]) -> Self:
         part = type(self).__new__(type(self))
-        part.__dict__.update(self.__dict__, _labelvalues=tuple(str(value) for value in labelvalues))
+        part.__dict__.update(self.__dict__, _labelvalues=labelvalues)
+        self._used.setdefault(labelvalues, False)
         return part
+
+    def _show_unused(self) -> None:
+        """A series begins at 0, or Prometheus' `rate` would miss what it counts first."""
+        for labelvalues, used in self._used.copy().items():
+            if not used:
+                part = self._part(labelvalues)
+                part._region()
+                if self.zero is not None:
+                    part._add(self.zero, 0)
 
     def remove(self, *labelvalues: Any) -> None:
         """Forgets the part with these labels, for all processes."""
         part = self.labels(*labelvalues)
         region = part._region()
+        self._used.pop(part._labelvalues, None)
         for key in region:
             if key[0] == self.name and key[3:] == part._labelvalues:
                 with suppress(KeyNotFoundError):
@@ -113,6 +134,7 @@ class _Metric:
             region = _metrics_of(attached.only(self._cluster, f"metric {self.name!r}"))
             self._define(region)
             self._opened[:] = [region]
+        self._used[self._labelvalues] = True
         return self._opened[0]
 
     def _define(self, region: RegionCore) -> None:
@@ -128,7 +150,7 @@ class _Metric:
             if made >= self._made:
                 if changed:
                     LOGGER.warning(
-                        "metric %r has a newer definition: this one is not told", self.name
+                        "metric %r has a newer definition: this one is ignored", self.name
                     )
                 return
             try:
@@ -149,7 +171,7 @@ class _Metric:
         return self.name, self._mark, field, *self._labelvalues
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**self.__dict__, "_opened": []}
+        return {**self.__dict__, "_opened": [], "_used": {}}
 
     def _add(self, field: str, amount: float) -> None:
         region, key = self._region(), self._key(field)
@@ -175,7 +197,7 @@ class _Metric:
 class Counter(_Metric):
     """Only grows."""
 
-    kind = "counter"
+    kind, zero = "counter", ""
 
     def inc(self, amount: float = 1) -> None:
         """Adds. UsageError (a ValueError) below 0."""
@@ -209,6 +231,7 @@ class Gauge(_Metric):
         self.reserved = ("pid",) if multiprocess_mode.endswith("all") else ()
         super().__init__(*arguments, mode=multiprocess_mode, **more)
         self._mode = multiprocess_mode
+        self.zero = "" if multiprocess_mode == "mostrecent" else None
 
     def _field(self) -> str:
         """The one that is about to be changed."""
@@ -252,7 +275,7 @@ class Gauge(_Metric):
 class Histogram(_Metric):
     """How often which values were observed, by upper bounds."""
 
-    kind = "histogram"
+    kind, zero = "histogram", "sum"
     reserved = ("le",)
 
     def __init__(self, *arguments: Any, buckets: Iterable[float] = BUCKETS, **more: Any) -> None:
@@ -305,6 +328,11 @@ def generate_latest(cluster: Cluster | None = None) -> bytes:
     """
     if cluster is None:
         cluster = attached.only(None, "generate_latest()")
+    meant = attached.meant()
+    for metric in list(_made):
+        if cluster.name == metric._cluster or (metric._cluster is None and meant == [cluster.name]):
+            with suppress(StoreFullError):  # then the other figures are needed most
+                metric._show_unused()
     text = exposition(cluster.stats())
     if _REGION in cluster._handle.region_numbers():
         text += "".join(_families(_metrics_of(cluster)))
@@ -326,7 +354,8 @@ def _families(region: RegionCore) -> Iterator[str]:
     for name, about in sorted(definitions.items()):
         text, kind, labelnames, more = about
         samples: list[Sample] = []
-        for given, fields in sorted(values.get((name, _mark_of(about)), {}).items()):
+        parts = values.get((name, _mark_of(about)), {} if labelnames else {(): {}})
+        for given, fields in sorted(parts.items()):
             mode = more.get("mode", "sum")
             for field in [*fields] if mode.startswith("live") else ():
                 if not process_alive(*map(int, field.split(".")[:2])):
@@ -336,7 +365,7 @@ def _families(region: RegionCore) -> Iterator[str]:
             labels_of = dict(zip(labelnames, given, strict=True))
             if kind == "histogram":
                 samples += _histogram(labels_of, fields, more["buckets"])
-            elif fields:
+            elif fields or mode.endswith("sum"):
                 samples += _folded(labels_of, fields, mode.removeprefix("live"))
         yield family(name, kind, text, samples)
 

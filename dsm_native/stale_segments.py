@@ -10,6 +10,7 @@ want of a descriptor or of permission, is SystemCallError and never "dead".
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -92,6 +93,16 @@ def belongs(segment: str, clusters: Iterable[str]) -> bool:
     """Whether it is a segment of one of these clusters."""
     begin = f"dsm-{user_number()}-"
     return any(re.fullmatch(rf"{begin}{re.escape(name)}(-.+)?", segment) for name in clusters)
+
+
+def taken_bytes(name: str) -> int:
+    """What a cluster takes of /dev/shm: objects, arrays, queues, tables, and room for reuse."""
+    blocks = 0
+    for segment in segments():
+        if belongs(segment, [name]):
+            with contextlib.suppress(FileNotFoundError):
+                blocks += os.stat(f"{FOLDER}/{segment}").st_blocks
+    return blocks * 512
 
 
 def ownerless() -> list[str]:

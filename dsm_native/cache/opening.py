@@ -124,6 +124,16 @@ def expiring_regions(handle: Handle) -> list[str]:
     return sorted(kept_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
 
 
+def cache_sizes(handle: Handle) -> dict[str, int]:
+    """Entries, expired ones included, of each cache that is not among the regions."""
+    regions = {PREFIX + name for name in expiring_regions(handle)}
+    return {
+        name.removeprefix(PREFIX): len(kept_region(handle, name))
+        for name in handle.region_names()
+        if name.startswith(PREFIX) and name not in regions
+    }
+
+
 def expiring_settings(
     handle: Handle, name: str, ttl: float | None, max_bytes: int | str | None
 ) -> dict[str, Any]:
@@ -163,7 +173,7 @@ def _compare_boot(handle: Handle, cache: Cache) -> None:
 
 def _bytes_of(size: int | str) -> int:
     """A number of bytes, or a text like "256M"."""
-    found = re.fullmatch(r"(\d+)([KMG]?)", str(size))
+    found = re.fullmatch(r"(\d+) ?(?:([KMG])i?)?B?", str(size))
     if type(size) not in (int, str) or not found or int(found[1]) == 0:
         raise UsageError(f"max_bytes must be a number of bytes or a text like '64M', not {size!r}")
-    return int(found[1]) << {"": 0, "K": 10, "M": 20, "G": 30}[found[2]]
+    return int(found[1]) << {None: 0, "K": 10, "M": 20, "G": 30}[found[2]]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.region import RegionCore
 from dsm_native.arrays.array import Array, array_names, open_array
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.opening import expiring_regions, expiring_settings, open_cache
@@ -226,6 +227,6 @@ class Data:
         return [self.region(name) for name in self.regions]
 
     @staticmethod
-    def _count(region: Region) -> int:
-        """Of its objects, without unpickling any."""
-        return region.stored_count() if isinstance(region, Cache) else len(region)
+    def _count(region: Any) -> int:
+        """Of its objects, in the home's copy: its own `len` may wait for links, or read values."""
+        return RegionCore.__len__(region)

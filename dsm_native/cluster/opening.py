@@ -316,7 +316,7 @@ def _stored(key: str, value: Any) -> Any:
     }
     if key not in checks:
         raise UsageError(
-            f"open() has no setting {key!r}, but linger, detection, {', '.join(checks)}"
+            f"open() has no setting {key!r}; it has linger, detection, {', '.join(checks)}"
         )
     return checks[key](value)
 
@@ -329,8 +329,8 @@ def _compare(handle: Handle, asked: dict[str, Any], given: dict[str, Any]) -> No
         if made[key] != value and (key, value) != ("segment_bytes", 0):
             found = _shown(key, made[key])
             raise UsageError(
-                f"cluster {handle.name!r} was made with {key}={found!r}, asked for was "
-                f"{given[key]!r}; leave it out, or `dsm stop {handle.name}` first"
+                f"cluster {handle.name!r} was made with {key}={found!r}, not "
+                f"{given[key]!r}; leave the setting out, or `dsm stop {handle.name}` first"
             )
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dsm_native._native.mailbox import Mailbox, progress
+from dsm_native.health.figures import used_bytes
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
@@ -100,7 +101,7 @@ class History:
             rate = max(done - self._done, 0) / max(self.now - before, 1e-6)
             self.rates.append((self.now, rate))
         self._done = done
-        self.memory.append((self.now, sum(figures["used_bytes"] for figures in nodes.values())))
+        self.memory.append((self.now, used_bytes(self.stats)))
         for series in (self.rates, self.memory):
             while series and series[0][0] < self.now - SPAN_S:
                 series.popleft()

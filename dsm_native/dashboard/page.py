@@ -13,7 +13,7 @@ from typing import Any
 
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
-from dsm_native.health.figures import lag_text, lifetime_text, pids_text, size
+from dsm_native.health.figures import lag_text, lifetime_text, pids_text, size, state_text
 
 ROWS_MAX = 12
 
@@ -118,7 +118,7 @@ class Page:
                     ("Nodes", _nodes(stats)),
                     ("Locks and who waits", _locks(stats)),
                     ("Queues", _queues(stats)),
-                    ("Largest regions", _regions(stats)),
+                    ("Largest regions and caches", _regions(stats)),
                     ("Copies of replicated regions", _copies(stats)),
                     ("Views and pins", _pins(stats)),
                     ("Deaths and losses", _failures(history)),
@@ -167,8 +167,8 @@ class Page:
 
 
 def _state(stats: dict[str, Any]) -> str:
-    kind = lifetime_text(stats)
-    return f"{stats['replication_factor']} copies of each object · {kind}"
+    kind, taken = lifetime_text(stats), f"takes {size(stats['shm_bytes'])} of /dev/shm"
+    return f"{stats['replication_factor']} copies of each object · {kind} · {taken}"
 
 
 def _tiles(history: History) -> str:
@@ -177,9 +177,10 @@ def _tiles(history: History) -> str:
     running = sum(node["tasks_running"] for node in nodes)
     queued = sum(node["tasks_queued"] for node in nodes)
     rate = history.rates[-1][1] if history.rates else 0.0
-    used = sum(node["used_bytes"] for node in nodes)
+    unstarted = all(state_text(node) == "unstarted" for node in nodes)
+    used = history.memory[-1][1]
     tiles = [
-        (f"{alive} of {len(nodes)}", "nodes alive", ""),
+        (f"{alive} of {len(nodes)}", "nodes alive" + "; a task starts them" * unstarted, ""),
         (f"{rate:,.0f}", "tasks per second", line(history.rates, history.now, "rate")),
         (f"{running} + {queued}", "tasks running + queued", ""),
         (size(used), "memory in use", line(history.memory, history.now, "memory")),
@@ -195,7 +196,7 @@ def _tiles(history: History) -> str:
 
 def _nodes(stats: dict[str, Any]) -> str:
     rows = [
-        (node, entry["pid"] or "–", entry["state"], f"{entry['tasks_done']:,}",
+        (node, entry["pid"] or "–", state_text(entry), f"{entry['tasks_done']:,}",
          f"{entry['objects']:,}", size(entry["used_bytes"]))
         for node, entry in stats["nodes"].items()
     ]  # fmt: skip
@@ -233,7 +234,8 @@ def _who(stats: dict[str, Any], pids: list[int]) -> str:
 
 
 def _regions(stats: dict[str, Any]) -> str:
-    largest = sorted(stats["regions"].items(), key=lambda entry: -(entry[1] or 0))
+    caches = [(f"{name} (cache)", count) for name, count in stats["caches"].items()]
+    largest = sorted([*stats["regions"].items(), *caches], key=lambda entry: -entry[1])
     return _table(("region", "objects"), [(name, _number(n)) for name, n in largest], "none")
 
 

@@ -17,6 +17,7 @@ import hmac
 import io
 import json
 import os
+import re
 import secrets
 import socket
 import threading
@@ -39,7 +40,8 @@ if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
 
 ADDRESS = "127.0.0.1"
-NAMES = {ADDRESS, "localhost"}
+HOSTS = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d*)?", re.I)  # ssh forwards ::1 too
+TOKEN = "DSM_DASHBOARD_TOKEN"  # the variable that keeps it the same, as Prometheus needs it
 EVERY_S = 0.5
 WATCHERS_MAX = 32
 CONNECTIONS_MAX = WATCHERS_MAX + 16
@@ -72,12 +74,16 @@ class Dashboard:
         self._parts: dict[str, str] = {}
         self._looking = threading.Lock()
         self._seen = 0.0
-        self.token = secrets.token_urlsafe(16)
+        self.token = os.environ.get(TOKEN) or secrets.token_urlsafe(16)
+        if not re.fullmatch(r"[\w-]{16,}", self.token, re.ASCII):
+            raise UsageError(f"{TOKEN} must have 16 or more letters, digits, '_' or '-'")
         self.watchers = threading.BoundedSemaphore(WATCHERS_MAX)
         try:
             self._server = _Server((ADDRESS, port), _Handler)
         except OSError as error:
-            raise UsageError(f"port {port} of {ADDRESS} cannot be had: {error.strerror}") from None
+            raise UsageError(
+                f"port {port} of {ADDRESS} is not available: {error.strerror}"
+            ) from None
         self._server.dashboard = self
         self.pid = os.getpid()
         self.port = int(self._server.server_address[1])
@@ -205,18 +211,18 @@ class _Handler(BaseHTTPRequestHandler):
         """Answers one request."""
         self.connection.settimeout(IDLE_S)
         address = urlsplit(self.path)
-        host = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
         given = parse_qs(address.query).get("token", [""])[0]
         given = given or self.headers.get("Authorization", "").removeprefix("Bearer ")
-        if host not in NAMES:
+        if not HOSTS.fullmatch(self.headers.get("Host", "")):
             self.send_error(HTTPStatus.MISDIRECTED_REQUEST)
         elif not hmac.compare_digest(given.encode(), self.server.dashboard.token.encode()):
             self.send_error(HTTPStatus.FORBIDDEN)
         elif answer := self._answers().get(address.path):
             try:
                 answer()
-            except DSMError:
-                self.send_error(HTTPStatus.GONE)
+            except DSMError as error:
+                ended = isinstance(error, ClosedError)
+                self.send_error(HTTPStatus.GONE if ended else HTTPStatus.SERVICE_UNAVAILABLE)
         else:
             self.send_error(HTTPStatus.NOT_FOUND)
 
@@ -257,8 +263,9 @@ class _Handler(BaseHTTPRequestHandler):
             while True:
                 try:
                     parts = self.server.dashboard.parts()
-                except DSMError:
-                    self.wfile.write(b"event: end\ndata: \n\n")
+                except DSMError as error:
+                    if isinstance(error, ClosedError):  # after any other the browser comes again
+                        self.wfile.write(b"event: end\ndata: \n\n")
                     return
                 news = {part: html for part, html in parts.items() if sent.get(part) != html}
                 self.wfile.write(f"data: {json.dumps(news)}\n\n".encode())

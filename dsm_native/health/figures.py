@@ -74,11 +74,13 @@ def plain(value: Any) -> Any:
         value = value._asdict()
     if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
         value = value.tolist()  # its repr leaves elements out
+    if type(value).__module__.startswith("pandas") and hasattr(value, "to_dict"):
+        value = value.to_dict()  # as does this one's
     if isinstance(value, float) and not math.isfinite(value):
         return repr(value)  # JSON has no such number
     if isinstance(value, dict):
         return {str(key): plain(entry) for key, entry in value.items()}
-    if isinstance(value, list | tuple | set):
+    if isinstance(value, list | tuple | set | frozenset):
         return [plain(entry) for entry in value]
     return value if value is None or isinstance(value, bool | int | float | str) else repr(value)
 
@@ -103,11 +105,22 @@ def lifetime_text(stats: dict[str, Any]) -> str:
     return "detached: it stays until it is stopped" if stats["detached"] else "ends with its owner"
 
 
+def state_text(node: dict[str, Any]) -> str:
+    """A node's state; those of an opened cluster have no process until the first task."""
+    return "unstarted" if node["state"] == "joining" and not node["pid"] else str(node["state"])
+
+
+def used_bytes(stats: dict[str, Any]) -> int:
+    """Memory of all objects and arrays, with their copies."""
+    arrays = (each["bytes"] * each["replication_factor"] for each in stats["arrays"].values())
+    return int(sum(node["used_bytes"] for node in stats["nodes"].values()) + sum(arrays))
+
+
 def lag_text(lag: Lag) -> str:
     """What the copy of a replicated region lacks."""
     if lag.lost:
-        return "is being made up"
-    return f"lacks {lag.records:,} ({lag.seconds * 1000:,.1f} ms)" if lag.records else "has all"
+        return "is being rebuilt"
+    return f"behind by {lag.records:,} ({lag.seconds:,.3f} s)" if lag.records else "up to date"
 
 
 def pids_text(waiting: list[int], names: dict[int, str] | None = None) -> str:

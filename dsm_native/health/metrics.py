@@ -15,8 +15,8 @@ OF_NODES = {  # name: (type, what it is, figure of Cluster.stats()["nodes"])
     "tasks_running": ("gauge", "Tasks that have begun.", "tasks_running"),
     "tasks_queued": ("gauge", "Tasks that wait at the node.", "tasks_queued"),
     "objects": ("gauge", "Objects in the node's segment, copies included.", "objects"),
-    "used_bytes": ("gauge", "Memory in use.", "used_bytes"),
-    "free_bytes": ("gauge", "Memory that is free.", "free_bytes"),
+    "used_bytes": ("gauge", "Memory of its objects.", "used_bytes"),
+    "free_bytes": ("gauge", "Memory that it has taken and can reuse.", "free_bytes"),
     "heartbeat_age_seconds": ("gauge", "Since the node was last heard of.", "heartbeat_age_s"),
 }
 
@@ -52,6 +52,10 @@ def exposition(stats: dict[str, Any]) -> str:
          [("", {"node": node}, max(of["incarnation"] - 1, 0)) for node, of in nodes.items()]),
         ("region_objects", "gauge", "Objects in the region.",
          [("", {"region": name}, count) for name, count in stats["regions"].items()]),
+        ("cache_entries", "gauge", "Entries of the cache.",
+         [("", {"cache": name}, count) for name, count in stats["caches"].items()]),
+        ("shm_bytes", "gauge", "What the cluster takes of /dev/shm, arrays and queues included.",
+         [("", {}, stats["shm_bytes"])]),
         ("copy_lag_records", "gauge", "Changes that a copy of a replicated region lacks.",
          _lags(stats, "records")),
         ("copy_lag_seconds", "gauge", "Since the first of these was written.",

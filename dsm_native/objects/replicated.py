@@ -89,7 +89,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         )
         made.share(self, self.home_of(node))
         if isinstance(made, ResolvingRegion) and isinstance(self, ResolvingRegion):
-            made._choose = self._choose
+            made._conflict = self._conflict
         return made
 
     def copies(self) -> list[RegionCore]:
@@ -182,16 +182,16 @@ class ResolvingRegion(ReplicatedRegion):
     for the first one. What is put next replaces those that its writer's home had.
     """
 
-    __slots__ = ("_choose",)
+    __slots__ = ("_conflict",)
 
-    _choose: Callable[[list[Sibling]], Any]
+    _conflict: str  # looked up when it is needed: `dsm stat` opens the region without it
 
     def _chosen(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
         found = [Sibling(value, stamp) for stamp, value in siblings]
         if len(found) == 1:
             return found[0].value, found[0].stamp
         try:
-            return self._choose(found), found[-1].stamp
+            return chooser(self._conflict)(found), found[-1].stamp
         except Exception as error:
             raise ConflictError(
                 f"{key!r} of region {self.name!r} has {len(found)} concurrent values, and choosing "
@@ -307,5 +307,5 @@ def open_replicated(
     if 0 <= node < NODES_MAX:
         region.join(number, region.home_of(node))
     if isinstance(region, ResolvingRegion):
-        region._choose = chooser(choice)
+        region._conflict = choice
     return region

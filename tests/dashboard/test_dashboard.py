@@ -20,9 +20,10 @@ from urllib.parse import urlsplit
 import pytest
 from processes import eventually
 
+import dsm_native as dsm
 from dsm_native._native.mailbox import Mailbox, progress
 from dsm_native.dashboard.history import Bar, Lane, Load
-from dsm_native.dashboard.server import CONNECTIONS_MAX
+from dsm_native.dashboard.server import CONNECTIONS_MAX, Dashboard
 from dsm_native.dashboard.stream import Stream
 
 WICKED = "<script>alert('x')</script>"
@@ -238,3 +239,12 @@ def test_progress_goes_on_while_the_first_item_is_slow(cluster):
             eventually(told, "the second is told as done")
 
     cluster.map(work, range(2))
+
+
+def test_the_token_may_be_given_so_that_prometheus_keeps_it(shared, monkeypatch):
+    monkeypatch.setenv("DSM_DASHBOARD_TOKEN", "short")
+    with pytest.raises(dsm.UsageError, match="16 or more"):
+        Dashboard(shared)
+    monkeypatch.setenv("DSM_DASHBOARD_TOKEN", "the-same-at-each-start")
+    with contextlib.closing(Dashboard(shared)) as page:
+        assert page.url.endswith("?token=the-same-at-each-start")

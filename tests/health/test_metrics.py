@@ -203,3 +203,30 @@ def test_gauges_have_the_modes_of_the_usual_client(shared):
     assert {mode: metrics[mode][()] for mode in wanted} == wanted
     assert metrics["liveall"] == {(str(alive.pid),): 3, (str(os.getpid()),): 2}
     assert metrics["all"] == {**metrics["liveall"], (str(killed.pid),): 9}
+
+
+def test_what_has_counted_nothing_is_zero(shared):
+    made = [
+        Counter("faults", "…", cluster=shared.name),
+        Counter("answers", "…", ["status"], cluster=shared.name),
+        Histogram("waits", "…", buckets=[1], cluster=shared.name),
+        Gauge("open", "…", multiprocess_mode="livesum", cluster=shared.name),
+    ]
+    made[1].labels(500)
+    metrics = told(shared)
+    assert metrics["faults_total"] == metrics["waits_count"] == metrics["open"] == {(): 0}
+    assert metrics["answers_total"] == {("500",): 0}
+    made[1].remove(500)
+    assert "answers_total" not in told(shared)
+
+
+def test_figures_are_told_while_no_majority_answers(name):
+    with dsm.Cluster(nodes=3, name=name, faults=True) as cluster:
+        cluster.region("config", protocol="raft")
+        cluster.cache("users")[7] = "Ada"
+        cluster.array("grid", 8 << 20, "u1")
+        cluster.links.partition([0], [1], [2])
+        metrics = told(cluster)
+    assert metrics["dsm_region_objects"][("config",)] == 0
+    assert metrics["dsm_cache_entries"] == {("users",): 1}
+    assert metrics["dsm_shm_bytes"][()] > 16 << 20
