@@ -8,6 +8,7 @@ after an error, and exits with the worst status. `--json` prints one JSON value 
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import sys
 import time
@@ -64,9 +65,10 @@ def _trace(arguments: argparse.Namespace) -> int:
         try:
             for message in region.trace(arguments.seconds):
                 tell(arguments, message, [str(message)])
-                seen.append(message)
+                if arguments.svg:
+                    seen.append(message)
         except KeyboardInterrupt:
-            print()
+            print(file=sys.stderr)
     if arguments.svg:
         with open(arguments.svg, "w", encoding="utf-8") as file:
             file.write(chart(seen, f"{arguments.name}, region {arguments.region}"))
@@ -80,7 +82,7 @@ def _top(arguments: argparse.Namespace) -> int:
         try:
             top.run(cluster, arguments)
         except KeyboardInterrupt:
-            print()
+            print(file=sys.stderr)
     return 0
 
 
@@ -92,7 +94,7 @@ def _dashboard(arguments: argparse.Namespace) -> int:
             while not cluster.closed:
                 time.sleep(0.2)
         except KeyboardInterrupt:
-            print()
+            print(file=sys.stderr)
     return 0
 
 
@@ -109,19 +111,16 @@ def _metrics(arguments: argparse.Namespace) -> int:
 def _demo(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import demo
 
-    return demo.run(arguments.nodes, arguments.height)
+    return demo.run(arguments)
 
 
 def _bench(arguments: argparse.Namespace) -> int:
-    """A minute of the most telling figures; `make bench` measures them beside the peers."""
+    """The most telling figures; `make bench` measures them beside the peers."""
     from dsm_native.cli import costs
 
     with Cluster(nodes=arguments.nodes) as cluster:
-        started = time.perf_counter()
-        for line in costs.figures(cluster):
-            tell(arguments, line.strip(), [line])
-        seconds = time.perf_counter() - started
-        tell(arguments, {"seconds": seconds}, [f"measured in {seconds:.1f} s"])
+        for call, ns in costs.figures(cluster):
+            tell(arguments, {"call": call, "ns": ns}, [f"{call:24}{ns:10,.0f} ns"])
     return 0
 
 
@@ -143,7 +142,6 @@ def _chaos(arguments: argparse.Namespace) -> int:
 
 
 def _completion(arguments: argparse.Namespace) -> int:
-
     text = completion.script(_parser(), arguments.shell)
     tell(arguments, text, [text])
     return 0
@@ -181,7 +179,7 @@ class _Version(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         import dsm_native
 
-        print(f"dsm {dsm_native.__version__}")
+        print(f"dsm {dsm_native.__version__}", flush=True)
         parser.exit()
 
 
@@ -191,8 +189,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="print the version and end")
     common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--json", action="store_true", help="print one JSON value per line")
-    commands = parser.add_subparsers(dest="command", required=True)
+    for each, default in ((parser, False), (common, argparse.SUPPRESS)):  # before it, or after
+        each.add_argument(
+            "--json", action="store_true", default=default, help="print one JSON value per line"
+        )
+    commands = parser.add_subparsers(dest="command", metavar="command", required=True)
 
     def add(
         name: str, run: Callable[[argparse.Namespace], int], text: str, names: str | None = None
@@ -219,7 +220,7 @@ def _parser() -> argparse.ArgumentParser:
     start.add_argument("--replication-factor", type=int)
     start.add_argument("--foreground", action="store_true", help="end it with this process")
     add("stop", _stop, "end clusters, detached or not", "+")
-    add("clean", inspection.clean, "remove what killed clusters left")
+    add("clean", inspection.clean, "delete all clusters that no process is attached to")
     check = add("check", inspection.check, "verify clusters' segments while they run", "+")
     check.add_argument("--repair", action="store_true", help="repair what replicas still tell")
     verify = add("verify", inspection.verify, "read a checkpoint and check every byte of it")
@@ -243,7 +244,9 @@ def _run(parsed: argparse.Namespace) -> int:
     """One command for one name; what is wrong is a line on standard error."""
     try:
         return int(parsed.run(parsed))
-    except DSMError as error:
+    except BrokenPipeError:
+        raise
+    except (DSMError, OSError) as error:
         text = error.args[0] if isinstance(error, KeyError) and error.args else error
         print(f"dsm {parsed.command}: {text}", file=sys.stderr)
         return 2 if isinstance(error, UsageError) else 1
@@ -251,13 +254,15 @@ def _run(parsed: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Entry point of the command; returns the exit status."""
-    parsed = _parser().parse_args(arguments)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
+    parsed = argparse.Namespace(command="")
     try:
+        _parser().parse_args(arguments, parsed)
         worst = 0
         for name in getattr(parsed, "names", [getattr(parsed, "name", None)]):
             parsed.name = name
             worst = max(worst, _run(parsed))
-        sys.stdout.flush()
         return worst
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python complains when it flushes

@@ -19,8 +19,8 @@ def _time(repeat: int, run: Any) -> float:
     return statistics.median(samples)
 
 
-def figures(cluster: Cluster) -> Iterator[str]:
-    """A line per call."""
+def figures(cluster: Cluster) -> Iterator[tuple[str, float]]:
+    """Calls, and the nanoseconds that one takes."""
     region = cluster.region("bench")
     keys = [f"key:{number:06d}" for number in range(10_000)]
     value = b"x" * 64
@@ -36,13 +36,10 @@ def figures(cluster: Cluster) -> Iterator[str]:
 
         return _time(len(keys), run)
 
-    put = region.put
-    yield f"  get 64 B          {each(region.get):8.0f} ns   (dict.get {each(plain.get):.0f} ns)"
-    many = _time(len(keys), lambda: region.get_many(keys))
-    yield f"  get_many, each    {many:8.0f} ns"
-    copies = region.replication_factor
-    yield f"  put 64 B, {copies} copies {each(lambda key: put(key, value)):6.0f} ns"
-    view = _time(1000, lambda: [region.view("large") for _ in range(1000)])
-    yield f"  view of 1 MiB     {view:8.0f} ns"
-    whole = _time(20, lambda: [put("large", large) for _ in range(20)]) / 1000
-    yield f"  put 1 MiB, {copies} copies {whole:5.0f} µs"
+    put, copies = region.put, f"{region.replication_factor} copies"
+    yield "dict.get", each(plain.get)
+    yield "get 64 B", each(region.get)
+    yield "get_many 64 B, each", _time(len(keys), lambda: region.get_many(keys))
+    yield f"put 64 B, {copies}", each(lambda key: put(key, value))
+    yield "view 1 MiB", _time(1000, lambda: [region.view("large") for _ in range(1000)])
+    yield f"put 1 MiB, {copies}", _time(20, lambda: [put("large", large) for _ in range(20)])

@@ -8,6 +8,7 @@ processors allow.
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import signal
@@ -20,10 +21,12 @@ import numpy as np
 
 from dsm_native import stale_segments
 from dsm_native.attached import current
+from dsm_native.cli.output import tell
 from dsm_native.cluster import Cluster
+from dsm_native.settings import NODES_MAX, check_count
 
 PICTURE = "demo.picture"
-HEIGHT, ROUNDS = 720, 400  # lines of the picture; steps until a point counts as inside
+HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside
 BAND = 8  # lines of a task
 INK = " .:-=+*#%@"
 COLOURS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # of a terminal with 256
@@ -109,9 +112,11 @@ def _bars(times: dict[str, float]) -> Iterator[str]:
         yield f"  {name:12} {'█' * max(1, round(50 * seconds / longest))} {seconds:.1f} s"
 
 
-def run(nodes: int = 4, height: int = HEIGHT) -> int:
+def run(arguments: argparse.Namespace) -> int:
     """Runs the demo and prints its report; 0 only if everything matched and nothing was left."""
-    for line in _expected(nodes, height):
+    nodes = check_count("--nodes", arguments.nodes, 1, NODES_MAX)
+    height = check_count("--height", arguments.height, 2 * BAND, HEIGHT_MAX)
+    for line in () if arguments.json else _expected(nodes, height):
         print(line, flush=True)
     with Cluster(nodes=nodes, replication_factor=min(2, nodes)) as cluster:
         name = cluster.name
@@ -126,15 +131,18 @@ def run(nodes: int = 4, height: int = HEIGHT) -> int:
     started = time.perf_counter()
     same = np.array_equal(drawn, np.concatenate([band(top, height) for top, _ in tasks]))
     alone = time.perf_counter() - started
-    print("\r", end="", file=sys.stderr, flush=True)
-    for line in shown(drawn, sys.stdout.isatty()):
-        print(line)
-    for line in _bars({"one process": alone, f"{nodes} nodes": together}):
-        print(line)
+    if sys.stderr.isatty():
+        print("\r\x1b[K", end="", file=sys.stderr, flush=True)  # the count of bands goes
     left = [segment for segment in stale_segments.segments() if name in segment]
-    print(f"  killed on the way: pid {killer.pid}; its band was drawn again by another")
-    print(f"  every point as one process has it: {'yes' if same else 'NO'}")
-    print(f"  problems in shared memory: {problems}; left in /dev/shm: {len(left)} segments")
     good = same and not problems and not left and killer.pid is not None
-    print("all matched" if good else "FAILED")
+    lines = [
+        *shown(drawn, sys.stdout.isatty()),
+        *_bars({"one process": alone, f"{nodes} nodes": together}),
+        f"  killed on the way: pid {killer.pid}; its work was done again by another process",
+        f"  the same picture as one process draws: {'yes' if same else 'NO'}",
+        f"  problems in shared memory: {problems}; left in /dev/shm: {len(left)} segments",
+        "all matched" if good else "FAILED",
+    ]
+    times = {"one_process_s": alone, "nodes_s": together}
+    tell(arguments, {"good": good, "nodes": nodes, "killed": killer.pid, **times}, lines)
     return 0 if good else 1

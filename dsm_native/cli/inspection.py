@@ -14,7 +14,7 @@ from dsm_native.cli.top import lock_lines, region_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError
 from dsm_native.health.failures import Failure
-from dsm_native.health.figures import lifetime_text, size
+from dsm_native.health.figures import lifetime_text, size, state_text
 
 FAILURES_SHOWN = 8
 
@@ -30,17 +30,20 @@ def ls(arguments: argparse.Namespace) -> int:
                 nodes = cluster.nodes
             entry["nodes"] = len(nodes)
             entry["alive"] = sum(node.state == "alive" for node in nodes)
-            entry["bytes"] = sum(node.bytes for node in nodes)
+            entry["bytes"] = stale_segments.taken_bytes(name)
             entry["detached"] = stale_segments.detached(name)
-            state = f"nodes {entry['alive']}/{entry['nodes']} alive  {size(entry['bytes'])} in use"
-            lines.append(f"{name}  {state}" + "  detached" * entry["detached"])
+            state = f"nodes {entry['alive']}/{entry['nodes']} alive"
+            state += " (a task starts them)" * all(node.pid is None for node in nodes)
+            kept = "  detached" * entry["detached"]
+            lines.append(f"{name}  {state}  {size(entry['bytes'])}{kept}")
         except DSMError as error:
             entry["error"] = str(error)
             lines.append(f"{name}  {error}")
         found.append(entry)
     left = stale_segments.left()
     lines += [
-        f"{name}  nobody is attached; who opens it has its data, `dsm clean` deletes it"
+        f"{name}  no process attached  {size(stale_segments.taken_bytes(name))}  "
+        "kept for the next `open`; `dsm clean` would delete it"
         for name in left
     ]
     dead = [
@@ -65,13 +68,14 @@ def stat(arguments: argparse.Namespace) -> int:
 def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]:
     yield (
         f"cluster {stats['name']}: {stats['stripes']} stripes, replication factor "
-        f"{stats['replication_factor']}, {lifetime_text(stats)}"
+        f"{stats['replication_factor']}, {size(stats['shm_bytes'])} of /dev/shm, "
+        f"{lifetime_text(stats)}"
     )
     for node, info in stats["nodes"].items():
         yield (
-            f"  node {node}: {info['state']}, pid {info['pid'] or '-'}, heartbeat "
+            f"  node {node}: {state_text(info)}, pid {info['pid'] or '-'}, heartbeat "
             f"{info['heartbeat_age_s'] * 1000:.0f} ms ago, {info['objects']:,} objects, "
-            f"{size(info['used_bytes'])} in use, {size(info['free_bytes'])} free, "
+            f"{size(info['used_bytes'])} in use, {size(info['free_bytes'])} to reuse, "
             f"{size(info['limbo_bytes'])} held by views"
         )
     for line in region_lines(stats):
@@ -83,7 +87,7 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
     for failure in failures[-FAILURES_SHOWN:]:
         yield f"  {_told(failure)}"
     for entry in stats["participants"]:
-        if entry["kind"] != "node":
+        if entry["kind"] != "node" and entry["pid"] != os.getpid():
             yield f"  {entry['kind']}: pid {entry['pid']}, {entry['pins']} pins"
 
 
@@ -122,7 +126,7 @@ def verify(arguments: argparse.Namespace) -> int:
 
 
 def clean(arguments: argparse.Namespace) -> int:
-    """Removes what killed clusters left."""
+    """Removes what no process is attached to."""
     removed = stale_segments.clean()
     lines = [*(f"removed {segment}" for segment in removed), f"{len(removed)} segments removed"]
     tell(arguments, {"removed": removed}, lines)

@@ -1,32 +1,56 @@
 """`dsm get`, `put`, `delete` and `keys`: single objects from the command line.
 
 Keys and values are written as in Python, and text needs no quotes: `42` is a number, `acme` and
-`"'42'"` are text, `"('till', 1)"` is a tuple. `keys` prints keys so that the others take them.
+`"'42'"` are text, `"('till', 1)"` is a tuple. `keys` prints keys so that the others take them,
+dates and UUIDs too.
 """
 
 from __future__ import annotations
 
 import argparse
 import ast
+import datetime
 import os
 import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any
+from uuid import UUID
 
 from dsm_native.cli.output import tell
-from dsm_native.cluster.cluster import Cluster, visit
+from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.objects.region import Region
 
 _MISSING: Any = object()
+_NAMES: dict[str, Any] = {  # as the repr of keys has them
+    "UUID": UUID,
+    "datetime.date": datetime.date,
+    "datetime.datetime": datetime.datetime,
+    "datetime.timedelta": datetime.timedelta,
+}
 
 
 def meant(text: str) -> Any:
     """What somebody means who writes that."""
     try:
-        return ast.literal_eval(text)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+        with warnings.catch_warnings(action="ignore"):  # of text that is nearly Python
+            return _value(ast.parse(text, mode="eval").body)
+    except Exception:  # of the parser, or of a class that refuses its arguments
         return text
+
+
+def _value(node: ast.expr) -> Any:
+    if isinstance(node, ast.Tuple):
+        return tuple(map(_value, node.elts))
+    if isinstance(node, ast.Call) and ast.unparse(node.func) in _NAMES:
+        named = {str(each.arg): _value(each.value) for each in node.keywords}
+        return _NAMES[ast.unparse(node.func)](*map(_value, node.args), **named)
+    if ast.unparse(node) == "datetime.timezone.utc":
+        return datetime.UTC
+    return ast.literal_eval(node)
 
 
 def written(key: Any) -> str:
@@ -35,30 +59,41 @@ def written(key: Any) -> str:
     return key if plain and meant(key) == key else repr(key)
 
 
-def _region(cluster: Cluster, arguments: argparse.Namespace) -> Region:
-    if arguments.region not in cluster.regions:
-        raise UsageError(f"cluster {cluster.name!r} has no region {arguments.region!r}")
-    sys.path.append(os.getcwd())  # where the classes of values are looked for last
-    return cluster.region(arguments.region)
+@contextmanager
+def _region(arguments: argparse.Namespace) -> Iterator[Region]:
+    """One that is there. Its keys and values run code of their classes, which may raise."""
+    sys.path.append(os.getcwd())  # where these classes are looked for last
+    with visit(arguments.name) as cluster:
+        if arguments.region not in cluster.regions:
+            raise UsageError(f"cluster {cluster.name!r} has no region {arguments.region!r}")
+        try:
+            yield cluster.region(arguments.region)
+        except (DSMError, OSError):
+            raise
+        except (ImportError, AttributeError) as error:
+            raise DSMError(f"a class cannot be imported here: {error}") from None
+        except Exception as error:
+            raise DSMError(f"it cannot be shown: {error!r}") from None
 
 
 def get(arguments: argparse.Namespace) -> int:
     """Prints a value: text as it is, anything else as Python shows it."""
     key = meant(arguments.key)
-    with visit(arguments.name) as cluster:
-        try:
-            value = _region(cluster, arguments).get(key, _MISSING)
-        except (ImportError, AttributeError) as error:
-            raise DSMError(f"{key!r}: its class cannot be imported here: {error}") from None
+    with _region(arguments) as region:
+        value = region.get(key, _MISSING)
         if value is _MISSING:
             raise KeyNotFoundError(f"region {arguments.region!r} has no key {key!r}")
-        tell(arguments, value, [value if isinstance(value, str) else repr(value)])
+        tell(arguments, value, map(str if isinstance(value, str) else repr, [value]))
     return 0
 
 
 def put(arguments: argparse.Namespace) -> int:
-    """Stores a value; `-` stands for the text on standard input."""
-    value = sys.stdin.read() if arguments.value == "-" else meant(arguments.value)
+    """Stores a value; `-` stands for standard input, as text if it is UTF-8, else as bytes."""
+    value = meant(arguments.value)
+    if arguments.value == "-":
+        value = sys.stdin.buffer.read()
+        with suppress(UnicodeDecodeError):
+            value = value.decode()
     with visit(arguments.name) as cluster:
         version = cluster.region(arguments.region).put(meant(arguments.key), value)
         tell(arguments, {"version": version}, [])
@@ -68,8 +103,7 @@ def put(arguments: argparse.Namespace) -> int:
 def delete(arguments: argparse.Namespace) -> int:
     """Removes keys; 1 if one was not there."""
     gone = []
-    with visit(arguments.name) as cluster:
-        region = _region(cluster, arguments)
+    with _region(arguments) as region:
         for key in map(meant, arguments.keys):
             try:
                 region.delete(key)
@@ -82,16 +116,14 @@ def delete(arguments: argparse.Namespace) -> int:
 
 def keys(arguments: argparse.Namespace) -> int:
     """Prints the keys that fit a pattern of the shell."""
-    with visit(arguments.name) as cluster:
-        found = (
-            key
-            for key in _region(cluster, arguments)
-            if fnmatchcase(written(key), arguments.pattern)
-        )
+    with _region(arguments) as region:
+        found = (key for key in region if fnmatchcase(written(key), arguments.pattern))
         if arguments.json:
             tell(arguments, list(found), [])
         else:
-            sys.stdout.writelines(f"{written(key)}\n" for key in found)
+            for key in found:
+                print(written(key))
+            print(end="", flush=True)
     return 0
 
 
@@ -109,7 +141,7 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
         if run in (get, put):
             parser.add_argument("key", help="as in Python; text needs no quotes")
         if run is put:
-            parser.add_argument("value", help="the same; -: the text on standard input")
+            parser.add_argument("value", help="the same; -: standard input")
         if run is delete:
             parser.add_argument("keys", nargs="+", metavar="key")
         if run is keys:

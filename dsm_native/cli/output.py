@@ -13,7 +13,7 @@ from dsm_native.health.figures import plain
 def tell(arguments: argparse.Namespace, data: Any, lines: Iterable[str]) -> None:
     """Prints the one or the other, at once."""
     if arguments.json:
-        print(json.dumps(plain(data), ensure_ascii=False), flush=True)
+        print(json.dumps(plain(data)), flush=True)
     else:
         for line in lines:
             print(line, flush=True)

@@ -10,7 +10,7 @@ from typing import Any
 from dsm_native.cli.output import tell
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.health.figures import lag_text, pids_text
+from dsm_native.health.figures import lag_text, pids_text, state_text
 from dsm_native.settings import check_seconds
 
 INTERVAL_S_MAX = 86_400.0
@@ -32,7 +32,7 @@ class Top:
         now = time.monotonic()
         elapsed = max(now - self._since, 1e-9)
         pins = {entry["node"]: entry["pins"] for entry in stats["participants"]}
-        others = sum(entry["node"] is None for entry in stats["participants"])
+        others = sum(entry["node"] is None for entry in stats["participants"]) - 1  # but this one
         lines = [f"cluster {stats['name']}, {others} other processes"]
         lines.append(COLUMNS + "    memory   objects")
         for node, info in stats["nodes"].items():
@@ -40,8 +40,8 @@ class Top:
             rate = (info["tasks_done"] - old["tasks_done"]) / elapsed
             share = min((info["tasks_busy_s"] - old["tasks_busy_s"]) / elapsed, 1.0)
             lines.append(
-                f"{node:4}  {info['pid'] or '-':<7}  {info['state']:9}  {info['incarnation']:11}  "
-                f"{rate:8,.0f}  {share:4.0%}  {info['tasks_running']:7}  "
+                f"{node:4}  {info['pid'] or '-':<7}  {state_text(info):9}  "
+                f"{info['incarnation']:11}  {rate:8,.0f}  {share:4.0%}  {info['tasks_running']:7}  "
                 f"{info['tasks_queued']:6}  {info['tasks_done']:10,}  {pins.get(node, 0):4}  "
                 f"{info['used_bytes'] / 2**20:4.0f} MiB  {info['objects']:8,}"
             )
@@ -82,6 +82,7 @@ def region_lines(stats: dict[str, Any]) -> list[str]:
             entry = stats["replicated"][name]
             copies = [f"node {lag.node} {lag_text(lag)}" for lag in entry["lag"]]
             lines[-1] += f", {entry['consistency']}; {', '.join(copies)}"
+    lines += [f"cache {name!r}: {count:,} entries" for name, count in stats["caches"].items()]
     for sender, receiver, link in stats["links"]:
         told = "cut" if link.cut else f"{link.delay * 1000:g} ms, {link.width:,.0f} B/s"
         lines.append(f"link {sender} → {receiver}: {told}")

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import datetime
+import enum
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
+import uuid
 
 import numpy as np
 import pytest
 from processes import environment, eventually, gone, node_pids, run, segments_of
 
 import dsm_native as dsm
+from dsm_native import cli
 
 
 def dsm_command(*arguments, timeout=100):
@@ -319,3 +323,48 @@ def test_the_foreground_is_for_one_cluster(name):
 def test_stat_does_not_say_that_an_opened_cluster_stays(name):
     with dsm.open(name):
         assert "ends when the last has left" in dsm_command("stat", name).stdout
+
+
+class Colour(enum.Enum):
+    RED = 1
+
+
+def first(siblings):
+    return siblings[0].value
+
+
+def test_regions_are_looked_at_without_the_code_of_their_program(cluster, monkeypatch):
+    monkeypatch.setitem(sys.modules, "elsewhere", sys.modules[__name__])
+    monkeypatch.setattr(Colour, "__module__", "elsewhere")
+    cluster.region("carts", consistency="eventual", conflict="elsewhere:first")
+    cluster[Colour.RED] = 1
+    assert "carts" in told("stat", cluster.name)[0]["regions"]
+    result = dsm_command("keys", cluster.name)
+    assert result.stderr.startswith("dsm keys: a class cannot be imported here")
+
+
+def test_keys_are_taken_as_they_are_listed(cluster, capsys):
+    noon = datetime.datetime(2026, 1, 2, 12, tzinfo=datetime.UTC)
+    keys = [uuid.uuid4(), (noon, noon.date(), 1), datetime.timedelta(1), " 1", "1if", "\udc80"]
+    cluster.default.update(dict.fromkeys(keys, 0))
+    assert cli.main(["keys", cluster.name]) == 0
+    assert cli.main(["delete", cluster.name, *capsys.readouterr().out.splitlines()]) == 0
+    assert len(cluster.default) == 0
+
+
+def test_json_may_come_first_and_is_all_that_the_demo_prints(capsys):
+    assert cli.main(["--json", "demo", "--nodes", "2", "--height", "16"]) == 0
+    assert json.loads(capsys.readouterr().out)["good"]
+    assert cli.main(["demo", "--nodes", "0"]) == cli.main(["demo", "--height", "5"]) == 2
+
+
+def test_output_that_cannot_be_written_is_no_traceback(shared):
+    reader, closed = os.pipe()
+    os.close(reader)
+    with open(closed, "w") as pipe, open("/dev/full", "w") as full:
+        for out, words, status in ((pipe, ["--version"], 141), (full, ["stat", shared.name], 1)):
+            ran = subprocess.run(
+                [sys.executable, "-m", "dsm_native", *words],
+                env=environment(), stdout=out, stderr=subprocess.PIPE, text=True, check=False,
+            )  # fmt: skip
+            assert (ran.returncode, "Traceback" in ran.stderr) == (status, False), ran.stderr
