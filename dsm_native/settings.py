@@ -84,7 +84,7 @@ def check_region_name(name: Any, what: str = "a region") -> None:
         good = False
     if not good:
         raise UsageError(
-            f"{what}'s name is a str of 1 to 64 bytes that begins with no zero, so not {name!r}"
+            f"{what}'s name is a str of 1 to 64 bytes that does not begin with NUL, so not {name!r}"
         )
 
 
@@ -109,7 +109,7 @@ def check_name(name: Any) -> str:
     """The name, if a cluster may have it: it becomes part of file names."""
     if not isinstance(name, str) or not re.fullmatch(stale_segments.NAME, name):
         raise UsageError(
-            f"a cluster's name has 1 to 63 letters, digits, '_' or '.' and begins with a letter or "
-            f"digit, so not {name!r}"
+            f"a cluster's name has 1 to 63 letters, digits, '_' or '.' (no '-') and begins with a "
+            f"letter or digit, so not {name!r}"
         )
     return name

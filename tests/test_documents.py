@@ -7,6 +7,7 @@ its cluster "shop", in whose place the tests put a name of their own.
 from __future__ import annotations
 
 import builtins
+import code
 import contextlib
 import re
 import shlex
@@ -72,6 +73,14 @@ def test_the_commands_of_a_page_work(page, name):
         else:  # run by test_web_servers.py, and wherever the package is installed
             assert program in ("pip", "gunicorn"), program
     gone(name)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
+def test_the_first_pages_can_be_typed_at_the_prompt(page):
+    """There a block needs an empty line after it, and has none within."""
+    typed = ""
+    for line in "\n".join(blocks(page, "python")).splitlines():
+        typed = "" if code.compile_command(typed + line) else f"{typed}{line}\n"
 
 
 def test_every_page_can_be_reached():

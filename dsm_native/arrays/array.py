@@ -326,11 +326,13 @@ class Array(ArrayCore):
         whole = shown.flags.c_contiguous or shown.flags.f_contiguous
         return shown if whole else shown.copy()
 
-    def __getitem__(self, index: Any) -> Any:
+    def __getitem__(self, index: Any, *_: Any) -> Any:
         raise TypeError(
             "an Array is not indexed itself: use snapshot(index), reading(index), writing(index), "
             "or np.asarray(array)[index] for the raw memory"
         )
+
+    __setitem__ = __getitem__
 
     def fill(self, value: Any) -> None:
         """Sets all elements, as one block."""
