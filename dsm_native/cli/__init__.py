@@ -265,8 +265,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             worst = max(worst, _run(parsed))
         return worst
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python complains when it flushes
         return PIPE_CLOSED
     except KeyboardInterrupt:
         print(f"dsm {parsed.command}: interrupted", file=sys.stderr)
         return INTERRUPTED
+    finally:
+        try:
+            print(end="", flush=True)
+        except OSError:  # Python would complain once more as it ends
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

@@ -212,7 +212,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.connection.settimeout(IDLE_S)
         address = urlsplit(self.path)
         given = parse_qs(address.query).get("token", [""])[0]
-        given = given or self.headers.get("Authorization", "").removeprefix("Bearer ")
+        given = given or re.sub("(?i)^bearer ", "", self.headers.get("Authorization", ""))
         if not HOSTS.fullmatch(self.headers.get("Host", "")):
             self.send_error(HTTPStatus.MISDIRECTED_REQUEST)
         elif not hmac.compare_digest(given.encode(), self.server.dashboard.token.encode()):

@@ -365,6 +365,7 @@ def test_output_that_cannot_be_written_is_no_traceback(shared):
         for out, words, status in ((pipe, ["--version"], 141), (full, ["stat", shared.name], 1)):
             ran = subprocess.run(
                 [sys.executable, "-m", "dsm_native", *words],
-                env=environment(), stdout=out, stderr=subprocess.PIPE, text=True, check=False,
+                env={**environment(), "PYTHONUNBUFFERED": ""},
+                stdout=out, stderr=subprocess.PIPE, text=True, check=False,
             )  # fmt: skip
             assert (ran.returncode, "Traceback" in ran.stderr) == (status, False), ran.stderr
