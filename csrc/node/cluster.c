@@ -333,6 +333,7 @@ void dsm_cluster_enter(dsm_cluster *cluster) {
 
 void dsm_cluster_leave(dsm_cluster *cluster) {
   dsm_service_stop(cluster);
+  if (!dsm_cluster_forked(cluster)) dsm_report_closed(&cluster->space);
   dsm_lifetime_leave(cluster);
   dsm_cluster_unref(cluster);
 }

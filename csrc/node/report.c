@@ -41,14 +41,25 @@ static bool has_left(dsm_call *call, uint32_t participant) {
          (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE);
 }
 
+#define CLOSED 2u /* in `ready` of a client */
+
+void dsm_report_closed(const dsm_space *space) {
+  if (space->participant >= DSM_CLIENTS_FIRST && space->participant < DSM_PARTICIPANTS_MAX)
+    dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, CLOSED);
+}
+
+/* Whether there is nothing to tell of the end of the slot's process. */
+static bool is_no_member(const dsm_participant_shm *slot) {
+  uint32_t kind = dsm_load_acquire_u32(&slot->kind);
+  return kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_FORKING ||
+         (kind == DSM_PARTICIPANT_CLIENT && dsm_load_acquire_u32(&slot->ready) == CLOSED);
+}
+
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns) {
   dsm_space *space = call->space;
   dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  if (dsm_report_dead(space, participant, incarnation) || kind == DSM_PARTICIPANT_FREE ||
-      kind == DSM_PARTICIPANT_FORKING)
-    return DSM_OK;
+  if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot)) return DSM_OK;
   dsm_event_kind told = participant == 0              ? DSM_EVENT_OWNER_DEAD
                         : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
                         : has_left(call, participant) ? DSM_EVENT_LEFT
@@ -90,10 +101,7 @@ dsm_status dsm_report_repair(dsm_call *call, uint32_t participant, uint32_t inca
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   dsm_event event =
       made(call->space, DSM_EVENT_REPAIRED, DSM_FACT_REPAIR, participant, incarnation);
-  uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  if (kind == DSM_PARTICIPANT_FORKING || kind == DSM_PARTICIPANT_FREE ||
-      has_left(call, participant))
-    return DSM_OK;
+  if (is_no_member(slot) || has_left(call, participant)) return DSM_OK;
   event.amount = dsm_load_relaxed_u32(&slot->repaired);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
   return dsm_event_post(call, &event);

@@ -15,6 +15,8 @@
  * listened. Nothing is recorded of a child that was being forked. */
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns);
+/* By a client that closes its handle: its slot may stay, for its views, but its end is no death. */
+void dsm_report_closed(const dsm_space *space);
 /* A node is removed that has no process (any more): its going is told, if its end was not told as
  * that. */
 dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_number);

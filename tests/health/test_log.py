@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import signal
 
@@ -99,3 +100,14 @@ def test_a_cluster_without_nodes_notices_deaths_and_frees_their_views(name):
             child.ends()
         eventually(lambda: len(cluster.stats()["participants"]) == 1, "its pins have gone")
         assert [failure.pid for failure in cluster.failures()] == [child.pid]
+
+
+def test_who_leaves_with_a_view_has_not_died(name):
+    with dsm.open(name) as cluster:
+        cluster["model"] = bytes(1 << 20)
+        view = cluster.default.view("model")
+        child = multiprocessing.get_context("fork").Process(target=len, args=(view,))
+        child.start()
+        child.join()
+        eventually(lambda: len(cluster.stats()["participants"]) == 1, "its pins have gone")
+        assert cluster.events() == []
