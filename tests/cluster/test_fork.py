@@ -51,7 +51,7 @@ def test_a_child_joins_at_first_use_under_its_own_identity(cluster):
     eventually(lambda: len(cluster.stats()["participants"]) == 4, "the child's slot is freed")
 
 
-@pytest.mark.parametrize("method", multiprocessing.get_all_start_methods())
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_children_of_multiprocessing_end_in_good_order(cluster, method):
     context, barrier = multiprocessing.get_context(method), cluster.barrier("all", 2)
     for _ in range(2):
