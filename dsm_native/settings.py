@@ -1,6 +1,6 @@
 """What clusters and regions may be asked for: every setting is checked before anything is made.
 
-Each check raises UsageError, which names the setting, its range and what was given. Pure.
+Each check raises UsageError, which names the setting, its range and what was given.
 """
 
 from __future__ import annotations
@@ -18,10 +18,23 @@ from dsm_native.exceptions import UsageError
 STRIPES = 1024
 SCRUB_BYTES_PER_S = 16 << 20  # of each node; an idle store costs nothing worth mentioning
 NODES_MAX = 63
+THREADS_MAX = 4096  # of a numeric library in one node
+QUOTA = "/sys/fs/cgroup/cpu.max"  # in a container: "microseconds of-so-many", or "max …"
 OWN_REGIONS = "\0"  # regions whose name begins so are the package's own
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
 _SECONDS: tuple[Any, ...] = (int, float, numbers.Real)  # numpy's, too
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days: what fits the core's milliseconds
+
+
+def processors() -> int:
+    """Those that this process may use: `taskset`, Slurm and containers give fewer than all."""
+    allowed = len(os.sched_getaffinity(0))
+    try:
+        with open(QUOTA) as file:
+            quota, period = map(int, file.read().split())
+    except (OSError, ValueError):
+        return allowed
+    return min(allowed, -(-quota // period))
 
 
 def check_count(name: str, value: Any, low: int, high: int) -> int:

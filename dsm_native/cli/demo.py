@@ -23,7 +23,7 @@ from dsm_native import stale_segments
 from dsm_native.attached import current
 from dsm_native.cli.output import tell
 from dsm_native.cluster import Cluster
-from dsm_native.settings import NODES_MAX, check_count
+from dsm_native.settings import NODES_MAX, check_count, processors
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside
@@ -71,20 +71,16 @@ class _Killer:
                 os.kill(self.pid, signal.SIGKILL)
 
 
-def _processors() -> int:
-    return len(os.sched_getaffinity(0))
-
-
 def _expected(nodes: int, height: int) -> Iterator[str]:
     started = time.perf_counter()
     for top in range(0, height, height // 10):  # bands differ: some of everywhere
         band(top, height)
     alone = (time.perf_counter() - started) / 10 * height / BAND
-    at_once = min(nodes, _processors())
+    at_once = min(nodes, processors())
     points = f"{height * 3 // 2} x {height} points"
     yield f"{nodes} nodes draw a picture of {points} into one shared array."
     yield "One of them is killed on the way. Then one process draws the same alone, to compare."
-    yield f"On {_processors()} processors: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
+    yield f"On {processors()} processors: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
     if at_once < nodes:
         yield f"(With {nodes} processors, {nodes} nodes would be up to {nodes} times as fast.)"
 

@@ -32,19 +32,21 @@ from dsm_native.health.detection import Detection, check_detection, check_recove
 from dsm_native.health.figures import shared_by_name, size
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
-from dsm_native.nodes.lifetimes import LINGER_MAX_S, revive
+from dsm_native.nodes.lifetimes import LINGER_MAX_S, THREADS_PER_NODE, revive
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion
 from dsm_native.settings import (
     NODES_MAX,
     SCRUB_BYTES_PER_S,
     STRIPES,
+    THREADS_MAX,
     check_count,
     check_flag,
     check_interval,
     check_lock_timeout,
     check_name,
     check_stripes,
+    processors,
     scrub_pace,
 )
 
@@ -58,7 +60,6 @@ if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler
 
 DEFAULT_REGION = "default"
-THREADS_MAX = 4096
 LAST = -1000  # priority among the finalizers of `multiprocessing`
 
 
@@ -118,7 +119,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             attached.keep(made)
             return
         if nodes is None:
-            nodes = min(os.cpu_count() or 1, NODES_MAX)
+            nodes = min(processors(), NODES_MAX)
         check_count("nodes", nodes, 1, NODES_MAX)
         if replication_factor is None:
             replication_factor = min(2, nodes)
@@ -166,6 +167,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         from dsm_native.nodes.supervisor import Supervisor as Begun
         from dsm_native.tasks.scheduler import Scheduler as Made
 
+        self._handle.kept[THREADS_PER_NODE] = threads
         self._supervisor = Begun(self._handle, count, replaces, threads)
         self._scheduler = Made(self._handle, self._supervisor)
         self._supervisor.start_all()

@@ -31,8 +31,7 @@ from dsm_native._native.nodes import (
 )
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.health.detection import unpacked
-from dsm_native.nodes.lifetimes import ensure_nodes, leave_soon, note_surroundings
-from dsm_native.nodes.preparation import environment
+from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
 from dsm_native.settings import START_TIMEOUT_S, check_count, check_seconds
 
 if TYPE_CHECKING:
@@ -150,8 +149,7 @@ class Elastic:
             _wait(lambda: not _awaited(handle), START_TIMEOUT_S)  # they began before this call
         former = _serving_pids(handle)
         # All are told before the first one ends: where nobody owns the cluster, they start others.
-        threads = None if self._supervisor is None else self._supervisor.threads
-        told = (os.getcwd(), environment(handle.name, len(former), threads))
+        told = (os.getcwd(), environment_of(handle))
         busy = self._ask(former, end, note_surroundings, told)
         busy += self._ask(former.keys() - busy, end, leave_soon, ())
         for node in busy:

@@ -25,19 +25,27 @@ from dsm_native.checkpoints.timer import CheckpointTimer
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, UsageError
 from dsm_native.health.detection import check_detection, check_recovery, packed, unpacked
-from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard, ensure_nodes, revive
+from dsm_native.nodes.lifetimes import (
+    LINGER_MAX_S,
+    THREADS_PER_NODE,
+    ensure_guard,
+    ensure_nodes,
+    revive,
+)
 from dsm_native.objects.region import Region
 from dsm_native.settings import (
     NODES_MAX,
     SCRUB_BYTES_PER_S,
     START_TIMEOUT_S,
     STRIPES,
+    THREADS_MAX,
     check_count,
     check_flag,
     check_interval,
     check_lock_timeout,
     check_name,
     check_stripes,
+    processors,
     scrub_pace,
 )
 
@@ -149,6 +157,7 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
     *,
     linger: float | None = _DEFAULT,
     lock_timeout: float = 10.0,
+    threads_per_node: int | None = None,
     checkpoint_interval: float | None = None,
     checkpoint_path: str | os.PathLike[str] | None = None,
     **settings: Any,
@@ -161,6 +170,7 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
     open it finds it with its data. nodes: has that many node processes started now; by default the
     first task has them started, one per processor. settings: stripes, segment_bytes, recovery,
     detection, faults and scrub_bytes_per_s, as for `Cluster`.
+    threads_per_node: as for `Cluster`, of nodes that this process starts or restarts.
     checkpoint_interval, checkpoint_path: as for `Cluster`; of all processes that pass them one
     takes the checkpoints, and another when that has gone.
 
@@ -177,7 +187,9 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
         if checkpoint_interval is not None or checkpoint_path is not None:
             raise UsageError("what is in etcd is saved by `etcdctl snapshot save`, not from here")
         settings.update(nodes=nodes, replication_factor=replication_factor, linger=linger)
-        return _open_remote(name, lock_timeout, **settings)
+        return _open_remote(name, lock_timeout, threads_per_node=threads_per_node, **settings)
+    if threads_per_node is not None:
+        check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
     interval = check_interval(checkpoint_interval, checkpoint_path)
     given = {"nodes": nodes, "replication_factor": replication_factor, **settings}
     given = {key: value for key, value in given.items() if value is not None}
@@ -190,6 +202,8 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
     cluster = _shared(check_name(name), asked, lock_timeout)
     try:
         _compare(cluster._handle, asked, given)
+        if threads_per_node is not None:
+            cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:
             ensure_nodes(cluster._handle)
         if interval is not None and checkpoint_path is not None:
@@ -271,7 +285,7 @@ def _join_or_make(name: str, asked: dict[str, Any]) -> Handle:
 
 def _defaults(asked: dict[str, Any]) -> dict[str, Any]:
     copies = asked.get("replication_factor", 1)
-    nodes = asked.get("nodes", max(copies, min(os.cpu_count() or 1, NODES_MAX)))
+    nodes = asked.get("nodes", max(copies, min(processors(), NODES_MAX)))
     return {
         "nodes": nodes,
         "replication_factor": min(2, nodes),

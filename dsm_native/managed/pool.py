@@ -17,7 +17,7 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
 from dsm_native.managed.workers import Preparation
 from dsm_native.nodes.lifetimes import leave_soon
-from dsm_native.settings import NODES_MAX, check_count
+from dsm_native.settings import NODES_MAX, check_count, processors
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import Chunk
 
@@ -57,7 +57,7 @@ class Pool:
         first, arguments = initializer, () if initializer is None else tuple(initargs)
         if cluster is None:
             first = Preparation(initializer)
-            count = min(processes or os.cpu_count() or 1, NODES_MAX)
+            count = min(processes or processors(), NODES_MAX)
             cluster = self._own = Cluster(count, 1, stripes=STRIPES, _private=True)
         self._processes = processes or cluster.node_count
         self._limit = maxtasksperchild

@@ -40,6 +40,7 @@ VAIN_MAX = 8  # starts in a row that came to nothing
 PROMPT_TRIES = 3
 BACK_OFF_S = 0.05
 LINGER_MAX_S = 1e9  # beyond thirty years it is for ever
+THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: as this process was asked
 
 
 class _Starts:
@@ -64,6 +65,11 @@ def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
     return " ".join(words)
 
 
+def environment_of(handle: Handle) -> dict[str, str]:
+    """That with which this process would start a node now."""
+    return environment(handle.name, len(node_table(handle)), handle.kept.get(THREADS_PER_NODE))
+
+
 def ensure_nodes(handle: Handle) -> None:
     """Sees to it that a cluster without an owner gets its nodes; returns before they serve.
 
@@ -82,7 +88,7 @@ def _ensure_nodes(handle: Handle) -> None:
         return
     if time.monotonic() < starts.next_at:
         return
-    words = note_command(handle, environment(handle.name, len(node_table(handle))))
+    words = note_command(handle, environment_of(handle))
     if starts.vain >= VAIN_MAX:
         starts.vain = 0
         raise NodeLostError(

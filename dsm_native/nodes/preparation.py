@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from dsm_native import attached
 from dsm_native.nodes import import_guard, script
+from dsm_native.settings import processors
 
 # What BLAS, OpenMP and NumExpr take for the number of their threads.
 THREADS = (
@@ -65,7 +66,7 @@ def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[st
 
     Numeric libraries use `threads`, else what the variables say, else their share of processors.
     """
-    share = max(1, len(os.sched_getaffinity(0)) // max(1, nodes))
+    share = max(1, processors() // max(1, nodes))
     return {
         **dict.fromkeys([*THREADS, NUMBA], str(share)),
         **os.environ,
