@@ -8,6 +8,25 @@
 #include "merge.h"
 #include "seat.h"
 
+#define FORGET_WAIT_MS 1u /* for each seat, while writers wait for those before it */
+
+/* Whether the copies could be made equal, and have forgotten their deleted counters. */
+static bool forget(dsm_space *space, const dsm_group *group) {
+  dsm_call call = dsm_call_make(space, FORGET_WAIT_MS);
+  unsigned held = 0;
+  while (held < group->seat_count && dsm_sync_take(&call, &group->seats[held].sync) == DSM_OK)
+    held++;
+  bool equal = held == group->seat_count;
+  for (unsigned seat = 0; equal && seat < held; seat++) {
+    dsm_follow all = DSM_FOLLOW_ALL;
+    equal = dsm_seat_is_whole(space, &group->seats[seat]) &&
+            dsm_seat_go_on(&call, group, seat, &all) == DSM_OK && !all.behind;
+  }
+  if (equal) dsm_store_release_u64(&group->seats[0].state->forgotten, dsm_clock_draw(space));
+  while (held--) dsm_lock_drop(&group->seats[held].sync.record->lock);
+  return equal;
+}
+
 static uint64_t count(const dsm_group *group) {
   uint64_t most = 0;
   for (unsigned seat = 0; seat < group->seat_count; seat++) {
@@ -45,17 +64,20 @@ static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const ds
 }
 
 typedef struct sweeping {
+  const dsm_group *group;
   uint16_t copy;
-  uint32_t replicas;
   uint64_t horizon, left;
+  bool counters; /* some that are left have sums */
 } sweeping;
 
-/* Sums outlive their key: additions that are under way name them. */
 static bool is_old(void *context, const dsm_present *object) {
   sweeping *self = context;
   dsm_sums_shm sums;
-  if (object->codec != DSM_CODEC_ABSENT || dsm_present_sums(object, &sums)) return false;
-  bool old = dsm_present_stamp(object) <= self->horizon;
+  if (object->codec != DSM_CODEC_ABSENT) return false;
+  bool counter = dsm_present_sums(object, &sums);
+  bool old = counter ? !dsm_seat_unless_forgotten(self->group, object)
+                     : dsm_present_stamp(object) <= self->horizon;
+  self->counters |= counter && !old;
   self->left += !old;
   return old;
 }
@@ -64,19 +86,21 @@ static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
   sweeping *self = context;
   key->region = self->copy;
   key->hash = dsm_key_hash(call->space, key->bytes, key->length, key->kind, key->region);
-  dsm_status status = dsm_delete_if(call, key, self->replicas, is_old, self);
+  dsm_status status = dsm_delete_if(call, key, self->group->replicas, is_old, self);
   DSM_CRASH_POINT("graves.removed");
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
-static dsm_status sweep(dsm_call *call, const dsm_group *group, uint64_t horizon) {
+static dsm_status sweep(dsm_call *call, sweeping *self) {
+  const dsm_group *group = self->group;
   for (unsigned seat = 0; seat < group->seat_count; seat++) {
     dsm_atomic_u64 *graves = &group->seats[seat].state->graves;
     uint64_t before = dsm_load_relaxed_u64(graves);
-    sweeping self = {group->seats[seat].copy, group->replicas, horizon, 0};
+    self->copy = group->seats[seat].copy;
+    self->left = 0;
     if (!before) continue;
-    DSM_TRY(dsm_scan_region(call, self.copy, DSM_SCAN_ABSENT, sweep_key, &self));
-    dsm_fetch_add_relaxed_u64(graves, self.left - before);
+    DSM_TRY(dsm_scan_region(call, self->copy, DSM_SCAN_ABSENT, sweep_key, self));
+    dsm_fetch_add_relaxed_u64(graves, self->left - before);
   }
   return DSM_OK;
 }
@@ -88,7 +112,8 @@ dsm_status dsm_graves_step(dsm_call *call, const dsm_group *group, dsm_graves *s
   if (self->horizon == 0) return take_horizon(call, group, self);
   DSM_TRY(is_behind_all(call, group, self, &behind));
   if (!behind) return DSM_OK;
-  dsm_status status = sweep(call, group, self->horizon);
+  sweeping all_copies = {.group = group, .horizon = self->horizon};
   self->horizon = 0;
-  return status;
+  DSM_TRY(sweep(call, &all_copies));
+  return all_copies.counters && forget(call->space, group) ? sweep(call, &all_copies) : DSM_OK;
 }

@@ -6,6 +6,10 @@
  * have later stamps. When all seats have applied the logs up to these tails, and none has lost its
  * place, the deletions up to the horizon go, one copy after the other.
  *
+ * A deleted counter keeps its sums, which later additions go on from, so it must go from all copies
+ * at once. That is one store, `forgotten`, made while all seats are locked and have applied all
+ * there is: from then on who changes a copy takes such objects for gone, until they are.
+ *
  * A dsm_graves is the private memory of who does it; whoever comes next begins anew.
  */
 #ifndef DSM_REPLICA_GRAVES_H

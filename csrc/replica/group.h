@@ -15,7 +15,8 @@
  *   I  stamps are drawn under the log's lock from one clock of the cluster, so they are unique,
  *      grow within a log, and name the log; what a copy has applied is a stamp for each log
  *   I  a seat's lock covers its copy, its positions and, but for the ordered log, its log's tail.
- *      Order: seat, ordered log, stripe, arena. Nobody holds two seats.
+ *      Order: seat, ordered log, stripe, arena. Nobody holds two seats, but for a moment
+ *      who collects deletions, who takes all in their order (graves.h).
  */
 #ifndef DSM_REPLICA_GROUP_H
 #define DSM_REPLICA_GROUP_H

@@ -21,7 +21,7 @@ typedef struct joining {
   uint16_t from, to; /* copies */
   dsm_present theirs;
   uint8_t *bytes;
-  uint64_t room;
+  uint64_t room, graves;
   bool found;
   dsm_merged merged;
 } joining;
@@ -29,6 +29,7 @@ typedef struct joining {
 /* Looks at an object under its stripe's lock, and leaves it as it is. */
 static const dsm_value *take_copy(void *context, const dsm_present *object) {
   joining *self = context;
+  object = dsm_seat_unless_forgotten(self->group, object);
   self->found = object != NULL;
   if (!object) return NULL;
   if (object->length > self->room) {
@@ -45,6 +46,7 @@ static const dsm_value *take_copy(void *context, const dsm_present *object) {
 static const dsm_value *put_joined(void *context, const dsm_present *old) {
   joining *self = context;
   free(self->merged.siblings);
+  old = dsm_seat_unless_forgotten(self->group, old);
   return dsm_merge_object(self->group, &self->theirs, old, &self->merged) ? &self->merged.value
                                                                           : NULL;
 }
@@ -62,6 +64,7 @@ static dsm_status join_key(dsm_call *call, dsm_key *key, void *context) {
   dsm_status status = dsm_put_decided(call, key, replicas, put_joined, self);
   free(self->merged.siblings);
   self->merged.siblings = NULL;
+  self->graves += self->theirs.codec == DSM_CODEC_ABSENT;
   DSM_CRASH_POINT("join.joined");
   return status;
 }
@@ -71,6 +74,7 @@ static dsm_status join_objects(dsm_call *call, const dsm_group *group, unsigned 
   dsm_store_release_u32(&group->seats[to].state->counted, 1); /* perhaps */
   dsm_status status = dsm_scan_region(call, self.from, DSM_SCAN_ALL, join_key, &self);
   free(self.bytes);
+  dsm_fetch_add_relaxed_u64(&group->seats[to].state->graves, self.graves);
   return status;
 }
 

@@ -46,6 +46,13 @@ void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat
   dsm_sync_set(space, &group->seats[seat].state->applied[log].position, DSM_PLACE_LOST);
 }
 
+const dsm_present *dsm_seat_unless_forgotten(const dsm_group *group, const dsm_present *object) {
+  if (DSM_LIKELY(!object || object->codec != DSM_CODEC_ABSENT)) return object;
+  dsm_sums_shm sums;
+  uint64_t forgotten = dsm_load_acquire_u64(&group->seats[0].state->forgotten);
+  return dsm_present_stamp(object) <= forgotten && dsm_present_sums(object, &sums) ? NULL : object;
+}
+
 typedef struct applying {
   const dsm_group *group;
   dsm_op *record;
@@ -56,16 +63,9 @@ typedef struct applying {
 static const dsm_value *decide(void *context, const dsm_present *old) {
   applying *self = context;
   if (self->merged.siblings) free(self->merged.siblings); /* the stripe was repaired meanwhile */
+  old = dsm_seat_unless_forgotten(self->group, old);
   self->changes = dsm_merge_record(self->group, self->record, old, &self->merged);
   return self->changes ? &self->merged.value : NULL;
-}
-
-/* What the copy learns beside the object. */
-static void note(const dsm_seat *seat, const applying *self) {
-  if (!self->changes) return;
-  uint8_t codec = self->merged.value.codec;
-  bool counted = self->merged.value.length > sizeof(dsm_sums_shm);
-  if (codec == DSM_CODEC_ABSENT && !counted) dsm_fetch_add_relaxed_u64(&seat->state->graves, 1);
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
@@ -84,7 +84,8 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   dsm_status status = dsm_put_decided(call, &record->key, group->replicas, decide, &self);
   if (self.merged.siblings) free(self.merged.siblings);
   if (status != DSM_OK) return status;
-  note(&group->seats[seat], &self);
+  if (self.changes && self.merged.value.codec == DSM_CODEC_ABSENT)
+    dsm_fetch_add_relaxed_u64(&group->seats[seat].state->graves, 1);
   *result = self.merged.result;
   record->outcome = self.merged.outcome;
   if (self.merged.outcome == DSM_OS) return DSM_OS;

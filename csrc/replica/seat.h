@@ -11,6 +11,7 @@
 #ifndef DSM_REPLICA_SEAT_H
 #define DSM_REPLICA_SEAT_H
 
+#include "../object/decide.h"
 #include "oplog.h"
 
 typedef struct dsm_follow {
@@ -36,6 +37,9 @@ dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat,
 /* Applies once more what it has applied from that position on, as far as the log still has it. */
 dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
                            uint64_t position);
+
+/* The object of a copy, or NULL if it is a deletion that is forgotten (graves.h). */
+const dsm_present *dsm_seat_unless_forgotten(const dsm_group *group, const dsm_present *object);
 
 /* What its readers may have seen is no later than this. For anybody. */
 static inline uint64_t dsm_seat_begun(const dsm_seat *seat, unsigned log) {

@@ -20,6 +20,7 @@
 
 /* What the home's copy has under the key, as far as a record must know it. */
 typedef struct sight {
+  const dsm_group *group;
   dsm_sums_shm sums;
   int64_t total;
   uint8_t codec; /* of the value proper */
@@ -28,7 +29,8 @@ typedef struct sight {
 
 static const dsm_value *see(void *context, const dsm_present *object) {
   sight *self = context;
-  *self = (sight){.there = object && object->codec != DSM_CODEC_ABSENT};
+  object = dsm_seat_unless_forgotten(self->group, object);
+  *self = (sight){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
   if (!object) return NULL;
   self->counted = dsm_present_sums(object, &self->sums);
   self->codec = self->counted ? (uint8_t)self->sums.codec : object->codec;
@@ -61,7 +63,7 @@ static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record
   *result = 0;
   if (!adds && record->operation != DSM_OP_DELETE && !dsm_load_relaxed_u32(&home->state->counted))
     return DSM_OK;
-  sight seen = {0};
+  sight seen = {.group = group};
   DSM_TRY(dsm_put_decided(call, &record->key, group->replicas, see, &seen));
   if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
   if (seen.counted || adds) memcpy(record->sums, seen.sums.sums, sizeof record->sums);
@@ -193,7 +195,17 @@ static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *rec
 
 static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *record,
                                 uint64_t *result) {
-  uint64_t sum;
+  /* What is in the log and not in the copy comes first: it may be a killed one's, and if the copy
+   * cannot take it, as in a full store, then nothing more is written. */
+  uint64_t sum, position, tail;
+  unsigned log = dsm_group_ordered(group) ? 0 : record->home;
+  DSM_TRY(dsm_seat_position(call, group, record->home, log, &position));
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
+  if (DSM_UNLIKELY(position != tail)) {
+    dsm_follow some = DSM_FOLLOW_ALL;
+    if (dsm_group_ordered(group) && position < tail) some.limit = (uint32_t)(tail - position);
+    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &some));
+  }
   if (dsm_group_ordered(group)) {
     DSM_TRY(append_ordered(call, group, record));
     dsm_status status = apply_home(call, group, record, result);
@@ -201,15 +213,8 @@ static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *
     DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &DSM_FOLLOW_ALL));
     return submit_done(call, group, record->home, record, result);
   }
-  /* What a killed one had written here and not applied comes first. */
-  uint64_t position, tail;
-  DSM_TRY(dsm_seat_position(call, group, record->home, record->home, &position));
-  DSM_TRY(dsm_oplog_tail(call, &group->logs[record->home], &tail));
-  dsm_follow all = DSM_FOLLOW_ALL;
-  if (DSM_UNLIKELY(position != tail))
-    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &all));
   DSM_TRY(prepare(call, group, record, result));
-  DSM_TRY(append(call, group, record->home, record));
+  DSM_TRY(append(call, group, log, record));
   DSM_TRY(dsm_seat_apply(call, group, record->home, record, &sum));
   if (record->operation != DSM_OP_ADD) *result = record->stamp;
   return DSM_OK;

@@ -12,6 +12,7 @@
 #define DSM_SYNC_SEAT_RECORDS 0u /* setting: how many the log keeps for those who are behind */
 #define DSM_SYNC_SEAT_TAIL 0u    /* far words */
 #define DSM_SYNC_SEAT_APPLIED 1u /* a position up to which everybody has applied it; a hint */
+#define DSM_SYNC_SEAT_CREDIT 2u /* of the first log: bytes until the kernel is asked for its room */
 #define DSM_OPLOG_SLOT_BYTES 256u
 
 /* What a copy has applied of one log: the next position, and the stamp of the one before it. The
@@ -43,15 +44,16 @@ _Static_assert(sizeof(dsm_member_shm) == 64, "a line");
 
 typedef struct dsm_seat_shm {
   dsm_applied_shm applied[DSM_SEATS_MAX];
-  dsm_atomic_u32 closed;  /* bit per seat from which its copy is being made up: readers wait */
-  dsm_atomic_u32 counted; /* 1: some object has sums of additions */
-  dsm_atomic_u64 graves;  /* about how many deletions it remembers */
-  dsm_atomic_u64 losses;  /* objects that the cluster had lost when its copy was last whole */
-  dsm_atomic_u64 traced;  /* of the first seat: CLOCK_MONOTONIC until which somebody listens */
-  dsm_atomic_u64 led_by;  /* of the first seat: 1 + the one that is to lead; 0: whoever does */
-  dsm_atomic_u32 epoch;   /* of the first seat: how often the protocol was to begin anew */
-  dsm_atomic_u32 joined;  /* the epoch of its member: it says nothing of an earlier one */
-  uint64_t reserved[3];
+  dsm_atomic_u32 closed;    /* bit per seat from which its copy is being made up: readers wait */
+  dsm_atomic_u32 counted;   /* 1: some object has sums of additions */
+  dsm_atomic_u64 graves;    /* about how many deletions it remembers */
+  dsm_atomic_u64 losses;    /* objects that the cluster had lost when its copy was last whole */
+  dsm_atomic_u64 traced;    /* of the first seat: CLOCK_MONOTONIC until which somebody listens */
+  dsm_atomic_u64 led_by;    /* of the first seat: 1 + the one that is to lead; 0: whoever does */
+  dsm_atomic_u32 epoch;     /* of the first seat: how often the protocol was to begin anew */
+  dsm_atomic_u32 joined;    /* the epoch of its member: it says nothing of an earlier one */
+  dsm_atomic_u64 forgotten; /* of the first seat: deletions up to this stamp are as if gone */
+  uint64_t reserved[2];
   dsm_member_shm member;
 } dsm_seat_shm;
 _Static_assert(sizeof(dsm_seat_shm) == 256, "four lines");

@@ -7,7 +7,7 @@
 
 #define SEATS 3u
 
-enum { COUNTER, SMALL, LARGE, GONE, KEYS };
+enum { COUNTER, SMALL, LARGE, GONE, SPENT, KEYS };
 
 const replica_kind replica_kinds[] = {
     {"sequential", DSM_LEVEL_SEQUENTIAL, 0, false}, {"causal", DSM_LEVEL_CAUSAL, 0, false},
@@ -33,6 +33,12 @@ static void lose_object(const replica_fixture *feed, unsigned seat, uint64_t num
   dsm_crash_hook = hook;
 }
 
+static bool add_and_delete(replica_fixture *feed, unsigned seat) {
+  uint64_t sum;
+  return replica_add(feed, seat, SPENT, 1, &sum) == DSM_OK &&
+         replica_delete(feed, seat, SPENT) == DSM_OK;
+}
+
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
   return kind->agreed ? replica_open_agreed(by) : replica_open(by, kind->level, kind->conflict);
 }
@@ -54,6 +60,7 @@ void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *
     if (i == SEATS - 1) lose_object(&feed, seat, LARGE);
     fixture_require(replica_put(&feed, seat, SMALL, 7, 64, &result) == DSM_OK, "put small");
     fixture_require(replica_put(&feed, seat, GONE, 7, 64, &result) == DSM_OK, "put");
+    fixture_require(kind->conflict || add_and_delete(&feed, seat), "a counter comes and goes");
     fixture_require(replica_delete(&feed, seat, GONE) == DSM_OK, "delete");
     if (i == 0) dsm_seat_lose(by->call.space, &feed.group, (seat + 1) % SEATS, 0);
     for (int round = 0; replica_follow(&feed); round++)
@@ -67,7 +74,13 @@ void replica_story_judge(const replica_kind *kind, const replica_tally *self, fi
   replica_fixture feed = replica_story_open(by, kind);
   replica_require_equal(&feed, KEYS);
   if (!kind->conflict) {
-    uint64_t sum = replica_get(&feed, 0, COUNTER).seed;
+    uint64_t sum, before = replica_get(&feed, 0, SPENT).seed;
+    for (unsigned seat = 0; seat < SEATS; seat++)
+      fixture_require(replica_add(&feed, seat, SPENT, 1, &sum) == DSM_OK, "add again");
+    replica_require_equal(&feed, KEYS);
+    fixture_require(replica_get(&feed, 0, SPENT).seed == before + SEATS,
+                    "a deleted counter begins anew, in whichever copies it still lies");
+    sum = replica_get(&feed, 0, COUNTER).seed;
     fixture_require(self->added <= sum && sum <= self->begun, "each addition counts once");
     uint64_t large = replica_get(&feed, 1, LARGE).seed;
     fixture_require(large == self->large || large == self->pending, "the latest put is there");

@@ -159,7 +159,10 @@ static void graves_go(void) {
   uint64_t result;
   dsm_graves graves = {0};
   uint64_t empty = fixture_used_pages(&owner);
-  for (uint64_t i = 0; i < 200; i++) CHECK_EQUAL(replica_put(&feed, 0, i, i, 64, &result), DSM_OK);
+  for (uint64_t i = 0; i < 200; i++)
+    CHECK_EQUAL(i % 2 ? replica_put(&feed, 0, i, i, 64, &result)
+                      : replica_add(&feed, 1, i, 1, &result),
+                DSM_OK);
   for (uint64_t i = 0; i < 200; i++) {
     replica_follow(&feed);
     CHECK_EQUAL(replica_delete(&feed, i % 3, i), DSM_OK);
