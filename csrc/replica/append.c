@@ -13,6 +13,7 @@
 
 #define LOOK_EVERY 64u
 #define SPARE_BYTES (4u << 20)
+#define CREDIT_BYTES_MAX (32u << 20)
 #define MERGED_BYTES 256u /* at most, of what a copy keeps beside a value */
 
 /* The position up to which everybody who still follows the log has applied it. */
@@ -41,13 +42,49 @@ dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned l
   return tail - position < DSM_OPLOG_SLOTS ? DSM_OK : DSM_RETRY;
 }
 
+/* About what the copies will need for the records that they have not applied. */
+static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
+  uint64_t bytes = 0, tail, position;
+  unsigned who;
+  for (unsigned log = 0; log < group->log_count; log++) {
+    if (dsm_oplog_tail(call, &group->logs[log], &tail) != DSM_OK ||
+        dsm_oplog_slowest(call, group, log, tail, &position, &who) != DSM_OK)
+      continue;
+    for (; position < tail && tail - position <= DSM_OPLOG_SLOTS; position++) {
+      uint64_t payload = dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, position)->payload);
+      bytes += MERGED_BYTES + (payload ? dsm_payload_bytes(call, group, payload) : 0);
+    }
+  }
+  return bytes * group->seat_count * group->replicas;
+}
+
+/* Whether the kernel and the arenas together have so many bytes, and to spare. Asking the kernel
+ * takes as long as many changes, so half of what it has left is given out before it is asked again.
+ * Writers of other logs may overwrite each other's count: that is what the other half is for. */
+static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t bytes,
+                              uint64_t spare, uint64_t free_bytes) {
+  dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_SEAT_CREDIT];
+  uint64_t left = dsm_load_relaxed_u64(credit);
+  if (DSM_LIKELY(bytes <= left && left <= CREDIT_BYTES_MAX)) {
+    dsm_store_relaxed_u64(credit, left - bytes);
+    return DSM_OK;
+  }
+  spare += backlog_bytes(call, group);
+  uint64_t room = dsm_os_room_bytes() / 2 + free_bytes / 2, wanted = (bytes + spare) / 2;
+  left = room < wanted ? 0 : room - wanted;
+  dsm_store_relaxed_u64(credit, left < CREDIT_BYTES_MAX ? left : CREDIT_BYTES_MAX);
+  return room < wanted
+             ? dsm_fail(call, DSM_STORE_FULL, "no room for all copies", 0, -1, bytes + spare, 0)
+             : DSM_OK;
+}
+
 /* Whether every node has room for the value in all copies, and to spare: what is in the log must
  * find room when it is applied, and so must the deletions that make some. Looked at for each large
  * value, and now and then for small ones. */
 static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
                              const dsm_op *record) {
   const dsm_space *space = call->space;
-  uint64_t bytes_more = 0, at = 0;
+  uint64_t bytes_more = 0, at = 0, free_bytes = 0;
   dsm_op write;
   while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write))
     bytes_more += MERGED_BYTES; /* each becomes an object */
@@ -63,8 +100,11 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     uint64_t bytes = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
     if (DSM_UNLIKELY(bytes < wanted))
       return dsm_fail(call, DSM_STORE_FULL, "no room for all copies", (int)node, -1, wanted, bytes);
+    free_bytes += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
-  return DSM_OK;
+  uint64_t each = record->key.length + record->value.length + bytes_more + MERGED_BYTES;
+  if (dsm_op_fits(record)) each *= LOOK_EVERY;
+  return has_backing(call, group, each * copies * group->replicas, spare, free_bytes);
 }
 
 /* Whether the record can become an object of every copy. What is in the log has to be applied, so

@@ -1,4 +1,4 @@
-from dsm_native._native.core cimport uint64_t
+from dsm_native._native.core cimport dsm_call, dsm_status, uint64_t
 from dsm_native._native.group cimport dsm_op
 from dsm_native._native.replica_reader cimport ReplicaReader
 
@@ -16,4 +16,6 @@ cdef class ReplicaCore(ReplicaReader):
     cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,
                             object timeout, object consistency) except? 0
     cdef uint64_t post(self, dsm_op *record, object key, object timeout) except? 0
+    cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
+                        double limit)
     cdef bint withdraw(self, const dsm_op *record)

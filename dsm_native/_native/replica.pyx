@@ -10,24 +10,27 @@ from dsm_native._native.codec cimport (
     encode_sought_key,
 )
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call,
-    dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_key, dsm_os_monotonic_ns,
-    dsm_os_pause, dsm_part, dsm_status, int64_t, uint32_t, uint64_t, uint8_t,
+    DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_OS, DSM_RETRY,
+    DSM_STORE_FULL, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_status, int64_t, uint32_t, uint64_t,
+    uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
-    dsm_request_withdraw, dsm_requests_fit, dsm_submit, dsm_submit_done, dsm_sync_party_self,
-    dsm_write_shm,
+    dsm_request_withdraw, dsm_requests_fit, dsm_seat_is_whole, dsm_submit, dsm_submit_done,
+    dsm_sync_party_self, dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
 from dsm_native._native.replica_reader cimport ReplicaReader
 from libc.string cimport memcpy, memset
 
-from dsm_native.exceptions import OutcomeUnknownError, UnreachableError, UsageError, ValueTypeError
+from dsm_native.exceptions import (
+    OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError, ValueTypeError,
+)
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -67,8 +70,7 @@ cdef class ReplicaCore(ReplicaReader):
                     f"It may have been made; read the key before it is tried again")
             if status != DSM_RETRY and status != DSM_LOCK_TIMEOUT and status != DSM_BEHIND and (
                     status != DSM_CORRUPT or dsm_os_monotonic_ns() - start > REPAIR_NS):
-                raise (self.refusal(status, key, limit)
-                       or fault_error(status, &call.fault, key, limit))
+                raise self.failure(status, &call, record, key, limit)
             try:
                 PyErr_CheckSignals()
             except BaseException:
@@ -85,7 +87,7 @@ cdef class ReplicaCore(ReplicaReader):
             if status == DSM_LOCK_TIMEOUT and not written and call.fault.process.pid:
                 raise fault_error(status, &call.fault, key, limit)
             if not written and record.sent_ns > DSM_OP_ARRIVED:
-                raise self.refusal(DSM_UNREACHABLE, key, limit)
+                raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
             raise self.behind(key, self.seat, limit, "The change is in the log, and will be seen"
                               if written else "Nothing was changed")
 
@@ -107,11 +109,19 @@ cdef class ReplicaCore(ReplicaReader):
             self.last.stamp = 0
         return status == DSM_OK
 
-    def refusal(self, int status, key, limit):
-        """The error for what only replicated regions meet."""
-        if status != DSM_UNREACHABLE:
-            return None
+    cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
+                        double limit):
         nodes = self.nodes()
+        if (record.stamp and status in (DSM_STORE_FULL, DSM_OS, DSM_CORRUPT)
+                and not self.withdraw(record)):
+            return ReplicaBehindError(
+                f"{key!r}: the change is in the log of region {self.name!r}, and will be seen, but "
+                f"the copy at node {nodes[self.seat]} cannot take it now: "
+                + str(fault_error(status, &call.fault, key, limit)).replace(
+                    "Nothing was changed; d", "D"),
+                seat=self.seat, node=nodes[self.seat], records=self.lags()[self.seat][0])
+        if status != DSM_UNREACHABLE:
+            return fault_error(status, &call.fault, key, limit)
         return UnreachableError(
             f"{key!r}: the link from node {nodes[self.seat]} to node {nodes[0]}, where the log of "
             f"region {self.name!r} is, is cut or too slow. Nothing was changed; see cluster.links")
@@ -129,7 +139,7 @@ cdef class ReplicaCore(ReplicaReader):
             if status == DSM_OK:
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
-                raise self.refusal(status, key, 0) or fault_error(status, &call.fault, key, 0)
+                raise self.failure(status, &call, record, key, 0)
         return self.submit_patiently(record, key, timeout)
 
     cdef uint64_t post(self, dsm_op *record, object key, object timeout) except? 0:
@@ -145,7 +155,7 @@ cdef class ReplicaCore(ReplicaReader):
         if status != DSM_OK and record.stamp == 0:
             if status == DSM_LOCK_TIMEOUT:
                 return self.submit_patiently(record, key, timeout)
-            raise self.refusal(status, key, 0) or fault_error(status, &call.fault, key, 0)
+            raise self.failure(status, &call, record, key, 0)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
         self.posted.append((record.position, record.stamp))
@@ -168,20 +178,18 @@ cdef class ReplicaCore(ReplicaReader):
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0:
         # At a stronger level a change comes after all earlier ones, and reaches every copy.
-        cdef uint64_t stamps[5]
-        cdef unsigned seat, log
         if timeout is not None and not timeout >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
+        if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+            self.settle(timeout)
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)
-        cdef double limit = self.handle.lock_timeout if timeout is None else timeout
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
-            self.catch_up(limit)
+            self.catch_up(timeout)
         cdef uint64_t result = self.submit(record, key, timeout)
-        for log in range(self.group.log_count):
-            stamps[log] = record.stamp if log == record.log else record.seen[log]
-        for seat in range(self.group.seat_count):
-            self.reach(seat, stamps, limit, key, "The change is in the log, and will be seen")
+        self.spread([record.stamp if log == record.log else record.seen[log]
+                     for log in range(self.group.log_count)],
+                    key, "The change is in the log, and will be seen", timeout)
         return result
 
     cdef int condition(self, dsm_op *record, object if_version) except -1:
@@ -221,7 +229,7 @@ cdef class ReplicaCore(ReplicaReader):
                 if window.shape[0]:
                     parts[i].bytes = &window[0]
                 record.value.length += parts[i].length
-            self.ready()
+            handle_ready(self.handle)
             _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
             record.parts = parts
             record.value.parts = parts
@@ -249,7 +257,7 @@ cdef class ReplicaCore(ReplicaReader):
         if keep_value is NotImplemented:
             buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
-        self.ready()
+        handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
         parts[0] = plain.parts[0]
         record.parts = parts
@@ -272,7 +280,7 @@ cdef class ReplicaCore(ReplicaReader):
         """
         cdef dsm_op record
         cdef unsigned char scratch[8]
-        self.ready()
+        handle_ready(self.handle)
         _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &record.key)
         record.parts = NULL
         record.value.parts = NULL
@@ -300,7 +308,7 @@ cdef class ReplicaCore(ReplicaReader):
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"{difference} does not fit a signed 64-bit counter")
-        self.ready()
+        handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
         record.parts = parts
         record.value.parts = parts

@@ -12,8 +12,7 @@ cdef class ReplicaReader(RegionReader):
     cdef int sit(self, unsigned seat) except -1
     cdef int ready(self) except -1
     cdef int ready_to_read(self) except -1
-    cdef int settle(self) except -1
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, double limit, object subject,
+    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1
     cdef uint64_t ask(self, double limit) except? 0
     cdef int strengthen(self, object consistency) except -1

@@ -194,20 +194,29 @@ cdef class ReplicaReader(RegionReader):
             self.catch_up()
         return 0
 
-    cdef int settle(self) except -1:
-        # The home is made up, or lacks what this session has seen elsewhere or was handed.
+    def settle(self, timeout=None):
+        """Blocks while the home is made up, or lacks what was seen elsewhere or handed to us."""
         cdef uint64_t wanted[5]
+        handle_ready(self.handle)
         memcpy(wanted, self.owed, sizeof(wanted))
-        self.reach(self.seat, wanted, self.handle.lock_timeout, self.name, "Nothing was done")
+        self.reach(self.seat, wanted, timeout, self.name, "Nothing was done")
         if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
             self.owes = False
-        return 0
 
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, double limit, object subject,
+    def spread(self, stamps, subject, str what, timeout=None):
+        """Blocks until every copy has what the stamps stand for."""
+        cdef uint64_t wanted[5]
+        handle_ready(self.handle)
+        for log in range(self.group.log_count):
+            wanted[log] = stamps[log]
+        for seat in range(self.group.seat_count):
+            self.reach(seat, wanted, timeout, subject, what)
+
+    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1:
         # Blocks until the seat's copy has all that the stamps stand for.
         cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
-        cdef double waited
+        cdef double waited, limit = self.handle.lock_timeout if timeout is None else timeout
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_cluster *cluster
         cdef dsm_status status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
@@ -252,15 +261,13 @@ cdef class ReplicaReader(RegionReader):
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if self.group.protocol and not dsm_links_clean(self.handle.space):
             stamps[0] = self.ask(self.handle.lock_timeout if timeout is None else timeout)
-            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
-                       self.name, "Nothing was read")
+            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read")
             return
         cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
         if status != DSM_OK:
             raise fault_error(status, &call.fault, self.name, 0)
         if behind:
-            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
-                       self.name, "Nothing was read or changed")
+            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read or changed")
 
     cdef uint64_t ask(self, double limit) except? 0:
         # What a linearizable read must see, as a majority of the members confirms by now. Where no
@@ -287,11 +294,7 @@ cdef class ReplicaReader(RegionReader):
 
     cdef int strengthen(self, object consistency) except -1:
         # Before a read at that level: whatever is stronger than the region's own wants all records.
-        if self.group.protocol:
-            if consistency is None or level_of(consistency) == 0:
-                self.catch_up()
-            return 0
-        if level_of(consistency) < self.group.level:
+        if consistency is None or level_of(consistency) < self.group.level:
             self.catch_up()
         return 0
 

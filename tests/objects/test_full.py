@@ -260,3 +260,24 @@ with dsm.Cluster(nodes=1, replication_factor=1, segment_bytes=1 << 30) as cluste
     message = in_full_house(source, 1024 * MIB, prelude)
     assert "node 0" in message
     assert "bytes" in message
+
+
+@pytest.mark.parametrize("size", [100, 3000, 1 << 20])
+def test_a_replicated_region_keeps_room_for_its_deletes(size):
+    in_full_house(
+        f"""
+import contextlib, dsm_native as dsm
+with dsm.Cluster(nodes=2, stripes=16, segment_bytes=1 << 30) as cluster:
+    for level in ("sequential", "causal"):
+        region, count = cluster.region(level, consistency=level), 0
+        with contextlib.suppress(dsm.StoreFullError):
+            while True:
+                region[count] = bytes({size})
+                count += 1
+        assert count and region.get(count, consistency="strong") is None
+        region.clear()
+        region.put("again", 1, consistency="strong")
+        assert [list(region.at(node)) for node in region.members] == [["again"]] * 2
+""",
+        size=32 * MIB,
+    )
