@@ -260,6 +260,7 @@ cdef class QueueCore(SyncCore):
     def count_done(self):
         """Without acknowledgement: one item more has been dealt with."""
         cdef Attempt what
+        self.gives()
         what.action = DONE
         self.does(&what)
 
@@ -281,10 +282,10 @@ cdef class QueueCore(SyncCore):
         """Whether all items are done."""
         cdef Attempt what
         what.action = FINISHED
-        return self.does(&what) == 0
+        return self.does(&what) == 0 and self.goes_on()
 
     def await_finished(self, timeout):
         """Waits until all items are done; whether they were in time."""
         cdef Attempt what
         what.action = FINISHED
-        return self.waits(&what, ROOM, seconds_of(timeout))
+        return self.waits(&what, ROOM, seconds_of(timeout)) and self.goes_on()

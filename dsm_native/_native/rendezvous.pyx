@@ -71,6 +71,7 @@ cdef class BarrierCore(SyncCore):
     def let_pass(self, uint32_t generation):
         """Lets all go on; BrokenBarrierError if the barrier was broken meanwhile."""
         cdef Attempt what
+        self.gives()
         what.action = LET_PASS
         what.number = generation
         self.does(&what)

@@ -25,7 +25,10 @@ from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
 from dsm_native.exceptions import (
     KeyNotFoundError,
+    LimitError,
     LockTimeoutError,
+    NoReplicasAvailableError,
+    StoreFullError,
     UsageError,
     VersionConflictError,
 )
@@ -129,11 +132,19 @@ class Seen:
             for number, row in stamps.items()
         )
 
+    def spread(self, handle: Handle, stamps: Stamps) -> None:
+        """Blocks until all copies have it."""
+        self.open_all(handle)
+        for number, row in stamps.items():
+            if isinstance(region := self._regions.get(number), ReplicatedRegion):
+                region.spread(row, "a hand-over", "No note of it could be stored either")
+
     def take_all(self) -> None:
         """Whatever is in the logs by now, and not behind a cut link."""
         self._all = True
         for region in list(self._regions.values()):
-            region.owe(region.ends())
+            if region.consistency != "eventual":
+                region.owe(region.ends())
         for session in list(self.sessions):
             session.take_all()
 
@@ -191,7 +202,8 @@ class Session:
             ...                             # whatever is read here is no older
 
     Within one session every read shows at least what the session wrote, read, or was handed.
-    One with a home takes part in its process's hand-overs for the time of its `with` block.
+    One with a home takes part in its process's hand-overs for the time of its `with` block. One
+    without is its process's: all threads wait for its `after`, also when the block has ended.
     """
 
     def __init__(self, cluster: Cluster, home: int | None, after: bytes | None) -> None:
@@ -203,12 +215,12 @@ class Session:
         if after is not None:
             self._seen.take(_unpacked(cluster._handle, after))
 
-    def region(self, name: str) -> Region:
-        """The region of that name, which exists, as this session sees it.
+    def region(self, name: str, **settings: Any) -> Region:
+        """What `Cluster.region` opens or makes, as this session sees it.
 
         A strong region is the same everywhere.
         """
-        region = self._cluster.region(name)
+        region = self._cluster.region(name, **settings)
         if self._home is None or not isinstance(region, ReplicatedRegion):
             return region
         return self._seen.only(region.from_node(self._home))
@@ -261,8 +273,14 @@ def give(handle: Handle, *by: Any) -> None:
     """Before others go on by what `by` names (a lock that is released, an event that is set, …)."""
     seen: Seen | None = handle.kept.get(SEEN)
     mine = seen.stamps(eventual=False) if seen is not None else None
-    if not mine:
-        return
+    if mine:
+        try:
+            _note(handle, by, mine)
+        except (StoreFullError, LimitError, NoReplicasAvailableError):
+            seen_by(handle).spread(handle, mine)  # then nobody need be told
+
+
+def _note(handle: Handle, by: Any, mine: Stamps) -> None:
     region = kept_region(handle, REGION)
     while True:
         stamps, found, version = dict(mine), None, 0
@@ -279,7 +297,7 @@ def give(handle: Handle, *by: Any) -> None:
         except VersionConflictError:
             continue
     if not version and not secrets.randbelow(SWEEP_EVERY):
-        with contextlib.suppress(LockTimeoutError):
+        with contextlib.suppress(LockTimeoutError, NoReplicasAvailableError):
             _sweep(handle)
 
 
@@ -296,7 +314,12 @@ def _sweep(handle: Handle) -> None:
 def take(handle: Handle, died: bool, *by: Any) -> None:
     """After one could go on by it. died: who had it was killed, and gave nothing; then whatever is
     in the logs and can be reached counts as seen."""
-    found = kept_region(handle, REGION).get(by)
+    try:
+        found = kept_region(handle, REGION).get(by)
+    except (StoreFullError, LimitError):  # nobody could make the region, so there are no notes
+        found = None
+    except NoReplicasAvailableError:
+        found, died = None, True
     if found is not None:
         seen_by(handle).take(_unpacked(handle, found))
     if died:

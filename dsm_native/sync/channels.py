@@ -25,6 +25,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.objects.key_wait import wait_for, wait_for_async
 from dsm_native.objects.region import DirectRegion
+from dsm_native.objects.sessions import handed
 from dsm_native.objects.transaction import Transaction, await_commit, transact
 from dsm_native.settings import OWN_REGIONS, check_count, check_object_name
 from dsm_native.sync.locks import agree
@@ -48,6 +49,7 @@ class Channel:
 
     def put(self, message: Any) -> int:
         """Sends a message to all readers; its number, from 1 on. Waits for no reader."""
+        message = handed(self._region.handle, message)
 
         def change(transaction: Transaction) -> int:
             number: int = transaction.add((self.name,))

@@ -18,6 +18,7 @@ from typing import Any
 
 from dsm_native._native.queue import QueueCore
 from dsm_native._native.region import RegionCore
+from dsm_native._native.sync import give_by
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -135,6 +136,7 @@ class Queue(QueueCore):
             self._items().delete(key)
 
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
+        give_by(self.handle, "queue", self.name)
         if key is not None:
             self.discard_large(key.decode())
         self.complete(place, receipt, True)

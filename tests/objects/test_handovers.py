@@ -9,6 +9,7 @@ import sys
 
 import pytest
 from children import Child
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._native.mailbox import plain
@@ -33,7 +34,7 @@ def feed(cluster, request):
     cluster.links.heal()
 
 
-def take(cluster, kind):
+def take(cluster, kind, channel):
     """Goes on once the other side lets us."""
     if kind == "lock":
         cluster.lock(kind).acquire()
@@ -55,6 +56,12 @@ def take(cluster, kind):
         assert cluster.queue(kind).get(timeout=10) == 1
     elif kind == "large item":
         assert cluster.queue(kind).get(timeout=10) == bytes(5000)
+    elif kind == "task done":
+        assert cluster.queue(kind).join(10)
+    elif kind == "acknowledged":
+        assert cluster.queue(kind, acknowledge=True).join(10)
+    elif kind == "channel":
+        assert channel.get(timeout=10) == 1
 
 
 def begin(cluster, kind):
@@ -63,6 +70,10 @@ def begin(cluster, kind):
     elif kind == "key lock":
         held.append(cluster.default.lock(kind))
         held[0].acquire()
+    elif kind in ("task done", "acknowledged"):
+        held.append(cluster.queue(kind, acknowledge=kind == "acknowledged"))
+        held[0].put(1)
+        held[0].get()
 
 
 held = []
@@ -88,18 +99,23 @@ def give(cluster, kind):
         cluster.queue(kind).put(1)
     elif kind == "large item":
         cluster.queue(kind).put(bytes(5000))
+    elif kind in ("task done", "acknowledged"):
+        held.pop().task_done()
+    elif kind == "channel":
+        cluster.channel(kind).put(1)
 
 
 def reader(name, kind):
     cluster = dsm.current()
     feed = cluster.region(name)
-    before = feed.get("x")
+    before, channel = feed.get("x"), cluster.channel(kind)
     cluster.default["begun"] = True
-    take(cluster, kind)
+    take(cluster, kind, channel)
     return before, feed.get("x")
 
 
 KINDS = ("lock", "key lock", "semaphore", "event", "barrier", "condition", "queue", "large item")
+KINDS += ("task done", "acknowledged", "channel")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -112,6 +128,16 @@ def test_who_goes_on_sees_what_the_giver_wrote(cluster, feed, kind):
         cluster.default.wait("begun", newer_than=0, timeout=10)
         feed["x"] = 1
         give(cluster, kind)
+        assert future.result(10) == (None, 1)
+
+
+def test_the_action_of_a_barrier(cluster, feed):
+    away = next(node for node in feed.members if node != feed.home)
+    barrier = cluster.barrier("barrier", 2, action=lambda: feed.put("x", 1))
+    with cluster.executor() as executor:
+        future = executor.submit_to(away, reader, (feed.name, "barrier"), {})
+        eventually(lambda: barrier.n_waiting, "the other party waits")
+        barrier.wait(10)
         assert future.result(10) == (None, 1)
 
 
@@ -151,6 +177,18 @@ def test_the_lock_of_a_killed_process(cluster, feed):
         assert feed["x"] == "last words"
 
 
+def test_the_lock_of_a_killed_process_holds_up_no_eventual_region(cluster, label):
+    likes = cluster.region(label, consistency="eventual")
+    away = next(node for node in likes.members if node != likes.home)
+    with dsm.attach(cluster.name) as heir, heir.session(home=likes.home) as session:
+        copy = session.region(label)
+        cluster.links.delay(away, likes.home, 50_000)
+        likes.at(away)["x"] = 1
+        sessions.take(heir._handle, True, "lock", label)
+        assert copy.get("x") is None
+    cluster.links.heal()
+
+
 def test_a_forked_child_sees_what_its_parent_saw(cluster, feed):
     feed["x"] = 1
     child = os.fork()
@@ -176,7 +214,7 @@ def test_a_region_that_is_opened_again_owes_the_same(cluster, feed, before):
 
 def test_a_session_that_is_asked_twice_for_a_region(cluster, feed):
     session = cluster.session(home=feed.home, after=written_elsewhere(cluster, feed))
-    session.region(feed.name)
+    session.region(feed.name, consistency="causal")
     assert session.region(feed.name).get("x") == 1
 
 
@@ -230,7 +268,9 @@ def die_at_line(last):
     lines = itertools.count()
 
     def trace(frame, _event, _argument):
-        if frame.f_code not in (sessions.give.__code__, sessions.take.__code__):
+        if frame.f_code not in [
+            one.__code__ for one in (sessions.give, sessions._note, sessions.take)
+        ]:
             return None
         if next(lines) == last:
             os.kill(os.getpid(), signal.SIGKILL)
