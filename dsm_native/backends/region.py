@@ -230,9 +230,11 @@ class EtcdRegion(EtcdReader):
         *,
         default: Any = _MISSING,
         timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """As in a region of this host; OutcomeUnknownError as for put(). Its time to live stays as
         it is."""
+        check_level(consistency)
         end = self._application.gateway.end_of(timeout)
         for attempt in itertools.count():
             found = self._find(key, left(end))

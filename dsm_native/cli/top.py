@@ -82,10 +82,7 @@ def region_lines(stats: dict[str, Any]) -> list[str]:
             entry = stats["replicated"][name]
             copies = [f"node {lag.node} {lag_text(lag)}" for lag in entry["lag"]]
             lines[-1] += f", {entry['consistency']}; {', '.join(copies)}"
-    for sender, receiver, link in stats["links"]:
-        told = "cut" if link.cut else f"{link.delay * 1000:g} ms, {link.width:,.0f} B/s"
-        lines.append(f"link {sender} → {receiver}: {told}")
-    return lines
+    return lines + [f"link {one} → {other}: {link}" for one, other, link in stats["links"]]
 
 
 def run(cluster: Cluster, arguments: argparse.Namespace) -> None:

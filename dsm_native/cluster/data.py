@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.reader import RegionReader
 from dsm_native.arrays.array import Array, array_names, open_array
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.opening import expiring_regions, expiring_settings, open_cache
@@ -25,7 +26,7 @@ from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.objects.clock import Clock
 from dsm_native.objects.kinds import open_region
 from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.objects.replicated import ReplicatedRegion, ResolvingRegion
 from dsm_native.objects.sessions import Session
 from dsm_native.objects.transaction import Result, Transaction
 from dsm_native.settings import OWN_REGIONS, check_count, check_region_name
@@ -92,6 +93,10 @@ class Data:
             region = self._regions[name] = open_region(handle, name, *settings)
             if isinstance(region, ReplicatedRegion) and not self._visits:
                 ensure_nodes(handle)  # it is their work that has the copies follow each other
+            if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
+                from dsm_native.tasks.definitions import tell  # which few need to import
+
+                tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
         return region
 
     def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
@@ -227,5 +232,7 @@ class Data:
 
     @staticmethod
     def _count(region: Region) -> int:
-        """Of its objects, without unpickling any."""
+        """Of its objects, without unpickling any, or waiting for a copy."""
+        if isinstance(region, ReplicatedRegion):
+            return RegionReader.__len__(region)
         return region.stored_count() if isinstance(region, Cache) else len(region)

@@ -29,6 +29,17 @@ class Link:
     repeat: float = 0.0
     cut: bool = False
 
+    def __str__(self) -> str:
+        parts = (
+            (self.cut, "cut"),
+            (self.delay, f"{self.delay * 1000:g} ms late"),
+            (self.jitter, f"{self.jitter * 1000:g} ms of jitter"),
+            (self.width, f"{self.width:,.0f} B/s"),
+            (self.loss, f"{self.loss:.1%} lost"),
+            (self.repeat, f"{self.repeat:.1%} repeated"),
+        )
+        return ", ".join(text for value, text in parts if value) or "clean"
+
 
 class Links:
     """`cluster.links`: each call names two nodes, and means both directions unless `one_way`."""

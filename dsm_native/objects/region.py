@@ -85,6 +85,7 @@ class Region(MutableMapping[Any, Any]):
         def replication_factor(self) -> int: ...
         @property
         def allow_pickle(self) -> bool: ...
+        def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any: ...
         def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]: ...
         def get_many(
             self, keys: Iterable[Any], default: Any = None, *, consistency: str | None = None
@@ -140,12 +141,12 @@ class Region(MutableMapping[Any, Any]):
         """A view of the values, each as of when it is reached. See `keys`."""
         return _Values(self) if consistency is None else self._at_level(consistency).values()
 
-    def pop(self, key: Any, default: Any = _MISSING) -> Any:
+    def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
         """Removes the key and returns its value, atomically; `default`, or KeyNotFoundError."""
         while True:
             try:
-                value, version = self.get_versioned(key)
-                self.delete(key, if_version=version)
+                value, version = self.get_versioned(key, consistency=consistency)
+                self.delete(key, if_version=version, consistency=consistency)
                 return value
             except VersionConflictError:
                 continue
@@ -161,14 +162,14 @@ class Region(MutableMapping[Any, Any]):
                 return key, self.pop(key)
         raise KeyNotFoundError("popitem(): region is empty") from None
 
-    def setdefault(self, key: Any, default: Any = None) -> Any:
+    def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
         """The value of the key; if it is absent, stores and returns `default`. Atomic."""
         while True:
-            value = self.get(key, _MISSING)
+            value = self.get(key, _MISSING, consistency=consistency)
             if value is not _MISSING:
                 return value
             try:
-                self.put(key, default, if_version=0)
+                self.put(key, default, if_version=0, consistency=consistency)
             except VersionConflictError:
                 continue
             return default
@@ -223,6 +224,7 @@ class Region(MutableMapping[Any, Any]):
         *,
         default: Any = _MISSING,
         timeout: float | None = None,
+        consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Replaces the value by function(value), atomically; returns the new value and its version.
 
@@ -232,14 +234,16 @@ class Region(MutableMapping[Any, Any]):
         """
         for attempt in itertools.count():
             try:
-                value, version = self.get_versioned(key)
+                value, version = self.get_versioned(key, consistency=consistency)
             except KeyNotFoundError:
                 if default is _MISSING:
                     raise
                 value, version = default, 0
             result = function(value)
             try:
-                return result, self.put(key, result, if_version=version, timeout=timeout)
+                return result, self.put(
+                    key, result, if_version=version, timeout=timeout, consistency=consistency
+                )
             except VersionConflictError:
                 pause(attempt)
         raise AssertionError("unreachable")

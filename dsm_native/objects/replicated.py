@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from dsm_native._native.groups import FIRST_COPY
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
+from dsm_native._native.reader import LEVELS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.replica_reader import note_shown
@@ -26,7 +27,7 @@ from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
 from dsm_native.objects.agreed_transaction import AgreedTransaction
 from dsm_native.objects.region import Region
 from dsm_native.objects.stamped_wait import StampedWait
-from dsm_native.settings import NODES_MAX
+from dsm_native.settings import NODES_MAX, check_level
 
 LAST, FIRST = "last_write_wins", "first_write_wins"
 _MISSING = object()
@@ -89,7 +90,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         )
         made.share(self, self.home_of(node))
         if isinstance(made, ResolvingRegion) and isinstance(self, ResolvingRegion):
-            made._choose = self._choose
+            made.conflict = self.conflict
         return made
 
     def copies(self) -> list[RegionCore]:
@@ -119,13 +120,20 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
                 f"region.lock(key)"
             )
 
-    def pop(self, key: Any, default: Any = _MISSING) -> Any:
+    def _is_stronger(self, level: str | None) -> bool:
+        check_level(level)
+        return level is not None and LEVELS.index(level) < LEVELS.index(self.consistency)
+
+    def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
         """Removes the key and returns its value; `default`, or KeyNotFoundError.
 
         Atomic at level sequential. Else it is a read and a delete: two may pop the same.
         """
-        if self.ordered:
-            return super().pop(key, *(() if default is _MISSING else (default,)))
+        if self.ordered or self._is_stronger(consistency):
+            self._ordered(f"pop(consistency={consistency!r})")
+            return super().pop(
+                key, *(() if default is _MISSING else (default,)), consistency=consistency
+            )
         value = self.get(key, _MISSING)
         if value is _MISSING:
             if default is _MISSING:
@@ -137,13 +145,14 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             return self.pop(key, default)
         return value
 
-    def setdefault(self, key: Any, default: Any = None) -> Any:
+    def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
         """The value of the key; if it is absent, stores and returns `default`.
 
         Atomic at level sequential. Else it is a read and a write: two may both store theirs.
         """
-        if self.ordered:
-            return super().setdefault(key, default)
+        if self.ordered or self._is_stronger(consistency):
+            self._ordered(f"setdefault(consistency={consistency!r})")
+            return super().setdefault(key, default, consistency=consistency)
         value = self.get(key, _MISSING)
         if value is _MISSING:
             self.put(key, default)
@@ -164,6 +173,11 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         self._ordered("a transaction")
         return AgreedTransaction(self, timeout)
 
+    def _await_copy(self, level: str | None, seconds: float | None) -> None:
+        self.settle(seconds)
+        if self._is_stronger(level):
+            self.catch_up(seconds)
+
     @property
     def _place(self) -> str:
         return f"at node {self.home}"
@@ -182,16 +196,16 @@ class ResolvingRegion(ReplicatedRegion):
     for the first one. What is put next replaces those that its writer's home had.
     """
 
-    __slots__ = ("_choose",)
+    __slots__ = ("conflict",)
 
-    _choose: Callable[[list[Sibling]], Any]
+    conflict: str  # looked up when it is needed: who only watches a cluster imports nothing
 
     def _chosen(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
         found = [Sibling(value, stamp) for stamp, value in siblings]
         if len(found) == 1:
             return found[0].value, found[0].stamp
         try:
-            return self._choose(found), found[-1].stamp
+            return chooser(self.conflict)(found), found[-1].stamp
         except Exception as error:
             raise ConflictError(
                 f"{key!r} of region {self.name!r} has {len(found)} concurrent values, and choosing "
@@ -277,7 +291,8 @@ def chooser_name(conflict: Any) -> str:
     if conflict is None or conflict == LAST:
         return ""
     if callable(conflict):
-        conflict = f"{conflict.__module__}:{conflict.__qualname__}"
+        module = conflict.__module__.replace("__mp_main__", "__main__")  # of `multiprocessing`
+        conflict = f"{module}:{getattr(conflict, '__qualname__', conflict)}"
     if type(conflict) is not str or (conflict != FIRST and ":" not in conflict):
         raise UsageError(
             f"conflict must be {LAST!r}, {FIRST!r}, or a function that other processes can import "
@@ -307,5 +322,5 @@ def open_replicated(
     if 0 <= node < NODES_MAX:
         region.join(number, region.home_of(node))
     if isinstance(region, ResolvingRegion):
-        region._choose = chooser(choice)
+        region.conflict = choice
     return region

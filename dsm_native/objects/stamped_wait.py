@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
-from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
+from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, UsageError, WaitTimeoutError
 from dsm_native.objects.region import Region
 from dsm_native.objects.shared_wait import SLICE_S, wait_version_async
 from dsm_native.settings import check_lock_timeout
@@ -40,8 +40,18 @@ class StampedWait(Region):
         value, version = unshown.run(self.get_versioned, key, consistency=level)
         return value, version, value if type(value) is int else None
 
-    def _look(self, key: Any, base: int, level: str | None) -> tuple[int, Found | None]:
+    def _await_copy(self, level: str | None, seconds: float | None) -> None:
+        """What a read at that level would wait for; ReplicaBehindError after so many seconds."""
+
+    def _look(self, key: Any, base: int, level: str | None, end: float) -> tuple[int, Found | None]:
         """The copy's own version of the object, then what there is; None if it has not come yet."""
+        try:
+            left = None if end == math.inf else max(end - time.monotonic(), SLICE_S)
+            self._await_copy(level, left)
+        except ReplicaBehindError as error:
+            if end == math.inf:
+                raise
+            raise WaitTimeoutError(str(error)) from error
         local = version_of(self, key)
         applied = base > 0 and self.has_applied(base)  # first: it may come after the read
         try:
@@ -55,9 +65,9 @@ class StampedWait(Region):
         note_shown(self, key, version, parts)
         return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 
-    def _base(self, key: Any, newer_than: int | None, level: str | None) -> int:
+    def _base(self, key: Any, newer_than: int | None, level: str | None, end: float) -> int:
         if newer_than is None:
-            _, version, parts = self._look(key, 0, level)[1] or (None, 0, None)
+            _, version, parts = self._look(key, 0, level, end)[1] or (None, 0, None)
             note_shown(self, key, version, parts)
             return version
         if type(newer_than) is not int or not 0 <= newer_than < 1 << 64:
@@ -81,10 +91,10 @@ class StampedWait(Region):
         """As in a strong region: until the home's copy has a version above `newer_than`."""
         if timeout is not None:
             check_lock_timeout(timeout, "timeout")
-        base = self._base(key, newer_than, consistency)
         end = math.inf if timeout is None else time.monotonic() + timeout
+        base = self._base(key, newer_than, consistency, end)
         while True:
-            local, found = self._look(key, base, consistency)
+            local, found = self._look(key, base, consistency, end)
             if found is not None and self._is_news(key, base, found):
                 return found[:2]
             left = end - time.monotonic()
@@ -103,10 +113,14 @@ class StampedWait(Region):
         """wait() for asyncio. A thread of the loop's executor looks, and none sleeps there."""
         import asyncio  # here, so that whoever never awaits does not pay for it
 
-        base = self._base(key, newer_than, consistency)
         end = math.inf if timeout is None else time.monotonic() + timeout
+        try:
+            self._await_copy(consistency, 0)
+        except ReplicaBehindError:  # not in the loop
+            await asyncio.to_thread(self._look, key, 0, consistency, end)
+        base = self._base(key, newer_than, consistency, end)
         while True:
-            local, found = await asyncio.to_thread(self._look, key, base, consistency)
+            local, found = await asyncio.to_thread(self._look, key, base, consistency, end)
             if found is not None and self._is_news(key, base, found):
                 return found[:2]
             left = end - time.monotonic()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
+from unittest.mock import ANY
 
 import pytest
 
@@ -233,6 +234,40 @@ def test_calls_take_a_level(region):
 
 def test_calls_of_a_strong_region_take_a_level(cluster, label):
     test_calls_take_a_level(cluster.region(label))
+
+
+def test_atomic_calls_take_a_level_where_there_is_one_order(cluster, region):
+    here, there = region.at(0), region.at(2)
+    cluster.links.delay(0, 2, ms=30)
+    for call, argument, result in (
+        (there.pop, None, 1),
+        (there.setdefault, 2, 1),
+        (there.apply, str, ("1", ANY)),
+    ):
+        here["key"] = 1
+        if region.ordered:
+            assert call("key", argument, consistency="strong") == result
+        else:
+            with pytest.raises(dsm.UsageError, match="sequential"):
+                call("key", argument, consistency="strong")
+
+
+def test_a_timeout_covers_what_a_session_is_owed(cluster, region):
+    _, there = apart(cluster, region)
+    with cluster.session(home=0) as session:
+        session.region(region.name)["key"] = 1
+    moved = cluster.session(home=2, after=session.token()).region(region.name)
+    with pytest.raises(dsm.ReplicaBehindError, match=r"within 0\.01 s"):
+        moved.put("key", 2, timeout=0.01)
+    for wait in (moved.wait, partial(there.wait, consistency="strong")):
+        with pytest.raises(dsm.WaitTimeoutError, match="did not catch up"):
+            wait("key", timeout=0.01)
+
+    async def wait_and_heal():
+        asyncio.get_running_loop().call_soon(cluster.links.heal)
+        return await moved.wait_async("key", newer_than=0)
+
+    assert asyncio.run(wait_and_heal())[0] == 1
 
 
 def test_strong_calls_come_after_all_earlier_ones(cluster, region):

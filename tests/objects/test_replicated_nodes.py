@@ -6,7 +6,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import eventually
+from processes import eventually, run
 from segments import Segment
 
 import dsm_native as dsm
@@ -49,6 +49,32 @@ def test_a_region_of_a_cluster_that_nobody_owns(name):
         assert region.at(2).wait("x", newer_than=0, timeout=20)[0] == 1
 
 
+SCRIPT = """
+import subprocess, sys
+import dsm_native as dsm
+
+def both(siblings):
+    return [value for value, _stamp in siblings]
+
+with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
+    cart = cluster.region("cart", consistency="eventual", conflict=both)
+    cluster.region("config", protocol="raft")
+    cluster.links.partition([0], [1], [2])
+    cluster.links.lose(0, 1, 0.5)
+    cart.at(0)["key"], cart.at(1)["key"] = 1, 2
+    subprocess.run([sys.executable, "-m", "dsm_native", "stat", cluster.name], check=True)
+    cluster.links.heal()
+    print(cluster.map(lambda key: cart.get(key, consistency="strong"), ["key"]))
+"""
+
+
+def test_others_see_a_partitioned_region_whose_conflict_function_is_a_script_s():
+    output = run(SCRIPT).stdout
+    assert "node 2 lacks 2" in output
+    assert "link 0 → 1: cut, 50.0% lost" in output
+    assert output.endswith("[[1, 2]]\n")
+
+
 def test_a_full_store_leaves_all_copies_equal():
     with dsm.Cluster(nodes=3, stripes=64, segment_bytes=SIZE) as cluster:
         region = cluster.region("feed", consistency="causal")
@@ -65,6 +91,32 @@ def test_a_full_store_leaves_all_copies_equal():
         for copy in copies:
             copy.catch_up(30)
         assert [sorted(copy) for copy in copies] == [[*range(1, stored, 2)]] * 3
+
+
+def fill(region):
+    """Leaves no room for anything."""
+    for size in (100_000, 3000, 100, 0):
+        for number in range(500):
+            with contextlib.suppress(dsm.StoreFullError):
+                region[size, number] = bytes(size)
+
+
+@pytest.mark.parametrize("level", ["sequential", "causal"])
+def test_a_store_that_others_have_filled(level):
+    with dsm.Cluster(nodes=3, stripes=16, segment_bytes=SIZE) as cluster:
+        region, event = cluster.region("feed", consistency=level), cluster.event("done")
+        region.put("first", 1, consistency="strong")
+        fill(cluster.default)
+        event.set()
+        with cluster.lock("till"):
+            assert event.is_set()
+        with pytest.raises(dsm.ReplicaBehindError, match=r"will be seen.*no room"):
+            region["in the log"] = bytes(100)
+        for number in range(5):
+            with pytest.raises(dsm.StoreFullError):
+                region[number] = bytes(100)
+        cluster.default.clear()
+        assert set(region.keys(consistency="strong")) == {"first", "in the log"}
 
 
 def test_what_a_copy_has_lost_comes_from_the_others():
