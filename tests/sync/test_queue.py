@@ -192,6 +192,7 @@ class Bomb:
 @pytest.mark.parametrize("ballast", [0, 100_000])
 def test_an_item_that_goes_off_is_taken_or_given_back(shared, ballast):
     plain = shared.queue(f"bombs {ballast}", 4)
+    before = len(plain._items())
     plain.put(Bomb(bytes(ballast)))
     plain.put("next")
     with pytest.raises(ZeroDivisionError):
@@ -203,7 +204,7 @@ def test_an_item_that_goes_off_is_taken_or_given_back(shared, ballast):
         with pytest.raises(ZeroDivisionError):
             take(timeout=5)
     assert (kept.qsize(), kept.unfinished_tasks) == (1, 1)
-    assert len(plain._items()) == (1 if ballast else 0)
+    assert len(plain._items()) == before + bool(ballast)
     for key in plain._items():
         plain.discard_large(key)
 
