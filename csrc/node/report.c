@@ -60,6 +60,7 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
   dsm_space *space = call->space;
   dsm_participant_shm *slot = dsm_space_participant(space, participant);
   if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot)) return DSM_OK;
+  if (dsm_load_relaxed_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING) return DSM_OK;
   dsm_event_kind told = participant == 0              ? DSM_EVENT_OWNER_DEAD
                         : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
                         : has_left(call, participant) ? DSM_EVENT_LEFT

@@ -12,7 +12,7 @@
 #include "event.h"
 
 /* The participant's process has ended; `noticed_ns` is when the kernel said so, 0 if nobody
- * listened. Nothing is recorded of a child that was being forked. */
+ * listened. Nothing is recorded of a child that was being forked, nor in a cluster that stops. */
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns);
 /* By a client that closes its handle: its slot may stay, for its views, but its end is no death. */

@@ -40,8 +40,7 @@ static void handle_death(void *context, uint32_t participant, uint32_t incarnati
   struct dsm_service *self = context;
   dsm_call call = brief(self);
   /* If the ring is busy, the second thread records it. */
-  if (!dsm_cluster_stopping(self->cluster))
-    dsm_report_death(&call, participant, incarnation, noticed_ns);
+  dsm_report_death(&call, participant, incarnation, noticed_ns);
   DSM_CRASH_POINT("service.reported");
   if (ending == DSM_ENDING_OVER) dsm_background_worker_reap(self->worker, participant);
 }

@@ -12,6 +12,7 @@
 #define DSM_SYNC_SEAT_RECORDS 0u /* setting: how many the log keeps for those who are behind */
 #define DSM_SYNC_SEAT_TAIL 0u    /* far words */
 #define DSM_SYNC_SEAT_APPLIED 1u /* a position up to which everybody has applied it; a hint */
+#define DSM_SYNC_SEAT_CREDIT 2u /* of the first log: bytes until the kernel is asked for its room */
 #define DSM_OPLOG_SLOT_BYTES 256u
 
 /* What a copy has applied of one log: the next position, and the stamp of the one before it. The
@@ -51,7 +52,8 @@ typedef struct dsm_seat_shm {
   dsm_atomic_u64 led_by;     /* of the first seat: 1 + the one that is to lead; 0: whoever does */
   dsm_atomic_u32 epoch;      /* of the first seat: how often the protocol was to begin anew */
   dsm_atomic_u32 joined;     /* the epoch of its member: it says nothing of an earlier one */
-  uint64_t reserved[3];
+  dsm_atomic_u64 forgotten;  /* of the first seat: deletions up to this stamp are as if gone */
+  uint64_t reserved[2];
   dsm_member_shm member;
 } dsm_seat_shm;
 _Static_assert(sizeof(dsm_seat_shm) == 256, "four lines");

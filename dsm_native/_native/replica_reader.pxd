@@ -1,5 +1,6 @@
 from dsm_native._native.core cimport uint64_t
-from dsm_native._native.group cimport dsm_group
+from dsm_native._native.group cimport dsm_group, dsm_seat_is_whole
+from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader
 
 
@@ -10,10 +11,14 @@ cdef class ReplicaReader(RegionReader):
     cdef bint owes               # whether that may be more than it has
 
     cdef int sit(self, unsigned seat) except -1
-    cdef int ready(self) except -1
-    cdef int ready_to_read(self) except -1
-    cdef int await_owed(self) except -1
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, double limit, object subject,
+    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1
     cdef uint64_t ask(self, double limit) except? 0
-    cdef int strengthen(self, object consistency) except -1
+
+
+cdef inline int home_ready(ReplicaReader self) except -1:
+    # No method, which would be called by its table: that is a twentieth of a get.
+    handle_ready(self.handle)
+    if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+        self.await_owed()
+    return 0

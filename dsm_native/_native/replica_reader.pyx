@@ -15,8 +15,7 @@ from dsm_native._native.group cimport (
     DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
     dsm_ends, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
     dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach, dsm_read_round,
-    dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_is_whole, dsm_seat_position,
-    dsm_stamp_log,
+    dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_position, dsm_stamp_log,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader, level_of
@@ -51,11 +50,14 @@ cpdef note_shown(RegionReader copy, key, version, parts):
         shown.set(known)
 
 
-cdef inline int ready_here(ReplicaReader self) except -1:
-    # No method, which would be called by its table: that is a twentieth of a get.
-    handle_ready(self.handle)
-    if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
-        self.await_owed()
+cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
+    # A level that is stronger than the region's own wants all records; None is that of the region.
+    home_ready(self)
+    if consistency is None:
+        if self.group.protocol:
+            self.catch_up()
+    elif level_of(consistency) < self.group.level:
+        self.catch_up()
     return 0
 
 
@@ -190,29 +192,29 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
 
-    cdef int ready(self) except -1:
-        return ready_here(self)
-
-    cdef int ready_to_read(self) except -1:
-        ready_here(self)
-        if self.group.protocol:
-            self.catch_up()
-        return 0
-
-    cdef int await_owed(self) except -1:
-        # The home is made up, or lacks what this session has seen elsewhere or was handed.
+    def await_owed(self, timeout=None):
+        """Blocks while the home is made up, or lacks what was seen elsewhere or handed to us."""
         cdef uint64_t wanted[5]
+        handle_ready(self.handle)
         memcpy(wanted, self.owed, sizeof(wanted))
-        self.reach(self.seat, wanted, self.handle.lock_timeout, self.name, "Nothing was done")
+        self.reach(self.seat, wanted, timeout, self.name, "Nothing was done")
         if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
             self.owes = False
-        return 0
 
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, double limit, object subject,
+    def spread(self, stamps, subject, str what, timeout=None):
+        """Blocks until every copy has what the stamps stand for."""
+        cdef uint64_t wanted[5]
+        handle_ready(self.handle)
+        for log in range(self.group.log_count):
+            wanted[log] = stamps[log]
+        for seat in range(self.group.seat_count):
+            self.reach(seat, wanted, timeout, subject, what)
+
+    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1:
         # Blocks until the seat's copy has all that the stamps stand for.
         cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
-        cdef double waited
+        cdef double waited, limit = self.handle.lock_timeout if timeout is None else timeout
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_cluster *cluster
         cdef dsm_status status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
@@ -257,15 +259,13 @@ cdef class ReplicaReader(RegionReader):
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if self.group.protocol and not dsm_links_clean(self.handle.space):
             stamps[0] = self.ask(self.handle.lock_timeout if timeout is None else timeout)
-            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
-                       self.name, "Nothing was read")
+            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read")
             return
         cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
         if status != DSM_OK:
             raise fault_error(status, &call.fault, self.name, 0)
         if behind:
-            self.reach(self.seat, stamps, self.handle.lock_timeout if timeout is None else timeout,
-                       self.name, "Nothing was read or changed")
+            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read or changed")
 
     cdef uint64_t ask(self, double limit) except? 0:
         # What a linearizable read must see, as a majority of the members confirms by now. Where no
@@ -289,16 +289,6 @@ cdef class ReplicaReader(RegionReader):
                 status = dsm_read_round(&call, &self.group, self.seat, &ticket, &stamp)
                 dsm_cluster_exit(cluster)
         return stamp
-
-    cdef int strengthen(self, object consistency) except -1:
-        # Before a read at that level: whatever is stronger than the region's own wants all records.
-        if self.group.protocol:
-            if consistency is None or level_of(consistency) == 0:
-                self.catch_up()
-            return 0
-        if level_of(consistency) < self.group.level:
-            self.catch_up()
-        return 0
 
     def seen(self):
         """Stamps, one for each log, of what calls through this handle may have seen."""
@@ -351,49 +341,41 @@ cdef class ReplicaReader(RegionReader):
         `consistency`: a stronger level than the region's own has the home first apply all that was
         written before the call (ReplicaBehindError if it cannot be reached within lock_timeout).
         """
-        ready_here(self)
-        if consistency is not None or self.group.protocol:
-            self.strengthen(consistency)
+        ready_to_read(self, consistency)
         return self.look_up(key, default)
 
     def get_versioned(self, key, *, consistency=None):
         """(value, version) in the home's copy; the version is the write's stamp, the same at every
         seat."""
-        self.ready()
-        if consistency is not None or self.group.protocol:
-            self.strengthen(consistency)
+        ready_to_read(self, consistency)
         found = RegionReader.get_versioned(self, key)
         if self.group.level != DSM_LEVEL_SEQUENTIAL and type(found[0]) is int:
             note_shown(self, key, found[1], found[0])
         return found
 
     def __getitem__(self, key):
-        self.ready_to_read()
+        ready_to_read(self, None)
         return self.item(key)
 
     def __contains__(self, key):
-        self.ready_to_read()
+        ready_to_read(self, None)
         return RegionReader.__contains__(self, key)
 
     def __len__(self):
-        self.ready_to_read()
+        ready_to_read(self, None)
         return RegionReader.__len__(self)
 
     def get_many(self, keys, default=None, *, consistency=None):
         """As in a strong region, from the home's copy."""
-        self.ready()
-        if consistency is not None or self.group.protocol:
-            self.strengthen(consistency)
+        ready_to_read(self, consistency)
         return RegionReader.get_many(self, keys, default)
 
     def view(self, key, *, consistency=None):
         """As in a strong region, from the home's copy."""
-        self.ready()
-        if consistency is not None or self.group.protocol:
-            self.strengthen(consistency)
+        ready_to_read(self, consistency)
         return RegionReader.view(self, key)
 
     def stripe_keys(self, stripe):
         """As in a strong region, from the home's copy."""
-        self.ready_to_read()
+        ready_to_read(self, None)
         return RegionReader.stripe_keys(self, stripe)

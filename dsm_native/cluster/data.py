@@ -26,7 +26,7 @@ from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.objects.clock import Clock
 from dsm_native.objects.kinds import open_region
 from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.objects.replicated import ReplicatedRegion, ResolvingRegion
 from dsm_native.objects.sessions import Session
 from dsm_native.objects.transaction import Result, Transaction
 from dsm_native.settings import OWN_REGIONS, check_count, check_region_name
@@ -93,6 +93,10 @@ class Data:
             region = self._regions[name] = open_region(handle, name, *settings)
             if isinstance(region, ReplicatedRegion) and not self._visits:
                 ensure_nodes(handle)  # it is their work that has the copies follow each other
+            if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
+                from dsm_native.tasks.definitions import tell  # which few need to import
+
+                tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
         return region
 
     def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:

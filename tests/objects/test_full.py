@@ -281,3 +281,24 @@ for segment_bytes in (0, 8 << 20):
     limits = [line.partition("the limit is ")[2][:20] for line in output.splitlines()]
     shm, segment = "the size of /dev/shm", "the cluster's segmen"
     assert limits == [shm] * 4 + [segment] * 3 + [shm]
+
+
+@pytest.mark.parametrize("size", [100, 3000, 1 << 20])
+def test_a_replicated_region_keeps_room_for_its_deletes(size):
+    in_full_house(
+        f"""
+import contextlib, dsm_native as dsm
+with dsm.Cluster(nodes=2, stripes=16, segment_bytes=1 << 30) as cluster:
+    for level in ("sequential", "causal"):
+        region, count = cluster.region(level, consistency=level), 0
+        with contextlib.suppress(dsm.StoreFullError):
+            while True:
+                region[count] = bytes({size})
+                count += 1
+        assert count and region.get(count, consistency="strong") is None
+        region.clear()
+        region.put("again", 1, consistency="strong")
+        assert [list(region.at(node)) for node in region.members] == [["again"]] * 2
+""",
+        size=32 * MIB,
+    )
