@@ -111,3 +111,16 @@ def test_who_leaves_with_a_view_has_not_died(name):
         child.join()
         eventually(lambda: len(cluster.stats()["participants"]) == 1, "its pins have gone")
         assert cluster.events() == []
+
+
+def test_nodes_that_end_with_their_cluster_have_not_died(caplog):
+    """Whoever clears up after a killed client looks at the nodes, too."""
+    for _ in range(8):
+        with dsm.Cluster(nodes=3, stripes=64) as cluster:
+            for _ in range(3):
+                with Child(lambda say: (say(len(cluster.default)), signal.pause())) as child:
+                    child.hears()
+                    child.kill()
+                    child.ends()
+    assert "client (pid" in caplog.text
+    assert ": node " not in caplog.text

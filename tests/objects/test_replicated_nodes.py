@@ -70,7 +70,7 @@ with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
 
 def test_others_see_a_partitioned_region_whose_conflict_function_is_a_script_s():
     output = run(SCRIPT).stdout
-    assert "node 2 lacks 2" in output
+    assert "node 2 behind by 2" in output
     assert "link 0 → 1: cut, 50.0% lost" in output
     assert output.endswith("[[1, 2]]\n")
 
@@ -110,7 +110,7 @@ def test_a_store_that_others_have_filled(level):
         event.set()
         with cluster.lock("till"):
             assert event.is_set()
-        with pytest.raises(dsm.ReplicaBehindError, match=r"will be seen.*no room"):
+        with pytest.raises(dsm.ReplicaBehindError, match=r"will be seen.*is full"):
             region["in the log"] = bytes(100)
         for number in range(5):
             with pytest.raises(dsm.StoreFullError):

@@ -22,7 +22,7 @@ HEAD_LINES_MAX = 20
 # Words that stood where the field has a term, or that meant several things.
 RETIRED = {
     "settle": "complete, release or await",
-    "tombstones": "tombstones",
+    "graves": "tombstones",
     "upkeep": "maintenance",
     "vigil": "header_guard",
     "caretaker": "integrity_worker",
