@@ -20,6 +20,8 @@ from dataclasses import dataclass
 from rounds import Findings, Measurement, quantile
 from workload import value_of
 
+from dsm_native._native.waiting import pidfd_open
+
 KEY = "the key of the killed"
 HOLDER_BYTES = 4 << 20
 SETTLE_SECONDS = 0.002
@@ -85,7 +87,7 @@ def kill_then_put(pid: int, put: Callable, key: str, value: bytes) -> Kill:
 def kill_await_then_put(pid: int, put: Callable, key: str, value: bytes) -> Kill:
     """Kill, await the death on a pidfd, then put: the cost of the repair without that of dying."""
     clock = time.perf_counter_ns
-    handle = os.pidfd_open(pid)
+    handle = pidfd_open(pid)
     try:
         before = clock()
         os.kill(pid, signal.SIGKILL)

@@ -140,6 +140,8 @@ bool dsm_os_process_alive(const dsm_os_process *process);
 char dsm_os_process_state(const dsm_os_process *process);
 /* Identity of the pid namespace, since pids of two namespaces must not be compared. */
 uint64_t dsm_os_pid_namespace(void);
+/* A descriptor that becomes readable when whoever has that pid now ends; -1 and errno. */
+int dsm_os_pidfd_open(uint32_t pid);
 /* A descriptor that becomes readable when the process ends; -1 if it has ended or cannot be
  * watched, which dsm_os_process_alive tells. */
 int dsm_os_process_watch(const dsm_os_process *process);

@@ -94,8 +94,12 @@ uint64_t dsm_os_pid_namespace(void) {
   return stat("/proc/self/ns/pid", &info) == 0 ? (uint64_t)info.st_ino : 0;
 }
 
+int dsm_os_pidfd_open(uint32_t pid) {
+  return (int)syscall(SYS_pidfd_open, (pid_t)pid, 0u);
+}
+
 int dsm_os_process_watch(const dsm_os_process *process) {
-  int descriptor = (int)syscall(SYS_pidfd_open, (pid_t)process->pid, 0u);
+  int descriptor = dsm_os_pidfd_open(process->pid);
   if (descriptor < 0) return -1;
   /* The pid may have been reused before the open: what we hold must be whom we meant. */
   char state = dsm_os_process_state(process);

@@ -7,6 +7,7 @@ the kind of its key, above the bits that are compared.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import enum
 import struct
@@ -96,9 +97,10 @@ def _time(key: Any) -> tuple[int, Any]:
     """Of numpy: the same whatever its unit, and that of `datetime` where this can tell it."""
     kind, unit = key.dtype.kind, sys.modules["numpy"].datetime_data(key.dtype)[0]
     if kind == "M" or unit not in ("Y", "M", "generic"):  # such spans have no length
-        coarse = key.astype(f"{kind}8[us]")
-        if coarse.astype(key.dtype) == key and type(coarse.item()) is not int:
-            return encoded(coarse.item())
+        with contextlib.suppress(OverflowError):  # older versions of numpy wrap around instead
+            coarse = key.astype(f"{kind}8[us]")
+            if coarse.astype(key.dtype) == key and type(coarse.item()) is not int:
+                return encoded(coarse.item())
         if unit == "ns" and key == key:
             return OTHER, f"{type(key).__name__} {key.astype(f'{kind}8[ns]').item()}".encode()
     raise KeyTypeError(f"{key!r} cannot be a key; convert it first, for example with str()")

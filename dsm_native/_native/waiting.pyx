@@ -2,7 +2,7 @@
 #
 # A wait sleeps on a word of the key's stripe, without the GIL, in slices after which signals,
 # the cluster's end and the object are looked at again.
-from cpython.exc cimport PyErr_CheckSignals
+from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, dsm_call, dsm_call_make,
@@ -37,6 +37,7 @@ cdef extern from "sync/sync.h" nogil:
 
 cdef extern from "os/os.h" nogil:
     dsm_status dsm_os_process_self(dsm_os_process *out) noexcept
+    int dsm_os_pidfd_open(uint32_t pid) noexcept
 
 
 cdef class Patience:
@@ -198,6 +199,14 @@ def process_alive(uint32_t pid, uint64_t start_ticks):
     process.pid = pid
     process.start_ticks = start_ticks
     return bool(dsm_os_process_alive(&process))
+
+
+def pidfd_open(uint32_t pid):
+    """As that of `os`, which Pythons that are built for old systems lack, as conda's."""
+    cdef int descriptor = dsm_os_pidfd_open(pid)
+    if descriptor < 0:
+        PyErr_SetFromErrno(OSError)
+    return descriptor
 
 
 def process_state(uint32_t pid, uint64_t start_ticks):

@@ -21,6 +21,7 @@ import sys
 import time
 
 FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
+F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
 ENDS_OFFSET = 240  # docs/segment-format.md
 SEALED_BITS = 44
 LOOK_S = 0.25
@@ -54,7 +55,7 @@ class Guard:
         """Whether nobody comes in time: that which the last to leave has noted, or our own."""
         began = time.monotonic()
         while (
-            file_lock(self.descriptor, fcntl.F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
+            file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
             and not self.gone()
         ):
             noted = int.from_bytes(os.pread(self.descriptor, 8, ENDS_OFFSET), "little")
@@ -67,8 +68,8 @@ class Guard:
     def watch(self, remove: list[str]) -> None:
         """Until the cluster has ended."""
         while not self.gone():
-            file_lock(self.descriptor, fcntl.F_OFD_SETLKW, fcntl.F_WRLCK)
-            file_lock(self.descriptor, fcntl.F_OFD_SETLK, fcntl.F_UNLCK)
+            file_lock(self.descriptor, F_OFD_SETLKW, fcntl.F_WRLCK)
+            file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
             if self.deserted():
                 os.spawnv(os.P_WAIT, remove[0], remove)
             time.sleep(LOOK_S)

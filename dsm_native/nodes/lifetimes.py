@@ -28,8 +28,9 @@ from dsm_native._native.members import (
 )
 from dsm_native._native.nodes import node_table
 from dsm_native._native.segments import user_number
+from dsm_native._native.waiting import pidfd_open
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.guard import file_lock
+from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
 from dsm_native.nodes.preparation import command, environment, interpreter
 from dsm_native.stale_segments import FOLDER
 
@@ -151,10 +152,10 @@ def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subpro
 
     with (
         open(f"{FOLDER}/dsm-{user_number()}-{handle.name}", "rb") as control,
-        open(os.pidfd_open(os.getpid()), "rb") as process,
-        open(os.memfd_create("dsm"), "r+b") as file,
+        open(pidfd_open(os.getpid()), "rb") as process,
+        open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
     ):
-        file_lock(control.fileno(), fcntl.F_OFD_SETLKW, fcntl.F_RDLCK)
+        file_lock(control.fileno(), F_OFD_SETLKW, fcntl.F_RDLCK)
         file.write(data)
         file.flush()
         file.seek(0)

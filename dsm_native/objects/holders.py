@@ -12,7 +12,7 @@ import os
 import select
 
 from dsm_native._native.handle import Handle
-from dsm_native._native.waiting import wake_all
+from dsm_native._native.waiting import pidfd_open, wake_all
 from dsm_native.exceptions import DSMError
 from dsm_native.threads import Thread
 
@@ -31,7 +31,7 @@ def watch_holder(handle: Handle, pid: int) -> None:
 
 
 def _watch(handle: Handle, pid: int) -> None:
-    with contextlib.suppress(OSError, DSMError), open(os.pidfd_open(pid), "rb", 0) as process:
+    with contextlib.suppress(OSError, DSMError), open(pidfd_open(pid), "rb", 0) as process:
         poller = select.poll()
         poller.register(process, select.POLLIN)
         if poller.poll(WATCH_MS):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import pickle
 import shutil
 import subprocess
@@ -142,6 +141,6 @@ def test_who_gets_no_standby_is_told(shared, monkeypatch):
     local = threading.Lock()
     with pytest.warns(RuntimeWarning, match="nobody saves.*storage that pickles"):
         shared.cache("unpicklable", save=lambda *_: local, write="back")
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr("dsm_native.nodes.lifetimes.pidfd_open", refuse)
     with pytest.warns(RuntimeWarning, match="nobody saves.*Too many open files"):
         shared.cache("no descriptors", save=print, write="back")

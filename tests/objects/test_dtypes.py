@@ -52,6 +52,8 @@ def same(back, array):
 def filled(dtype, count=3):
     if dtype.hasobject:
         return np.array(["a", "long " * 20, ""] * (count // 3), dtype)
+    if dtype.kind == "M":  # any bytes would be beyond the calendar
+        return np.arange(count).astype(dtype)
     return np.frombuffer(bytes(i % 7 for i in range(count * dtype.itemsize)), dtype).copy()
 
 

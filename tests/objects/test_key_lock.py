@@ -16,6 +16,7 @@ from children import Child
 from processes import eventually, run, said, started
 
 import dsm_native as dsm
+from dsm_native._native.waiting import pidfd_open
 
 
 @pytest.fixture(params=["threading", "key"])
@@ -162,7 +163,7 @@ def test_a_dead_holder_loses_it(cluster, how):
             select.select([descriptor], [], [])
             deaths.append(time.monotonic())
 
-        descriptor = os.pidfd_open(holder.pid)
+        descriptor = pidfd_open(holder.pid)
         noting = threading.Thread(target=note_death)
         noting.start()
         killer = threading.Timer(0.1, lambda: holder.send_signal(how))

@@ -55,6 +55,11 @@ def test_names_are_the_terms_of_the_field(path):
     assert not {word: RETIRED[word] for word in words & RETIRED.keys()}
 
 
+@each(python())
+def test_nothing_is_used_that_the_pythons_of_conda_lack(path):
+    assert not re.search(r"\bos\.(?:pidfd_|memfd_|copy_file_range)|signal\.pidfd_", text(path))
+
+
 @each(everything())
 def test_a_file_opens_with_its_law(path):
     if path.suffix in (".pyi", ".pxd", ".pxi") or not text(path):

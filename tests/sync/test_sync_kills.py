@@ -13,6 +13,7 @@ from children import Child, forever
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native._native.waiting import pidfd_open
 
 SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "1.5"))
 SEED = int(os.environ.get("DSM_KILL_SEED", "0")) or random.randrange(1, 1 << 30)
@@ -45,7 +46,7 @@ def granted_after_kill(lock) -> float:
         waiting = threading.Thread(target=wait)
         waiting.start()
         time.sleep(0.02)
-        watch = os.pidfd_open(child.pid)
+        watch = pidfd_open(child.pid)
         child.kill()
         select.select([watch], [], [])
         died = time.perf_counter()
