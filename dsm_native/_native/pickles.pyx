@@ -6,6 +6,8 @@
 #
 # The checksum covers what stands before the buffers: who looks at a value in place compares no more
 # of it, and a damaged pickle could do anything. 0: it was stored before there was one.
+from cpython.buffer cimport PyBuffer_FillInfo
+from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from dsm_native._native.core cimport uint32_t, uint64_t
 from libc.string cimport memcpy
 
@@ -66,11 +68,24 @@ cpdef bint is_read_only(object buffer) except -1:
     return view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray)
 
 
+cdef class Writable:
+    """Read-only bytes that a pickler is to take for writable ones; it only reads them."""
+
+    cdef object raw
+
+    def __getbuffer__(self, Py_buffer *buffer, int flags):
+        cdef const Py_buffer *view = PyMemoryView_GET_BUFFER(self.raw)
+        PyBuffer_FillInfo(buffer, self, view.buf, view.len, 0, flags)
+
+
 cdef tuple writable(tuple reduction):
-    # Before the pickler has the buffer: some versions look at it before they call back.
-    if type(reduction[1][0]) is pickle.PickleBuffer:
-        (<Py_buffer *>PyPickleBuffer_GetBuffer(reduction[1][0])).readonly = 0
-    return reduction
+    cdef Writable elements
+    first, *others = reduction[1]
+    if type(first) is not pickle.PickleBuffer or not is_read_only(first):
+        return reduction
+    elements = Writable.__new__(Writable)
+    elements.raw = first.raw()
+    return reduction[0], (pickle.PickleBuffer(elements), *others)
 
 
 def reduce_array(array):
