@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import runpy
 from graphlib import TopologicalSorter
 
 from sources import ROOT, core, each, python, relative, skins, text, without_comments
@@ -152,3 +153,8 @@ def test_judging_histories_needs_no_extension():
             assert "dsm_native._native" not in text(path), relative(path)
             judges.remove(path.stem)
     assert not judges
+
+
+def test_importing_setup_builds_nothing():
+    """From Python 3.14 on, the processes in which Cython works import it."""
+    assert "Build" in runpy.run_path(str(ROOT / "setup.py"), run_name="__mp_main__")
