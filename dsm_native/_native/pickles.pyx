@@ -6,6 +6,7 @@
 #
 # The checksum covers what stands before the buffers: who looks at a value in place compares no more
 # of it, and a damaged pickle could do anything. 0: it was stored before there was one.
+cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from dsm_native._native.core cimport uint32_t, uint64_t
@@ -68,6 +69,7 @@ cpdef bint is_read_only(object buffer) except -1:
     return view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray)
 
 
+@cython.internal
 cdef class Writable:
     """Read-only bytes that a pickler is to take for writable ones; it only reads them."""
 
