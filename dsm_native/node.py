@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
 import os
 import pickle
 import queue
@@ -39,6 +40,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
+from dsm_native.nodes import output
 from dsm_native.nodes.lifetimes import note_command
 from dsm_native.nodes.preparation import take_over
 from dsm_native.objects.agreed import factory_finder
@@ -257,6 +259,7 @@ def _let_go_of_output() -> None:
     os.dup2(nowhere, 1)
     os.dup2(nowhere, 2)
     os.close(nowhere)
+    output.forward()
 
 
 def _leave_if_removed(handle: Handle, node: int) -> None:
@@ -315,13 +318,17 @@ def main() -> None:
         descriptor = _let_go_of_file_lock(descriptor)
         note_command(handle, os.environ)
         # At once: from its joining on the others expect it to beat.
-        stopping = handle.start_service(node)
+        stopping = os.dup(handle.start_service(node))  # its own is closed when the node leaves
         cluster = Cluster._of(handle, 10.0)
     except (ClusterNotFoundError, ClosedError):
         return  # the owner was interrupted, and has cleaned up, before this process had started
     except UsageError as error:  # somebody else has started this node, too, and was faster
         print(f"node {node} of cluster {name!r} was not started: {error}", file=sys.stderr)
         sys.exit(1)
+    if descriptor < 0:
+        output.forward()
+    elif isinstance(sys.stdout, io.TextIOWrapper):  # or a notebook would see it when the node ends
+        sys.stdout.reconfigure(line_buffering=True)
     tasks = Tasks(handle, node)
     set_current(cluster)
     drive_custom(handle, factory_finder(handle))

@@ -1,0 +1,48 @@
+"""What tasks print on a node without an owner goes to the process that has asked for them.
+
+That one's standard output or error is opened for each line, and closed again: the node outlives it,
+and who reads its pipe must see the end. What cannot be written there is dropped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import stat
+import sys
+from typing import Any
+
+from dsm_native.nodes.script import served
+
+
+class _Forwarded(io.FileIO):
+    def write(self, data: Any) -> int:
+        with contextlib.suppress(OSError):
+            folder, number = f"/proc/{served().process}", self.fileno()
+            path = f"{folder}/fd/{number}"
+            if not stat.S_ISREG(os.stat(path).st_mode) or _appends(f"{folder}/fdinfo/{number}"):
+                flags = os.O_WRONLY | os.O_APPEND | os.O_NOCTTY
+                # Without O_NONBLOCK it would wait for a reader of a named pipe.
+                with open(os.open(path, flags | os.O_NONBLOCK), "wb") as file:
+                    os.set_blocking(file.fileno(), True)
+                    file.write(data)
+        return memoryview(data).nbytes
+
+
+def _appends(info: str) -> bool:
+    """Who does not append to his file has a position of his own, and would write over ours."""
+    with open(info) as file:
+        return bool(int(file.read().partition("flags:")[2].split()[0], 8) & os.O_APPEND)
+
+
+def forward() -> None:
+    """From now on; for `sys.stdout` and `sys.stderr`, not for what writes to descriptors."""
+    sys.stdout, sys.stderr = (
+        io.TextIOWrapper(
+            io.BufferedWriter(_Forwarded(number, "w", closefd=False)),
+            errors="backslashreplace",
+            line_buffering=True,
+        )
+        for number in (1, 2)
+    )

@@ -1,0 +1,42 @@
+"""What tasks print is seen by who has asked for them, line by line."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from processes import environment
+
+import dsm_native as dsm
+
+PRINTS = """
+import sys, dsm_native as dsm
+def tell():
+    print("from a task")
+    print("a warning", file=sys.stderr)
+with {} as cluster:
+    cluster.submit(tell).result()
+    print("done", flush=True)
+"""
+
+
+def run(opening, **streams):
+    variables = {**environment(), "PYTHONUNBUFFERED": ""}
+    command = [sys.executable, "-c", PRINTS.format(opening)]
+    return subprocess.run(command, env=variables, text=True, timeout=100, check=True, **streams)
+
+
+@pytest.mark.parametrize("opening", ["dsm.Cluster(nodes=1)", "dsm.open({!r}, nodes=1)"])
+def test_before_the_result_is_there(name, opening):
+    done = run(opening.format(name), capture_output=True)
+    assert (done.stdout, done.stderr) == ("from a task\ndone\n", "a warning\n")
+
+
+def test_nodes_of_nobody_print_for_each_and_keep_no_pipe_open(name, tmp_path):
+    with dsm.open(name, nodes=1) as cluster:
+        assert cluster.submit(abs, -1).result() == 1
+        assert run(f"dsm.open({name!r})", capture_output=True).stdout == "from a task\ndone\n"
+        with open(tmp_path / "log", "a") as log:
+            run(f"dsm.open({name!r})", stdout=log)
+    assert (tmp_path / "log").read_text() == "from a task\ndone\n"
