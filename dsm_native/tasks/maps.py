@@ -11,6 +11,7 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.worker_channel import MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
@@ -145,8 +146,10 @@ def run_map(
     pool._backend.maps.tell(supply, 0, length_hint(items))
     try:
         return _run(pool, supply, progress)
-    except Exception:  # of a task, of an item, or of `progress`
+    except Exception as error:  # of a task, of an item, or of `progress`
         _end(pool._backend, supply.receiver)
+        if isinstance(error.__cause__, RemoteTraceback):
+            error.__traceback__ = None  # where it was raised is in its cause
         raise
     finally:
         pool._backend.maps.forget(supply)

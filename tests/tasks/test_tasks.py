@@ -206,6 +206,12 @@ def test_large_exceptions_and_functions(shared):
     assert shared.submit(lambda: len(ballast)).result() == len(ballast)
 
 
+def test_the_traceback_of_a_map_s_failure_has_one_line_of_ours(shared):
+    with pytest.raises(LookupError) as caught:
+        shared.map(fail, ["why"])
+    assert [entry.name for entry in caught.traceback[1:]] == ["map"]
+
+
 def test_a_task_is_put_on_the_node_asked_for(shared):
     region = shared.region("placed")
     pids = {node.id: node.pid for node in shared.nodes}
