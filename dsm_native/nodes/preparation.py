@@ -143,11 +143,19 @@ def take_over(told: Surroundings) -> None:
 
 
 def _path() -> list[str]:
-    return [_absolute(entry) for entry in sys.path if isinstance(entry, str)]
+    path = [_absolute(entry) for entry in sys.path if isinstance(entry, str)]
+    # What was imported from the working directory is still there after a chdir.
+    return [*path, _FIRST_DIRECTORY] if "" in sys.path and _FIRST_DIRECTORY not in path else path
 
 
 def _absolute(entry: str) -> str:
     # What is no path at all, as the entries of some editable installs, stays as it is.
     if os.path.isabs(entry) or not os.path.exists(entry or os.curdir):
         return entry
-    return os.path.abspath(entry)
+    try:
+        return os.path.abspath(entry)
+    except FileNotFoundError:  # the working directory was removed
+        return entry
+
+
+_FIRST_DIRECTORY = _absolute("")

@@ -16,7 +16,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -24,11 +24,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from dsm_native import attached
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
-from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
+from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.nodes import script
 from dsm_native.nodes.script import MainModule, Script, served
 from dsm_native.objects.hidden import hidden_region
 from dsm_native.tasks import pickling
+from dsm_native.tasks.functions import names_in
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
@@ -38,6 +39,9 @@ BYTES_MAX = 16 << 20  # of one definition, with the globals that it takes along
 TAKEN_MAX = 256  # definitions that a node keeps although no task needs them now
 
 _GLOBALS = (type, FunctionType, *pickling.MADE_OF_FUNCTIONS)
+_UNBOUND = object()
+
+_Binding = tuple[Mapping[str, Any], str, Any]  # globals or a class's attributes, a name, its value
 
 
 class _Shared:
@@ -47,7 +51,8 @@ class _Shared:
 
     def __init__(self, handle: Handle) -> None:
         self.handle = handle
-        self.here: dict[tuple[int, str], Any] = {}  # by process, since it may fork, and name
+        # By process, since it may fork, and name: what it was, and what it took along.
+        self.here: dict[tuple[int, str], tuple[Any, list[_Binding]]] = {}
         self.taken: dict[str, tuple[int, Any]] = {}  # what came from there, with its version
         self.known = 0  # how many there were when we looked last
         self._region: RegionCore | None = None
@@ -61,6 +66,7 @@ class _Shared:
 _clusters: WeakKeyDictionary[Cluster, _Shared] = WeakKeyDictionary()
 # On a node. Weak, since functions hold on to what they take along.
 _arrived: WeakValueDictionary[tuple[Script, str], Any] = WeakValueDictionary()
+_arrived_at: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # see script.renewed
 
 
 def _shared(cluster: Cluster) -> _Shared:
@@ -126,20 +132,40 @@ def tell(names: set[str]) -> None:
 def _share(shared: _Shared, names: set[str]) -> None:
     main, process = sys.modules["__main__"], os.getpid()
     for name in names:
-        found, before = getattr(main, name, None), shared.here.get((process, name))
-        if found is None or before is found:
+        found = getattr(main, name, None)
+        before, bindings = shared.here.get((process, name), (None, []))
+        if found is None or (before is found and not _rebound(bindings)):
             continue
         region = shared.region(make=True)
         assert region is not None
         whose = served()
-        region.put(_key(name, whose), _definition(found))
-        shared.here[process, name] = found
+        parts: list[Any] = []
+        if whose.process == process:
+            region.put(_key(name, whose), _definition(found, parts))
+            script.renewed += 1
+        elif _key(name, whose) not in region:  # a node's copy may be older than what is there
+            with contextlib.suppress(VersionConflictError):
+                region.put(_key(name, whose), _definition(found, []), if_version=0)
+        shared.here[process, name] = found, _bindings(parts)
         _Shared.any_here = True
-        script.renewed += before is not None
         for key in _of_others(region, name, whose):
             if not os.path.exists(f"/proc/{key.split(chr(0))[1]}"):
                 with contextlib.suppress(KeyNotFoundError):
                     region.delete(key)
+
+
+def _bindings(parts: list[Any]) -> list[_Binding]:
+    """What these classes and functions find by name, as of now."""
+    bindings: list[_Binding] = []
+    for part in parts:
+        among = vars(part) if isinstance(part, type) else part.__globals__
+        names = [*among] if isinstance(part, type) else names_in(part.__code__)
+        bindings += [(among, name, among.get(name, _UNBOUND)) for name in names]
+    return bindings
+
+
+def _rebound(bindings: list[_Binding]) -> bool:
+    return any(among.get(name, _UNBOUND) is not value for among, name, value in bindings)
 
 
 def _of_others(region: RegionCore, name: str, whose: Script) -> Iterator[str]:
@@ -150,7 +176,7 @@ def _of_others(region: RegionCore, name: str, whose: Script) -> Iterator[str]:
             yield key
 
 
-def _definition(found: Any) -> bytes | str:
+def _definition(found: Any, parts: list[Any]) -> bytes | str:
     taken = 0
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
@@ -161,7 +187,7 @@ def _definition(found: Any) -> bytes | str:
         return True
 
     try:
-        data = pickling.pickled(found, keep)
+        data = pickling.pickled(found, keep, by_value=parts)
         if len(data) > BYTES_MAX:
             raise UsageError(f"it takes globals of {len(data):,} bytes along")
     except Exception as error:
@@ -197,8 +223,11 @@ def arrive(name: str, made: Any, number: int) -> None:
     Unless it came with a definition: then what a task's function refers to is left in its place.
     """
     now = _arrived.get((served(), name))
-    least = 0 if now is None else pickling.number_of(now) + getattr(_loading, "depth", 0)
+    least = pickling.number_of(now)
+    if least and _arrived_at.get(now) == script.renewed:  # else its globals may be out of date
+        least += getattr(_loading, "depth", 0)
     if number >= least:
+        _arrived_at[made] = script.renewed
         _arrived[served(), name] = made
         _main().forget(name)
 

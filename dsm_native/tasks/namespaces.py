@@ -15,7 +15,10 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
+from types import FunctionType
 from typing import Any
+
+from dsm_native.nodes import script
 
 ORIGIN = "__dsm_origin__"  # among copied globals: which ones they are a copy of
 SENT = "__dsm_sent__"  # among shared globals: the values that came last, whatever became of them
@@ -41,10 +44,27 @@ def _afresh() -> Afresh:
     return Afresh(None)
 
 
+class _Named:
+    """The script's functions that have come with one: their names mean these copies for it."""
+
+    in_force: tuple[object, int] | None = None
+
+    def __init__(self) -> None:
+        self.arrivals: dict[FunctionType, Callable[[], None]] = {}
+        self._token = object()
+
+    def restore(self) -> None:
+        if _Named.in_force != (self._token, script.renewed):
+            for arrive in self.arrivals.values():
+                arrive()
+            _Named.in_force = self._token, script.renewed
+
+
 class _Here(threading.local):
     loading: Namespaces | None = None
     running: Namespaces | None = None
     brought: list[Callable[[], None]]  # each restores a part of what is being loaded
+    named: _Named
 
 
 _here = _Here()
@@ -92,14 +112,19 @@ class Namespaces:
     def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """What is decoded; its functions live here."""
         try:
-            _here.loading, _here.brought = self, []
+            _here.loading, _here.brought, _here.named = self, [], _Named()
             return decode(*encoded)
         finally:
             _here.loading, _here.brought = None, []
+            vars(_here).pop("named", None)
 
     def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
         """The same for what is kept, and called again when others have brought other values."""
-        function, brought = self.load(lambda: (decode(*encoded), _here.brought))
+        function, brought, named = self.load(lambda: (decode(*encoded), _here.brought, _here.named))
+        if type(function) is FunctionType and function.__name__ not in function.__globals__:
+            named.arrivals.pop(function, None)  # it has no use for its own name
+        if named.arrivals:
+            brought.append(named.restore)
         name = name_of(function)
         if type(function) is Afresh:
             function = partial(self._call_afresh, [function], (decode, *encoded))
@@ -172,6 +197,14 @@ def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: 
     if not within.initialized:
         within.shared.setdefault(copied[ORIGIN], {**copied, SENT: {}})
     return make(code, within.shared.get(copied[ORIGIN], copied), *more)
+
+
+def name_function(made: FunctionType, arrive: Callable[[], None]) -> None:
+    """Has the name of a function that is unpickled mean it: now, and for what has brought it."""
+    _Named.in_force = None
+    arrive()
+    if _here.loading is not None:
+        _here.named.arrivals[made] = arrive
 
 
 def take_globals(namespace: Globals, values: Globals) -> Globals:

@@ -46,11 +46,13 @@ def pickled(
     keep: Callable[[pickle.PickleBuffer], Any] | None = None,
     begin_again: Callable[[], None] = lambda: None,
     arrays: Callable[[Any], Any] | None = None,
+    by_value: list[Any] | None = None,
 ) -> bytes:
     """The value's pickle; `keep` is asked for each buffer whether it stays in (true) or not.
 
     `begin_again` is called when what was kept so far is void. `arrays` is asked first how each
-    array of numpy is reduced, and may return None.
+    array of numpy is reduced, and may return None. `by_value` gets the classes and functions that
+    go so.
     """
 
     def keep_plain(buffer: pickle.PickleBuffer) -> Any:
@@ -76,7 +78,7 @@ def pickled(
     with io.BytesIO() as file:
         try:
             pickler = _Pickler(file, 5, buffer_callback=keep)
-            pickler.arrays = arrays
+            pickler.arrays, pickler.by_value = arrays, by_value
             pickler.dump(value)
         except Exception as error:
             if not isinstance(error, UsageError) and not inheritance.is_refused(error):
@@ -182,6 +184,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """
 
     arrays: Callable[[Any], Any] | None
+    by_value: list[Any] | None
     dispatch_table = ChainMap(
         {**MADE_OF_FUNCTIONS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
     )
@@ -197,11 +200,17 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if str(type(value).__module__).startswith("multiprocessing."):
                 inheritance.note(value)
             reducer = reduction.ForkingPickler._extra_reducers.get(type(value))
-            if reducer is not None:
+            # PyTorch's would share a tensor with the sender, and for one receiver alone.
+            if reducer is not None and not type(value).__module__.startswith("torch"):
                 return reducer(value)
         managers: Any = sys.modules.get("multiprocessing.managers")
         if managers is None or not isinstance(value, managers.BaseProxy):
-            return _known_by_name(value, super().reducer_override(value))
+            reduced = super().reducer_override(value)
+            if type(reduced) is not tuple or len(reduced) != 6:
+                return reduced
+            if self.by_value is not None:
+                self.by_value.append(value)
+            return _known_by_name(value, reduced)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": bytes(value._authkey)}
         return rebuild, (function, token, serializer, {**settings, **key})
@@ -211,8 +220,6 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _known_by_name(value: Any, reduction: Any) -> Any:
-    if type(reduction) is not tuple or len(reduction) != 6:
-        return reduction
     make, arguments, state, _, _, set_up = reduction
     if isinstance(value, type):
         _is_original.setdefault(value, True)
@@ -262,7 +269,10 @@ def _set_up(made: Any, state: Any) -> None:
     made.__qualname__ = name  # that of classes in classes is not in their state
     if number and _on_node:
         _numbers[made] = number
-        _arrive(name, made, number)
+        if isinstance(made, type):
+            _arrive(name, made, number)
+        else:
+            namespaces.name_function(made, functools.partial(_arrive, name, made, number))
 
 
 def goes_by_value(module: str) -> bool:

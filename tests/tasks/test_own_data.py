@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from functools import partial
+from multiprocessing.reduction import ForkingPickler
 
 import numpy as np
 import pandas as pd
@@ -136,3 +137,15 @@ def test_what_a_task_does_to_its_callable_no_other_call_sees(shared):
         with shared.executor(initializer=int) as pool:
             assert [next(pool.map(function, [0], [0]))[0] for _ in range(5)] == [1] * 5
             assert [pool.submit(function).result()[0] for _ in range(5)] == [1] * 5
+
+
+class Tensor(list):
+    """As PyTorch's: it has `multiprocessing` send it in another way than it is pickled."""
+
+    __module__ = "torch_like"
+
+
+def test_a_tensor_is_not_shared_with_the_task(shared, monkeypatch):
+    monkeypatch.setitem(ForkingPickler._extra_reducers, Tensor, lambda _: (str, ("shared",)))
+    tensor = Tensor([1, 2])
+    assert shared.submit(lambda: list(tensor)).result() == [1, 2]

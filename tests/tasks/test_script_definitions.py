@@ -281,6 +281,51 @@ def test_a_class_is_as_it_was_when_the_task_was_submitted(tmp_path):
     assert run_script(CHANGED, folder=tmp_path) == "6"
 
 
+REBOUND = """
+import dsm_native as dsm
+rate = 1
+def taxed(price): return rate * price
+class Order:
+    def total(self): return taxed(10)
+def look(): return dsm.current()["order"].total(), dsm.current()["taxed"](1)
+
+with dsm.Cluster(nodes=1) as cluster:
+    cluster["order"], cluster["taxed"] = Order(), taxed
+    print(cluster.submit(look).result())
+    rate = 2
+    print(cluster.submit(look).result())
+    Order.total = lambda self: 0
+    print(cluster.submit(look).result())
+"""
+
+
+def test_what_is_only_stored_has_the_globals_and_methods_of_now(tmp_path):
+    assert run_script(REBOUND, folder=tmp_path) == "(10, 1)\n(20, 2)\n(0, 2)"
+
+
+def test_a_function_can_be_pickled_although_another_task_has_brought_it_too():
+    source = """
+import pickle, dsm_native as dsm
+def helper(): return 1
+def calls(): return helper()
+def pickles(): return pickle.loads(pickle.dumps(helper)) is helper
+with dsm.Cluster(nodes=1) as cluster:
+    print([cluster.submit(task).result() for task in (pickles, calls, pickles)])
+"""
+    assert run_script(source, how="-c") == "[True, 1, True]"
+
+
+def test_a_module_of_the_former_working_directory_is_found(tmp_path, monkeypatch):
+    (tmp_path / "prices.py").write_text("def price(): return 7")
+    monkeypatch.chdir(tmp_path)
+    source = """
+import os, prices, dsm_native as dsm
+os.chdir("/")
+with dsm.Cluster(nodes=1) as cluster: print(cluster.submit(prices.price).result())
+"""
+    assert run_script(source, how="-c") == "7"
+
+
 def test_a_node_s_main_has_the_file_of_the_script_or_none(tmp_path):
     source = """
 import sys, dsm_native as dsm
