@@ -2,7 +2,7 @@
 
 A part of `Cluster` in a file of its own. Names of different kinds do not meet: the lock "a" and the
 event "a" are two objects. Each is made by whoever opens it first. It stays while a process has it
-open or it holds something; `delete` gives its name back at once.
+open or it holds something; `delete` gives its name back at once. Channels stay for good.
 """
 
 from __future__ import annotations
