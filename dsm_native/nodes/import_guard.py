@@ -12,6 +12,7 @@ A module that even has tasks run while it is imported is not imported for them: 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import zlib
@@ -49,7 +50,9 @@ def _place() -> str:
     frame = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("dsm_native"):
         frame = frame.f_back
-    file = os.path.realpath(frame.f_code.co_filename)  # a script's is as it was called
+    file = frame.f_code.co_filename
+    with contextlib.suppress(FileNotFoundError):  # the working directory was removed
+        file = os.path.realpath(file)  # a script's is as it was called
     return f"{zlib.crc32(os.fsencode(f'{file}:{frame.f_lineno}')):08x}"
 
 

@@ -71,7 +71,7 @@ def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[st
         **dict.fromkeys([*THREADS, NUMBA], str(share)),
         **os.environ,
         **({} if threads is None else dict.fromkeys([*THREADS, NUMBA], str(threads))),
-        "PYTHONPATH": os.pathsep.join([*_path(), _FOLDER]),
+        "PYTHONPATH": os.pathsep.join([*filter(os.path.isabs, _path()), _FOLDER]),
         import_guard.WITHIN: ":".join([*import_guard.enclosing(), cluster]),
     }
 

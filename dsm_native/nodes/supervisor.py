@@ -45,9 +45,8 @@ class Supervisor:
         self._hear()
         for worker in self.workers:
             if not worker.ready and (worker.ended() or worker.overdue_start()):
-                raise NodeLostError(
-                    f"{worker.described()} was not ready within {START_TIMEOUT_S:g} s"
-                )
+                when = "before it ended" if worker.ending else f"within {START_TIMEOUT_S:g} s"
+                raise NodeLostError(f"{worker.described()} was not ready {when}")
         return all(worker.ready for worker in self.workers)
 
     def end_all(self, wait: bool) -> None:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import cloudpickle
-from processes import environment
+from processes import environment, run
 
 import dsm_native as dsm
 from dsm_native import settings
@@ -139,3 +139,14 @@ def test_there_are_as_many_nodes_as_processors_may_be_used(name, monkeypatch, tm
         quota.write_text(said)
         with dsm.open(name, stripes=64) as cluster:
             assert cluster.node_count == count
+
+
+def test_the_working_directory_may_be_gone(tmp_path):
+    script = """
+import os, sys, dsm_native as dsm
+os.chdir(sys.argv[1]); os.rmdir(sys.argv[1])
+with dsm.Cluster(nodes=1, stripes=64) as cluster:
+    print(cluster.map(abs, [-1]))
+"""
+    done = run(script, str(tmp_path))
+    assert (done.stdout, done.stderr) == ("[1]\n", "")
