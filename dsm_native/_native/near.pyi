@@ -1,10 +1,10 @@
-from typing import Any
+from typing import Any, final
 
 from typing_extensions import disjoint_base
 
 from dsm_native._native.region import RegionCore
 
-@disjoint_base
+@final
 class Copy: ...
 
 @disjoint_base
@@ -21,5 +21,5 @@ class Skimmer(RegionCore): ...
 
 @disjoint_base
 class Calls:
-    def found(self, arguments: tuple[Any, ...]) -> Any: ...
+    def found(self, arguments: tuple[Any, ...], /) -> Any: ...
     def learn(self, cache: NearReader, arguments: tuple[Any, ...], key: str) -> None: ...

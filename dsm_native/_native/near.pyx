@@ -4,6 +4,7 @@
 # remembers where it was read, as a transaction does (csrc/transaction/read_set.h): if nothing of
 # its stripe has changed, which three loads tell, or at least not the key's version, it is what a
 # read would return. So nobody needs to be told of changes, and none is missed.
+cimport cython
 from cpython.dict cimport PyDict_GetItemWithError
 from cpython.ref cimport PyObject
 from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
@@ -31,11 +32,12 @@ cdef enum:
     RECENT_NS = 10_000_000  # csrc/os/os.h
 
 
+@cython.final
 cdef class Copy:
     """An object that this process has decoded; internal."""
     cdef dsm_key key
     cdef unsigned char scratch[8]
-    cdef object kept, value
+    cdef object kept, name, value  # the value is MISSING once it is forgotten
     cdef dsm_sight sight
     cdef uint32_t participant  # a forked child has other mappings
     cdef uint64_t size
@@ -59,12 +61,20 @@ cdef class NearReader(RegionCore):
         self.idle = True
         self.reads = None
 
+    cdef inline bint is_current(self, Copy copy) noexcept:
+        cdef dsm_call call
+        cdef uint64_t present
+        if copy.participant != self.handle.space.participant or not (
+                copy.fresh_ns == 0 or dsm_os_recent_ns() + RECENT_NS < copy.fresh_ns
+                or dsm_os_monotonic_ns() < copy.fresh_ns):
+            return False
+        call = dsm_call_make(self.handle.space, 0)
+        return dsm_read_set_again(&call, &copy.key, &copy.sight, &present) == DSM_OK
+
     cdef object near(self, object key):
         # The copy's value, if it is as good as new; MISSING.
         cdef PyObject *there
         cdef Copy copy
-        cdef dsm_call call
-        cdef uint64_t present
         try:
             there = PyDict_GetItemWithError(self.copies, key)
         except TypeError:  # not hashable: the region says what a key is
@@ -72,12 +82,8 @@ cdef class NearReader(RegionCore):
         if there == NULL:
             return MISSING
         copy = <Copy>there
-        if copy.participant == self.handle.space.participant and (
-                copy.fresh_ns == 0 or dsm_os_recent_ns() + RECENT_NS < copy.fresh_ns
-                or dsm_os_monotonic_ns() < copy.fresh_ns):
-            call = dsm_call_make(self.handle.space, 0)
-            if dsm_read_set_again(&call, &copy.key, &copy.sight, &present) == DSM_OK:
-                return copy.value
+        if self.is_current(copy):
+            return copy.value
         self.forget(key)
         return MISSING
 
@@ -85,6 +91,13 @@ cdef class NearReader(RegionCore):
         cdef Copy copy = self.copies.pop(key, None)
         if copy is not None:
             self.copied -= copy.size
+            copy.value = MISSING
+        return 0
+
+    cdef inline int count_hit(self, object key) except -1:
+        self.hits += 1
+        if self.reads is not None:
+            self.reads[key] = self.reads.get(key, 0) + 1
         return 0
 
     cdef object look_here(self, object key):
@@ -106,11 +119,8 @@ cdef class NearReader(RegionCore):
             value = self.fetch(&encoded, key, &version)
             if type(value) is tuple:
                 value = self.unwrap(key, value)
-        if value is MISSING:
-            return value
-        self.hits += 1
-        if self.reads is not None:
-            self.reads[key] = self.reads.get(key, 0) + 1
+        if value is not MISSING:
+            self.count_hit(key)
         return value
 
     def at_hand(self, key):
@@ -149,7 +159,7 @@ cdef class NearReader(RegionCore):
             return
         copy.participant = self.handle.space.participant
         copy.fresh_ns = 0 if fresh > 1e9 else <uint64_t>(fresh * 1e9)
-        copy.value = value
+        copy.name, copy.value = key, value
         copy.size = copy.sight.read.header.value_bytes + COPY_BYTES
         self.forget(key)
         while self.copies and self.copied + copy.size > self.limit:
@@ -191,7 +201,7 @@ cdef inline object call_of(tuple arguments):
 cdef class Calls:
     """The calls of one function with ints and strs, whose results may be at hand."""
 
-    cdef dict keys
+    cdef dict keys  # by call: the near copy of its result, else its key
     cdef NearReader cache
 
     def __cinit__(self):
@@ -200,18 +210,29 @@ cdef class Calls:
     def __reduce__(self):
         return Calls, ()  # with the function, to another process
 
-    def found(self, tuple arguments):
+    def found(self, tuple arguments, /):
         """The result, or what stands for a missing one."""
         cdef object key
         cdef PyObject *there
         cdef NearReader cache = self.cache  # both are ours while others may learn anew
-        there = PyDict_GetItemWithError(self.keys, call_of(arguments))
+        call = call_of(arguments)
+        there = PyDict_GetItemWithError(self.keys, call)
         if there == NULL:
             return MISSING
         key = <object>there
         if cache.handle.cluster == NULL or not dsm_cluster_running(cache.handle.cluster):
             return MISSING
-        return cache.look_here(key)
+        if type(key) is Copy:
+            handle_ready(cache.handle)
+            value = (<Copy>key).value
+            if value is not MISSING and not cache.idle and cache.is_current(<Copy>key):
+                cache.count_hit((<Copy>key).name)
+                return value
+            key = (<Copy>key).name
+        value = cache.look_here(key)
+        if key in cache.copies and cache is self.cache:
+            self.keys[call] = cache.copies.get(key, key)
+        return value
 
     def learn(self, NearReader cache, tuple arguments, str key):
         """That call's result is under this key; others are of no use here."""
