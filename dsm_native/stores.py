@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import importlib
 import inspect
 import os
 import pickle
 import re
 import sqlite3
-import threading
+import time
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
@@ -20,15 +22,18 @@ from dsm_native.exceptions import UsageError
 _PLAIN = (str, int, float, bytes, type(None))
 _KINDS = 32  # kinds of keys are below, text is above
 _INTEGERS = range(-(1 << 63), 1 << 63)  # what SQLite keeps as a number
+_RETRY_S = 0.005
+
+_tables: weakref.WeakValueDictionary[int, SQLite] = weakref.WeakValueDictionary()
 
 
 class SQLite(MutableMapping[Any, Any]):
     """A table of an SQLite database as a mapping: `SQLite("app.db", "users")`.
 
     The table has the columns key, value and pickled, and is made if there is none. Numbers, texts
-    and bytes lie there as such, other values pickled. For any number of threads and processes, each
-    with its own connection; the database is set to keep a write-ahead log, so that readers go on
-    while one writes. `update` is one transaction. timeout: seconds to wait for other writers.
+    and bytes lie there as such, other values pickled. For any number of threads and processes,
+    forked ones too; the database is set to keep a write-ahead log, so that readers go on while one
+    writes. `update` is one transaction. timeout: seconds to wait for other writers.
     """
 
     def __init__(
@@ -38,49 +43,68 @@ class SQLite(MutableMapping[Any, Any]):
             raise UsageError(f"a table needs a name, not {table!r}")
         self.path, self.table, self.timeout = os.path.abspath(os.fsdecode(path)), table, timeout
         self._name = '"' + table.replace('"', '""') + '"'
-        self._of_thread = threading.local()
+        self._idle: list[sqlite3.Connection] = []
+        _tables[id(self)] = self
 
-    def _run(self, statement: str, values: tuple[Any, ...] = ()) -> sqlite3.Cursor:
-        return self._connection().execute(statement.format(table=self._name), values)
+    def _run(self, statement: str, values: tuple[Any, ...] = ()) -> tuple[list[Any], int]:
+        """The rows found, and how many were changed."""
+        with self._connection() as connection:
+            cursor = connection.execute(statement.format(table=self._name), values)
+            return cursor.fetchall(), cursor.rowcount
 
-    def _connection(self) -> sqlite3.Connection:
-        # One that was inherited by fork must not be used, nor closed: it would drop our locks.
-        opened = self._of_thread.__dict__
-        connection: sqlite3.Connection | None = opened.get(f"of {os.getpid()}")
-        if connection is None:
-            connection = sqlite3.connect(self.path, self.timeout, isolation_level=None)
-            connection.execute("PRAGMA journal_mode=WAL")
-            connection.execute(
-                f"CREATE TABLE IF NOT EXISTS {self._name} "
-                "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
-            )
-            opened[f"of {os.getpid()}"] = connection
+    @contextlib.contextmanager
+    def _connection(self) -> Iterator[sqlite3.Connection]:
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = self._connect()
+        with connection:  # which ends a transaction, in the one way or the other
+            yield connection
+        self._idle.append(connection)
+
+    def _connect(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(
+            self.path, self.timeout, isolation_level=None, check_same_thread=False
+        )
+        end = time.monotonic() + self.timeout
+        while True:
+            try:
+                connection.execute("PRAGMA journal_mode=WAL")
+                break
+            except sqlite3.OperationalError as error:  # SQLite does not wait for this lock
+                if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > end:
+                    raise
+                time.sleep(_RETRY_S)
+        connection.execute(
+            f"CREATE TABLE IF NOT EXISTS {self._name} "
+            "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
+        )
         return connection
 
     def __getitem__(self, key: Any) -> Any:
-        row = self._run("SELECT value, pickled FROM {table} WHERE key = ?", (_key(key),)).fetchone()
-        if row is None:
+        rows, _ = self._run("SELECT value, pickled FROM {table} WHERE key = ?", (_key(key),))
+        if not rows:
             raise KeyError(key)
-        return pickle.loads(row[0]) if row[1] else row[0]
+        ((value, pickled),) = rows
+        return pickle.loads(value) if pickled else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
         self._run("REPLACE INTO {table} VALUES (?, ?, ?)", (_key(key), *_value(value)))
 
     def __delitem__(self, key: Any) -> None:
-        if not self._run("DELETE FROM {table} WHERE key = ?", (_key(key),)).rowcount:
+        if not self._run("DELETE FROM {table} WHERE key = ?", (_key(key),))[1]:
             raise KeyError(key)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Stores all items in one transaction."""
         pairs: Iterable[Any] = other.items() if isinstance(other, Mapping) else other
         rows = [(_key(key), *_value(value)) for key, value in [*pairs, *more.items()]]
-        connection = self._connection()
-        with connection:
+        with self._connection() as connection:
             connection.execute("BEGIN IMMEDIATE")
             connection.executemany(f"REPLACE INTO {self._name} VALUES (?, ?, ?)", rows)
 
     def __iter__(self) -> Iterator[Any]:
-        for (key,) in self._run("SELECT key FROM {table}").fetchall():
+        for (key,) in self._run("SELECT key FROM {table}")[0]:
             odd = type(key) is bytes and key[:1] == b"\0"
             if odd and key[1] < _KINDS:
                 yield key_of(key[1], key[2:])
@@ -88,10 +112,24 @@ class SQLite(MutableMapping[Any, Any]):
                 yield ast.literal_eval(key[1:].decode()) if odd else key
 
     def __len__(self) -> int:
-        return int(self._run("SELECT count(*) FROM {table}").fetchone()[0])
+        return int(self._run("SELECT count(*) FROM {table}")[0][0][0])
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _open, (self.path, self.table, self.timeout)
+
+
+def _disconnect() -> None:
+    """Around a fork. With an inherited connection, SQLite takes its parent's locks for the child's,
+    in all connections to that file: the parent, when it ends, would remove the log that the child
+    writes to."""
+    for reference in _tables.valuerefs():
+        table = reference()
+        with contextlib.suppress(IndexError):
+            while table is not None:
+                table._idle.pop().close()
+
+
+os.register_at_fork(before=_disconnect, after_in_child=_disconnect)
 
 
 def _open(path: str, table: str, timeout: float) -> SQLite:
