@@ -15,6 +15,8 @@ from dsm_native.cache.cache import Cache as SharedCache
 from dsm_native.cluster.opening import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 
+_EXPIRED_S = 1e-9  # for a timeout below 0
+
 
 class Cache(BaseCache):
     """One cache for all workers. A timeout of 0 means that a value does not expire.
@@ -39,7 +41,7 @@ class Cache(BaseCache):
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is None else timeout
         seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout
-        return float(seconds) or math.inf
+        return max(float(seconds) or math.inf, _EXPIRED_S)
 
     def get(self, key: str) -> Any:
         return self._cache.get(key)
