@@ -20,11 +20,13 @@ dsm_status dsm_region_records_copy(dsm_call *call, unsigned node);
 /* How many regions there are; DSM_CORRUPT if that cannot be told. */
 dsm_status dsm_region_count(dsm_call *call, uint64_t *count);
 
-/* Whether checkpoints hold the region's objects: not those of the package's own, but for the first
- * copy of a replicated region (replica/group.h), from which the others are made. */
+/* Whether checkpoints hold the region's objects: not those of the package's own, but for those
+ * whose name goes on with a plus, and the first copy of a replicated region (replica/group.h), from
+ * which the others are made. */
 static inline bool dsm_region_is_saved(const dsm_space *space, uint32_t region) {
   const dsm_region_shm *record = dsm_space_region(space, region);
   if (record->name_bytes == 0 || record->name[0] != 0) return true;
+  if (record->name_bytes > 1 && record->name[1] == '+') return true;
   return region >= DSM_FIRST_COPY && dsm_space_region(space, region - DSM_FIRST_COPY)->level != 0;
 }
 

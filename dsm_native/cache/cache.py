@@ -153,12 +153,15 @@ class Cache(CacheReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Removes the value and returns the version at which it ended. KeyNotFoundError."""
+        """Removes the value and returns the version at which it ended. KeyNotFoundError if there
+        is none; a load that runs now keeps nothing all the same."""
         check_level(consistency)
         if self._storage.saves and not self._storage.deletes:
             raise UsageError(
                 f"cache {self.name!r} was given no delete=; invalidate({key!r}) forgets the value"
             )
+        if if_version is None:
+            self._cancel_load(key)
         while True:
             entry, version = look(self, key)
             if not self.usable(key, entry) and self._storage.saves:
@@ -176,6 +179,22 @@ class Cache(CacheReader):
             except VersionConflictError:
                 if if_version is not None:
                     raise
+
+    def pop(self, key: Any, *default: Any, **named: Any) -> Any:
+        """As `Region.pop`, with what is said of `delete`."""
+        self._cancel_load(key)
+        return super().pop(key, *default, **named)
+
+    def _cancel_load(self, key: Any) -> None:
+        """Drops what lies under a key without a value: a placeholder, or that there is none."""
+        while not self._storage.saves:  # else the storage changes only through the cache
+            entry, version = look_or_forget(self, key)
+            held = any(one[0] != LOAD for one in entry[4])
+            if not version or held or (entry[0] == PRESENT and self.usable(key, entry)):
+                return
+            with contextlib.suppress(VersionConflictError, KeyNotFoundError):
+                drop(self, key, version)
+                return
 
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
@@ -210,8 +229,13 @@ class Cache(CacheReader):
                 self._join(key, mine)
             yield
         finally:
-            for key in keys:
-                self._forget(key, mine)
+            try:
+                for key in keys:
+                    self._forget(key, mine)
+            except BaseException:  # an interrupt: the old values would be served for good
+                for key in keys:
+                    self._forget(key, mine)
+                raise
 
     def _join(self, key: Any, mine: Holder) -> None:
         while True:

@@ -7,19 +7,20 @@ A lock keeps the changers of the queues apart, which would else make each other 
 
 from __future__ import annotations
 
-import contextlib
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import value_of
 from dsm_native.cache.eviction import COUNTED, LIMIT, MOVES, READS_MAX, Queues
 from dsm_native.cache.storage import NO_VALUE
-from dsm_native.exceptions import LockTimeoutError, VersionConflictError
+from dsm_native.cache.waiting import run_locked
+from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
 from dsm_native.objects.transaction import RETRIES, transact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable
 
     from dsm_native.cache.reading import CacheReader
     from dsm_native.objects.transaction import Transaction
@@ -38,16 +39,11 @@ class Bound:
         self.counted: bool = books.get(COUNTED, False)  # the limit is of values, not of bytes
         self.reads = reads  # by key, of this process, since it last told them
 
-    @contextlib.contextmanager
-    def held(self, timeout: float | None) -> Iterator[None]:
-        """Alone with the queues."""
+    def alone(self, timeout: float | None, work: Callable[[], object]) -> None:
+        """Calls work() while nobody else changes the queues."""
         limit = self.books.handle.lock_timeout if timeout is None else timeout
-        if not self._lock.acquire(timeout=limit):
+        if not run_locked(self._lock, limit, work):
             raise LockTimeoutError(f"for {limit:g} s: {self._lock!r}")
-        try:
-            yield
-        finally:
-            self._lock.release()
 
     def queues(self, tx: Transaction) -> Queues:
         """The queues within a transaction."""
@@ -70,8 +66,7 @@ class Bound:
                 for key, count in some.items():
                     queues.note(key, count)
 
-            with self.held(None):
-                transact(cache, note, RETRIES, None)
+            self.alone(None, partial(transact, cache, note, RETRIES, None))
 
 
 def keep(
@@ -117,10 +112,15 @@ def _keep(
             full = _take_in(tx, cache, bound, key)
         done.append(tx)
 
-    with contextlib.nullcontext() if bound is None else bound.held(timeout):
+    def commit() -> None:
         transact(cache, change, RETRIES, timeout)
         if bound is not None and full:
             _make_room(cache, bound, key)
+
+    if bound is None:
+        commit()
+    else:
+        bound.alone(timeout, commit)
     return done[-1].versions.get((cache.name, key), 0)
 
 
@@ -139,8 +139,10 @@ def drop(cache: CacheReader, key: Any, if_version: int | None, timeout: float | 
         queues.remove(key)
         queues.done()
 
-    with bound.held(timeout):
-        transact(cache, change, RETRIES, timeout)
+    try:
+        bound.alone(timeout, partial(transact, cache, change, RETRIES, timeout))
+    except StoreFullError:  # its place in the queues stays until that is evicted
+        return RegionCore.delete(cache, key, if_version=if_version, timeout=timeout)
     return version
 
 

@@ -8,6 +8,7 @@ the cache does not touch the storage: its children may inherit that, as those of
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import threading
 import time
@@ -28,34 +29,45 @@ _LOOKED_AT_MAX = 10_000
 _FORK_S = 10.0  # that a fork waits for a storage
 
 _all: weakref.WeakSet[Maintenance] = weakref.WeakSet()
+_serial = itertools.count()
 _kept = threading.local()  # the guards that this thread holds while it forks
 
 
 class Maintenance:
-    """The thread of one cache in this process; `start` is cheap when it runs."""
+    """The thread of one cache in this process, however often that is opened; `start` is cheap when
+    it runs. It saves and sweeps by the settings that were given last."""
 
-    def __init__(self, cache: Cache, lock: Lock, pause: float) -> None:
-        self.lock, self._pause = lock, pause
-        self.pid = os.getpid()  # where the cache was opened
+    def __init__(self, lock: Lock) -> None:
+        self.lock, self._pause = lock, PAUSE_S
+        self.pid = 0  # where the cache was opened last
         self.guard = threading.RLock()  # of the storage: a child would inherit it half way
-        self._cache = weakref.ref(cache)
+        self._caches: weakref.WeakValueDictionary[int, Cache] = weakref.WeakValueDictionary()
+        self._starting = threading.RLock()
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread = threading.Thread()
         self._stripe = 0
         _all.add(self)
+
+    def serve(self, cache: Cache, pause: float) -> None:
+        """For each opening."""
+        self._caches[next(_serial)], self._pause, self.pid = cache, pause, os.getpid()
+
+    def _served(self) -> list[Cache]:
+        return [cache for ref in self._caches.valuerefs() if (cache := ref()) is not None]
 
     def start(self) -> None:
         """Has it run; also after a fork, which leaves threads behind."""
         if not self._thread.is_alive():
-            self._ended = threading.Event()
-            self._thread = threading.Thread(target=self._run, daemon=True)
-            self._thread.start()
+            with self._starting:
+                if not self._thread.is_alive():
+                    self._ended = threading.Event()
+                    self._thread = threading.Thread(target=self._run, daemon=True)
+                    self._thread.start()
 
     def begin_again(self) -> None:
         """In a forked child."""
-        self.guard = threading.RLock()
-        cache = self._cache()
-        if cache is not None:
+        self.guard, self._starting = threading.RLock(), threading.RLock()
+        for cache in self._served():
             cache.idle = True
 
     def end(self) -> None:
@@ -63,21 +75,26 @@ class Maintenance:
         self._ended.set()
 
     def _run(self) -> None:
-        while not self._ended.wait(self._pause):
-            cache = self._cache()
-            if cache is None or cache.handle.closed:
-                return
-            with contextlib.suppress(DSMError):  # the cluster ends, or a lock is held for long
+        while not self._ended.wait(self._pause) and self._work(self._served()):
+            pass
+
+    def _work(self, caches: list[Cache]) -> bool:
+        """Whether there may be more."""
+        if not caches or caches[-1].handle.closed:
+            return False
+        with contextlib.suppress(DSMError):  # the cluster ends, is full, or a lock is held for long
+            if self.lock.acquire(blocking=False):
+                try:
+                    with self.guard:
+                        caches[-1].save_due()
+                    self._sweep(caches[-1])
+                finally:
+                    self.lock.release()
+        with contextlib.suppress(DSMError):
+            for cache in caches:
                 if cache.bound is not None:
                     cache.bound.tell(cache)
-                if self.lock.acquire(blocking=False):
-                    try:
-                        with self.guard:
-                            cache.save_due()
-                        self._sweep(cache)
-                    finally:
-                        self.lock.release()
-            del cache
+        return True
 
     def _sweep(self, cache: Cache) -> None:
         """Deletes what has expired, and what killed loaders have left, among the next keys."""

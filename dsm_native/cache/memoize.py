@@ -23,7 +23,7 @@ from dsm_native import attached
 from dsm_native._native.near import Calls
 from dsm_native._native.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
-from dsm_native.cache.loading import obtain, obtain_async
+from dsm_native.cache.loading import Request, obtain, obtain_async
 from dsm_native.cache.opening import open_cache
 from dsm_native.exceptions import KeyTypeError, UsageError
 
@@ -106,9 +106,12 @@ def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
         if type(one) not in _PLAIN:
             break
     else:
-        text = f"{prefix}{arguments}{sorted(named.items()) if named else ''}"
-        if len(text) <= _WRITTEN_MAX:
-            return text
+        try:
+            text = f"{prefix}{arguments}{sorted(named.items()) if named else ''}"
+            if len(text) <= _WRITTEN_MAX:
+                return text
+        except ValueError:  # an int of more digits than Python writes
+            pass
     try:
         return f"{prefix}(#{_digest((arguments, sorted(named.items())))})"
     except Exception as error:
@@ -191,7 +194,7 @@ def _memoized(
         key = _key(prefix(), arguments, named)
         found = cache.at_hand(key)
         if found is _MISSING:
-            found = obtain(cache, key, partial(function, *arguments, **named), ttl, fresh)
+            found = obtain(Request(cache, key, ttl, fresh), partial(function, *arguments, **named))
         if not named:
             calls.learn(cache, arguments, key)
         return found
@@ -202,7 +205,7 @@ def _memoized(
         found = cache.at_hand(key)
         if found is _MISSING:
             call = partial(function, *arguments, **named)
-            found = await obtain_async(cache, key, call, ttl, fresh)
+            found = await obtain_async(Request(cache, key, ttl, fresh), call)
         return found
 
     def cache_info() -> CacheInfo:

@@ -10,6 +10,7 @@ from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
+from dsm_native.cache.contents import BACKED, BOOKS, EXPIRING, MARKS, PREFIX
 from dsm_native.cache.eviction import COUNTED, LIMIT
 from dsm_native.cache.keeping import Bound
 from dsm_native.cache.maintenance import PAUSE_S, Maintenance
@@ -20,7 +21,6 @@ from dsm_native.cache.write_through import WriteThroughCache
 from dsm_native.exceptions import UsageError, VersionConflictError
 from dsm_native.objects.hidden import hidden_region, kept_region
 from dsm_native.settings import (
-    OWN_REGIONS,
     check_count,
     check_flag,
     check_region_name,
@@ -28,13 +28,9 @@ from dsm_native.settings import (
 )
 from dsm_native.sync.locks import Lock, agree
 
-PREFIX = OWN_REGIONS + "cache:"
-BOOKS = OWN_REGIONS + "books:"  # of eviction
-EXPIRING = OWN_REGIONS + "expiring"  # settings of the caches that were made as regions
-BOOTS = OWN_REGIONS + "boots"  # the machine's, by the name of the cache
-MARKS = OWN_REGIONS + "marks:"  # of what is not in the storage yet
 NAME_BYTES_MAX = 56
 LOAD_TIMEOUT_S = 30.0
+MAINTENANCE = "maintenance:"  # among what the attachment keeps
 KINDS = {None: Cache, "through": WriteThroughCache, "back": WriteBackCache}
 
 
@@ -79,7 +75,7 @@ def open_cache(
     cache.load_timeout = check_seconds("load_timeout", load_timeout)
     bounded = max_bytes is not None or maxsize is not None or BOOKS + name in known
     cache.bound = _bound(cache, max_bytes, maxsize) if bounded else None
-    cache.misses = cache.refused = 0
+    cache.misses = 0
     cache.live = check_flag("live", live)
     if copies not in ("invalidate", "update") or (copies == "update" and not live):
         raise UsageError(
@@ -90,13 +86,18 @@ def open_cache(
     cache._settings = given
     delay = check_seconds("flush_delay", flush_delay)
     pause = min(PAUSE_S, delay / 4) if write == "back" else PAUSE_S
-    cache.maintenance = Maintenance(cache, Lock(handle, MARKS + name, False), pause)
+    new = Maintenance(Lock(handle, MARKS + name, False))
+    cache.maintenance = handle.kept.setdefault(MAINTENANCE + name, new)
     if isinstance(cache, WriteBackCache):
         cache.marks = hidden_region(handle, MARKS + name)
         cache.flush_delay = delay
         if handle.owner and not handle.detached:
             cache.ensure_standby()
-    _compare_boot(handle, cache)
+    if storage.loads or storage.saves:
+        backed = kept_region(handle, BACKED)
+        if name not in backed:
+            backed[name] = True
+    cache.maintenance.serve(cache, pause)
     return cache
 
 
@@ -117,21 +118,6 @@ def _bound(cache: Cache, max_bytes: int | str | None, maxsize: int | None) -> Bo
         return None
     cache.reads = {}
     return Bound(books, Lock(cache.handle, BOOKS + cache.name, False), cache.reads)
-
-
-def expiring_regions(handle: Handle) -> list[str]:
-    """Names of the regions that were made with `ttl=` or `max_bytes=`."""
-    return sorted(kept_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
-
-
-def cache_sizes(handle: Handle) -> dict[str, int]:
-    """Entries, expired ones included, of each cache that is not among the regions."""
-    regions = {PREFIX + name for name in expiring_regions(handle)}
-    return {
-        name.removeprefix(PREFIX): len(kept_region(handle, name))
-        for name in handle.region_names()
-        if name.startswith(PREFIX) and name not in regions
-    }
 
 
 def expiring_settings(
@@ -157,18 +143,6 @@ def _check_name(name: str) -> None:
     check_region_name(name, "a cache")
     if len(name.encode()) > NAME_BYTES_MAX:
         raise UsageError(f"a cache's name has at most {NAME_BYTES_MAX} bytes, not {name!r}")
-
-
-def _compare_boot(handle: Handle, cache: Cache) -> None:
-    """Forgets what came here by a checkpoint from before the machine started anew: its times are
-    those of another clock."""
-    with open("/proc/sys/kernel/random/boot_id") as file:
-        boot = file.read()
-    boots = hidden_region(handle, BOOTS)
-    if boots.get(cache.name, boot) != boot:
-        cache.clear()
-    if cache.name not in boots or boots[cache.name] != boot:
-        boots[cache.name] = boot
 
 
 def _bytes_of(size: int | str) -> int:

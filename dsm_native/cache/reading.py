@@ -17,7 +17,7 @@ from dsm_native._native.near import NearReader, Skimmer
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import ABSENT, NOTHING, PRESENT, UNKNOWN, Entry, look, value_of
 from dsm_native.cache.keeping import Bound
-from dsm_native.cache.loading import obtain, obtain_async, obtain_many
+from dsm_native.cache.loading import Request, obtain, obtain_async, obtain_many
 from dsm_native.cache.maintenance import Maintenance
 from dsm_native.cache.news import News
 from dsm_native.cache.storage import NO_VALUE, Storage, from_function, from_function_async
@@ -36,7 +36,6 @@ class CacheReader(NearReader, Region):
     fresh: float
     load_timeout: float
     misses: int
-    refused: int
     bound: Bound | None
     marks: RegionCore | None = None  # of keys that the storage does not have yet
     maintenance: Maintenance
@@ -83,7 +82,7 @@ class CacheReader(NearReader, Region):
     def obtain(self, key: Any) -> Any:
         """What was not at hand: the value, loaded if need be, or NO_VALUE."""
         if self._storage.loads:
-            return obtain(self, key, partial(self._storage.load, key))
+            return obtain(Request(self, key), partial(self._storage.load, key))
         entry, _version = look(self, key)
         if self.usable(key, entry):
             self.hit(key)
@@ -115,7 +114,7 @@ class CacheReader(NearReader, Region):
             return self.get(key, default)
         value = self.at_hand(key)
         if value is NO_VALUE:
-            value = await obtain_async(self, key, partial(self._storage.load_async, key))
+            value = await obtain_async(Request(self, key), partial(self._storage.load_async, key))
         return default if value is NO_VALUE else value
 
     def get_or_load(self, key: Any, load: Callable[[Any], Any], *, ttl: float | None = None) -> Any:
@@ -127,7 +126,7 @@ class CacheReader(NearReader, Region):
         """
         value = self.at_hand(key)
         if value is NO_VALUE:
-            value = obtain(self, key, partial(from_function, load, key), ttl)
+            value = obtain(Request(self, key, ttl), partial(from_function, load, key))
             if value is NO_VALUE:
                 raise KeyNotFoundError(key)
         return value
@@ -138,7 +137,8 @@ class CacheReader(NearReader, Region):
         """As `get_or_load`, in an event loop: `load` is a coroutine function, and others go on."""
         value = self.at_hand(key)
         if value is NO_VALUE:
-            value = await obtain_async(self, key, partial(from_function_async, load, key), ttl)
+            call = partial(from_function_async, load, key)
+            value = await obtain_async(Request(self, key, ttl), call)
             if value is NO_VALUE:
                 raise KeyNotFoundError(key)
         return value

@@ -4,23 +4,23 @@ A put marks its key as unsaved, in a region beside the cache's and in the same t
 mark survives whatever the value does. Every process that uses the cache looks for marks now and
 then; who holds the lock saves them, and removes each mark if it has not changed meanwhile. So the
 storage sees one write of a key at a time, the latest value, and after a kill perhaps the same one
-twice. What the storage refuses is tried again with growing pauses, later only by `flush`.
+twice. What the storage refuses is tried again with pauses that grow up to a limit.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
-import threading
 import time
 import warnings
-from itertools import islice
 from typing import Any, NoReturn, TypeAlias
 
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.entry import UNKNOWN, look, value_of
 from dsm_native.cache.keeping import keep
+from dsm_native.cache.waiting import run_locked
 from dsm_native.exceptions import KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.nodes.lifetimes import start_heir
 from dsm_native.objects.transaction import await_commit
@@ -28,7 +28,7 @@ from dsm_native.tasks.pickling import pickled
 
 Mark: TypeAlias = tuple[float, int, float, str]  # since, attempts, next attempt, what went wrong
 
-ATTEMPTS = 6  # in the background
+ATTEMPTS = 6  # then it is parked, and the pauses grow no more
 BATCH = 200
 UNSAVED_MAX = 10_000  # from then on, who puts a value saves it too
 FLUSH_S = 10.0  # when the cluster is closed
@@ -47,11 +47,7 @@ class WriteBackCache(Cache):
         version = keep(self, key, made, if_version, timeout, self.marks)
         if len(self.marks) > UNSAVED_MAX:
             limit = self.handle.lock_timeout if timeout is None else timeout
-            if self.maintenance.lock.acquire(timeout=limit):
-                try:
-                    self._save([key])
-                finally:
-                    self.maintenance.lock.release()
+            run_locked(self.maintenance.lock, limit, lambda: self._save([key]))
         return version
 
     def unsaved(self, key: Any) -> bool:
@@ -77,14 +73,8 @@ class WriteBackCache(Cache):
         Blocks while another process saves, and while the storage works; begins no more of it after
         `timeout` seconds.
         """
-        end = time.monotonic() + (threading.TIMEOUT_MAX if timeout is None else timeout)
-        if self.maintenance.lock.acquire(timeout=-1 if timeout is None else timeout):
-            try:
-                keys = iter([key for key, _, _ in self._marked()])
-                while time.monotonic() < end and (some := list(islice(keys, BATCH))):
-                    self._save(some)
-            finally:
-                self.maintenance.lock.release()
+        end = time.monotonic() + (math.inf if timeout is None else timeout)
+        run_locked(self.maintenance.lock, timeout, lambda: self._save(list(self.marks), end))
         return {key: mark[3] or "not saved yet" for key, mark, _ in self._marked()}
 
     def _marked(self) -> list[tuple[Any, Mark, int]]:
@@ -99,21 +89,18 @@ class WriteBackCache(Cache):
     def save_due(self) -> None:
         """Has the storage learn what has waited long enough; with the lock held."""
         if len(self.marks):
-            marked = self._marked()
-            now = time.monotonic()  # after all marks
-            keys = iter([key for key, mark, _ in marked if self._due(mark, now)])
-            while some := list(islice(keys, BATCH)):
-                self._save(some)
+            now = time.monotonic()
+            times = ((key, mark[0] + self.flush_delay, mark[2]) for key, mark, _ in self._marked())
+            self._save([key for key, due, again in times if max(due, again) <= now])
 
-    def _due(self, mark: Mark, now: float) -> bool:
-        since, attempts, again, _problem = mark
-        # A mark from the future is of before the machine started anew.
-        waited = not 0 <= now - since < self.flush_delay
-        return attempts < ATTEMPTS and waited and now >= again
+    def _save(self, keys: list[Any], end: float = math.inf) -> None:
+        """With the lock held; begins nothing after `end`."""
+        for first in range(0, len(keys), BATCH):
+            if time.monotonic() < end:
+                self._save_batch(keys[first : first + BATCH], end)
 
-    def _save(self, keys: list[Any]) -> None:
-        """With the lock held. A batch that fails is tried one by one, so that one bad value keeps
-        nobody back."""
+    def _save_batch(self, keys: list[Any], end: float) -> None:
+        """One that fails is tried key by key, so that one bad value keeps nobody back."""
         marks = {}
         for key in keys:
             with contextlib.suppress(KeyNotFoundError):
@@ -125,11 +112,11 @@ class WriteBackCache(Cache):
         except Exception as error:
             if len(marks) != 1:
                 for key in marks:
-                    self._save([key])
+                    self._save([key], end)
                 return
             (key,) = marks
             (since, attempts, _, _), version = marks[key]
-            again = time.monotonic() + self.flush_delay * 2**attempts
+            again = time.monotonic() + self.flush_delay * 2 ** min(attempts, ATTEMPTS)
             mark = (since, attempts + 1, again, f"{type(error).__name__}: {error}")
             _if_unchanged(self.marks.put, key, mark, if_version=version)
             return

@@ -2,24 +2,24 @@
 
 The writer holds the key from before it calls the storage until the value is in the region, so both
 see the writes of a key in the same order. The others read the old value meanwhile. When the writer
-is killed or the storage raises, nobody knows what the storage has: the value is forgotten.
+is killed or the storage raises, nobody knows what the storage has: the value is forgotten. So it is
+when the storage has the new one and the region cannot take it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
 from typing import Any
 
 from dsm_native._native.region import RegionCore
-from dsm_native._native.waiting import wait_version
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.entry import LOAD, STORE, Holder, holder, look, look_or_forget, value_of
+from dsm_native.cache.entry import LOAD, STORE, Holder, holder, look_or_forget, value_of
 from dsm_native.cache.keeping import conflict, keep
-from dsm_native.exceptions import LockTimeoutError, VersionConflictError
+from dsm_native.cache.waiting import await_change
+from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
 from dsm_native.objects.holders import watch_holder
 from dsm_native.objects.transaction import Transaction
-
-_SLICE_S = 0.05
 
 
 class WriteThroughCache(Cache):
@@ -30,17 +30,15 @@ class WriteThroughCache(Cache):
         try:
             token, alone = self._hold(key, mine, if_version, timeout)
             self._storage.save({key: value_of(made)})
+            with contextlib.suppress(VersionConflictError, StoreFullError):
+                if alone:  # else it is not known who was the last
+                    return keep(self, key, made, token)
+            self._forget(key, mine)
+            return token
         except BaseException:
-            if mine in look(self, key)[0][4]:
+            if mine in look_or_forget(self, key)[0][4]:
                 self._forget(key, mine)
             raise
-        if alone:
-            try:
-                return keep(self, key, made, token)
-            except VersionConflictError:
-                pass
-        self._forget(key, mine)  # somebody else changes it too: who was the last is not known
-        return token
 
     def held(self, tx: Transaction, key: Any) -> bool:
         """Evicted, the key would be free for a second writer while the first is at work."""
@@ -66,7 +64,7 @@ class WriteThroughCache(Cache):
                         f"the storage for {limit:g} s"
                     )
                 watch_holder(self.handle, writers[0])
-                wait_version(self, key, version, _SLICE_S, True)
+                await_change(self, key, version)
                 continue
             try:
                 held = (*entry[:4], (*others, mine))

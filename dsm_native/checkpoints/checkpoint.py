@@ -4,7 +4,7 @@ What is in it: every object of every region, with its version, and every array, 
 the snapshot point (csrc/checkpoint/snapshot_point.h). A write that returned before the call is in
 it, one that began after the call returned is not, and a transaction is in it as a whole or not at
 all. What is not: locks, semaphores, barriers, events, conditions, queues, counters and
-atomics by name, which tell of running processes, and regions of the package's own.
+atomics by name, which tell of running processes, and the package's own regions but for caches.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ REGIONS_OF_FRAME = 300  # with the longest names there are
 
 def region_table(handle: Handle) -> list[dict[str, Any]]:
     """The regions in order of creation; those of the package's own are named, but not saved, except
-    for the first copy of a replicated region."""
+    for caches and the first copy of a replicated region."""
     table = []
     for name in handle.region_names():
         _, replicas, pickles, level, copies, learners, choice, protocol = open_group(
@@ -130,6 +130,7 @@ def write_checkpoint(
             "number": number,
             "before": f"{before.file:016x}" if before else "",
             "taken_at": time.time(),
+            "monotonic": time.monotonic(),
         }
         writer.add_text(BEGIN, began)
         arrays = ArraysSaver(handle, before.arrays if before else {})

@@ -31,7 +31,7 @@ from dsm_native.checkpoints.frames import (
     marked,
 )
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.settings import OWN_REGIONS, SAVED_REGIONS
 
 
 class SavedObject(NamedTuple):
@@ -163,7 +163,7 @@ class SavedCheckpoint:
             if place not in seen:
                 seen.add(place)
                 found = self._object(version, place, codec, data)
-                if found is not None:
+                if found is not None and not found.region.startswith(OWN_REGIONS):
                     yield found
 
     def _sections(self, stripe: int) -> Iterator[tuple[list[Frame], bytearray | None]]:
@@ -220,6 +220,9 @@ class SavedCheckpoint:
                 f"cluster {handle.name!r} is neither the one that was saved nor restored from it"
             )
         replicas = [handle.open_region(name, 1, True, False)[1] for name in self._names]
+        for number, name in enumerate(self._names):
+            if name.startswith(SAVED_REGIONS):  # a cache loads anew: what was saved may be stale
+                replicas[number] = SKIPPED
         for copy in self._copies:  # other copies have what this one lost
             replicas[copy] = SKIPPED
         return Reloader(handle, replicas, lost_only=True)

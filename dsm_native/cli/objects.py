@@ -19,10 +19,10 @@ from fnmatch import fnmatchcase
 from typing import Any
 from uuid import UUID
 
+from dsm_native.cache.contents import Contents
 from dsm_native.cli.output import tell
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
-from dsm_native.objects.region import Region
 
 _MISSING: Any = object()
 _NAMES: dict[str, Any] = {  # as the repr of keys has them
@@ -60,14 +60,15 @@ def written(key: Any) -> str:
 
 
 @contextmanager
-def _region(arguments: argparse.Namespace) -> Iterator[Region]:
-    """One that is there. Its keys and values run code of their classes, which may raise."""
+def _region(arguments: argparse.Namespace) -> Iterator[Any]:
+    """Or cache; one that is there. Keys and values run code of their classes, which may raise."""
     sys.path.append(os.getcwd())  # where these classes are looked for last
     with visit(arguments.name) as cluster:
-        if arguments.region not in cluster.regions:
+        cache = getattr(arguments, "cache", None)
+        if not cache and arguments.region not in cluster.regions:
             raise UsageError(f"cluster {cluster.name!r} has no region {arguments.region!r}")
         try:
-            yield cluster.region(arguments.region)
+            yield Contents(cluster._handle, cache) if cache else cluster.region(arguments.region)
         except (DSMError, OSError):
             raise
         except (ImportError, AttributeError) as error:
@@ -82,7 +83,8 @@ def get(arguments: argparse.Namespace) -> int:
     with _region(arguments) as region:
         value = region.get(key, _MISSING)
         if value is _MISSING:
-            raise KeyNotFoundError(f"region {arguments.region!r} has no key {key!r}")
+            kind = "cache" if arguments.cache else "region"
+            raise KeyNotFoundError(f"{kind} {getattr(arguments, kind)!r} has no key {key!r}")
         tell(arguments, value, map(str if isinstance(value, str) else repr, [value]))
     return 0
 
@@ -137,7 +139,10 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
     ):
         parser = commands.add_parser(run.__name__, parents=[common], help=text)
         parser.add_argument("name")
-        parser.add_argument("-r", "--region", default="default", help='default: "default"')
+        where = parser.add_mutually_exclusive_group()
+        where.add_argument("-r", "--region", default="default", help='default: "default"')
+        if run in (get, keys):
+            where.add_argument("-c", "--cache", help="in place of a region; nothing is loaded")
         if run in (get, put):
             parser.add_argument("key", help="as in Python; text needs no quotes")
         if run is put:

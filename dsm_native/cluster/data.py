@@ -14,7 +14,8 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
 from dsm_native.arrays.array import Array, array_names, open_array
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.opening import expiring_regions, expiring_settings, open_cache
+from dsm_native.cache.contents import expiring_regions
+from dsm_native.cache.opening import expiring_settings, open_cache
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,

@@ -19,6 +19,7 @@ from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
+from dsm_native.cache.contents import resume_caches
 from dsm_native.checkpoints.chain import each_opened, opened
 from dsm_native.checkpoints.directory import manifests, path_of
 from dsm_native.checkpoints.frames import (
@@ -40,6 +41,8 @@ from dsm_native.checkpoints.restore_arrays import ArrayLoader
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, UsageError
 from dsm_native.objects.kinds import seats_for
+
+_CLOCKS = ("taken_at", "monotonic")
 
 
 class Loader:
@@ -82,6 +85,9 @@ class Loader:
             raise self._readers[0].damaged("no table of regions; the file ends")
         self._reloader.raise_generations(self._gens)
         arrays.finish()
+        if "monotonic" in self.began:  # else it holds no caches
+            field = self._readers[0].field
+            resume_caches(handle, *(field(self.began, key, float) for key in _CLOCKS))
 
     def _take(self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader) -> None:
         kind = frame.kind

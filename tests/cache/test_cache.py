@@ -87,6 +87,8 @@ def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
         (lambda cache: cache.put(1, "new"), "new"),
         (lambda cache: cache.invalidate(1), None),
         (lambda cache: (cache.put(1, "new"), cache.delete(1)), None),
+        (lambda cache: pytest.raises(KeyError, cache.delete, 1), None),
+        (lambda cache: cache.pop(1, None), None),
         (lambda cache: cache.clear(), None),
         (lambda cache: cache.changing(1).__enter__(), None),
     ],

@@ -39,7 +39,7 @@ def room_for(count, size=1):
 
 def queues_of(cache):
     """(what the queues say, what is there)."""
-    with cache.bound.held(None), dsm.Region.transaction(cache) as tx:
+    with cache.bound._lock, dsm.Region.transaction(cache) as tx:
         held = cache.bound.queues(tx).held_bytes
     return held, sum(ENTRY_BYTES + len(value) for value in cache.values())
 

@@ -7,6 +7,7 @@ import errno
 import os
 import pickle
 import shutil
+import sqlite3
 import subprocess
 import tempfile
 import threading
@@ -15,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from processes import eventually
+from processes import eventually, run
 
 import dsm_native as dsm
 
@@ -145,3 +146,61 @@ def test_who_gets_no_standby_is_told(shared, monkeypatch):
     monkeypatch.setattr(os, "memfd_create", refuse)
     with pytest.warns(RuntimeWarning, match="nobody saves.*Too many open files"):
         shared.cache("no descriptors", save=print, write="back")
+
+
+FORKED = """
+import os, time, dsm_native as dsm
+table, parent, (reader, writer) = dsm.stores.SQLite({!r}), os.getpid(), os.pipe()
+table["before"] = 0
+if os.fork():
+    os.read(reader, 1)
+else:
+    table["beside"] = 0
+    os.write(writer, b"!")
+    while os.getppid() == parent:
+        time.sleep(0.01)
+    table["after"] = 0
+    os._exit(0)
+"""
+
+
+def test_sqlite_keeps_what_a_child_writes_after_its_parent_has_ended(tmp_path):
+    run(FORKED.format(str(tmp_path / "app.db")))
+    assert set(dsm.stores.SQLite(tmp_path / "app.db")) == {"before", "beside", "after"}
+
+
+def test_sqlite_waits_for_who_makes_the_database(tmp_path):
+    other = sqlite3.connect(tmp_path / "app.db", isolation_level=None, check_same_thread=False)
+    other.execute("BEGIN IMMEDIATE")
+    timer = threading.Timer(0.2, other.close)
+    timer.start()
+    assert len(dsm.stores.SQLite(tmp_path / "app.db")) == 0
+    timer.join()
+
+
+GREEN = """
+from gevent import monkey; monkey.patch_all()
+import gevent, time, dsm_native as dsm
+
+def slow(key, value=None):
+    saving.append(key)
+    time.sleep(0.05)
+
+def together(*call):
+    gevent.joinall([gevent.spawn(*call) for _ in range(3)], raise_error=True)
+
+with dsm.open({!r}) as cluster:
+    saving, cache = [], cluster.cache("through", load=slow, save=slow)
+    together(cache.get, 1)
+    together(cache.put, 2, 2)
+    cache = cluster.cache("back", save=slow, write="back", flush_delay=0.01)
+    cache[3] = 3
+    while 3 not in saving:
+        time.sleep(0.001)
+    print(cache.flush(), saving)
+"""
+
+
+def test_greenlets_wait_for_each_other(name):
+    ran = run(GREEN.format(name))
+    assert ran.stdout == "{} [1, 2, 2, 2, 3]\n", ran.stderr

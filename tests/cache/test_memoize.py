@@ -78,6 +78,24 @@ def test_errors_are_not_kept():
     assert len(calls) == 2
 
 
+def test_any_error_and_any_int_is_passed_on():
+    @dsm.memoize("results")
+    def first(count):
+        return next(iter(range(count)))
+
+    assert first(10**5000) == 0
+    with pytest.raises(StopIteration):
+        first(0)
+
+
+def test_a_result_at_hand_is_never_an_old_one():
+    for count in (1, 2):
+        assert [kind(1) for _ in range(5)] == ["int"] * 5
+        assert len(calls) == count
+        with Child(lambda say: say(kind.cache_clear())) as child:
+            child.hears()
+
+
 def test_clearing_is_for_one_function():
     double(2)
     asyncio.run(later(3))

@@ -5,11 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import signal
 import time
 
 import pytest
+from children import Child
 from killer import kill_in_turn
 from storages import Slow
+
+from dsm_native.cache.entry import look
 
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 KEYS = 100  # few changes of each, so that no later one hides what went wrong
@@ -58,3 +62,23 @@ def test_in_the_end_the_cache_has_what_the_storage_has(shared, label, change, li
     assert kill_in_turn(work, 3, SEED) > 2
     for key in range(KEYS):
         assert cache.get(key) == storage.get(key), f"DSM_KILL_SEED={SEED}, key {key}"
+
+
+def test_an_interrupt_leaves_neither_key_nor_lock_taken(shared, label):
+    def interrupted(say):
+        cache, chance = shared.cache(label, store={}, maxsize=5), random.Random(SEED)
+        cache[1] = cache[2] = 0
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        for _ in range(500):
+            with contextlib.suppress(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_REAL, chance.uniform(1e-5, 1e-3))
+                for _ in range(100):  # not for ever: a finalizer may swallow it
+                    with cache.changing(1):
+                        cache.get(2)
+                    cache.put(2, cache.get(1), timeout=20)
+                signal.setitimer(signal.ITIMER_REAL, 0)
+            assert not look(cache, 1)[0][4] + look(cache, 2)[0][4]
+        say("free")
+
+    with Child(interrupted) as child:
+        assert child.hears() == "free"

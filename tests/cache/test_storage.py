@@ -16,9 +16,7 @@ from storages import Slow
 import dsm_native as dsm
 from dsm_native import stores
 from dsm_native.cache import write_back
-from dsm_native.cache.opening import BOOTS
 from dsm_native.objects import transaction
-from dsm_native.objects.hidden import hidden_region
 
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 
@@ -181,8 +179,8 @@ def test_back_one_refused_value_keeps_nobody_back(shared, label, storage):
     assert cache["bad"] == 2
     assert cache.flush() == {"bad": "OSError: no such column"}
     del storage.trouble["bad"]
+    eventually(lambda: storage.kept.get("bad") == 2, "it is tried by itself")
     assert cache.flush(timeout=5) == {}
-    assert storage.kept["bad"] == 2
 
 
 def test_back_what_a_killed_writer_has_put_is_saved_by_others(shared, label, storage):
@@ -316,18 +314,35 @@ def test_sqlite_is_a_mapping_for_processes_and_threads(tmp_path):
     assert len(store) == len(items) + 8
 
 
-def test_times_of_before_the_machine_started_anew_count_for_nothing(shared, label, storage):
-    """As after `restore`: the clock is another one. What the storage does not have stays."""
-    settings = {"store": storage, "write": "back", "flush_delay": 60}
-    cache = shared.cache(label, **settings)
-    cache["saved"] = 1
-    assert cache.flush() == {}
-    cache["unsaved"] = 2
-    hidden_region(shared._handle, BOOTS)[label] = "another"
-    again = shared.cache(label, **settings)
-    assert list(again) == ["unsaved"]
-    assert dict.fromkeys(shared.cache(label, **settings)) == {"unsaved": None}
-    assert again.flush() == {}
+def test_back_a_cache_that_is_opened_for_each_request_saves_too(shared, label, storage):
+    def request():
+        shared.cache(label, store=storage, write="back", flush_delay=0.4).add("requests")
+        return "requests" in storage.kept
+
+    eventually(request, "it is saved")
+
+
+def test_back_a_flush_gives_up_in_time(shared, label, storage):
+    def refuse(changes):
+        asked.append(changes)
+        time.sleep(0.2)
+        raise OSError("it is down")
+
+    asked = []
+    cache = shared.cache(label, save_many=refuse, write="back", flush_delay=600)
+    cache.put_many(dict.fromkeys(range(5)))
+    assert len(cache.flush(0.1)) == 5
+    assert len(asked) <= 1
+    assert shared.cache(label, store=storage, write="back").flush() == {}
+
+
+def test_through_a_value_that_only_the_storage_takes_leaves_the_key_free(shared, label):
+    cache = shared.cache(label, store={})
+    cache[1] = "old"
+    with pytest.raises(TypeError):
+        cache[1] = threading.Lock()
+    assert 1 not in cache
+    cache.put(1, "new", timeout=1)
 
 
 def test_back_counts_of_who_only_counts_are_saved(shared, label, storage):

@@ -1,0 +1,57 @@
+"""Caches as others see them: in checkpoints, and from the command line."""
+
+from __future__ import annotations
+
+import time
+
+import dsm_native as dsm
+from dsm_native import cli
+
+
+def test_a_restored_cache_has_what_no_storage_has(tmp_path):
+    rows = {"saved": "old"}
+    settings = {"store": rows, "write": "back", "flush_delay": 600, "maxsize": 3}
+    with dsm.Cluster(1, stripes=64) as cluster:
+        cluster.region("logins", ttl=900)["ada"] = 1
+        back, pages = cluster.cache("back", **settings), cluster.cache("pages")
+        back["unsaved"] = back["saved"]
+        pages.update(changed=1, kept=(2,))
+        with pages.changing("changed"):
+            pages.get_or_load("loading", lambda _: bool(cluster.checkpoint(tmp_path)))
+    rows.clear()
+    rows["saved"] = "new"
+    with dsm.restore(tmp_path) as cluster:
+        assert cluster.regions == ["default", "logins"]
+        assert dict(cluster.region("logins")) == {"ada": 1}
+        assert cluster.region("logins").ttl == 900
+        back, pages = cluster.cache("back", **settings), cluster.cache("pages", load_timeout=0.01)
+        assert back["saved"] == "new"
+        assert back.flush() == {}
+        assert rows == {"saved": "new", "unsaved": "old"}
+        pages.get_or_load("loading", len)
+        assert dict(pages) == {"kept": (2,), "loading": 7}
+        assert list(map(back.get, range(9))) == [None] * 9
+        assert back.cache_info().currsize == 3
+
+
+def test_restored_values_expire_by_the_wall_clock(tmp_path, monkeypatch):
+    with dsm.Cluster(1, stripes=64) as cluster:
+        cache = cluster.cache("pages")
+        cache.put("short", [1], ttl=600)
+        cache.put("long", [2], ttl=6000)
+        cluster.checkpoint(tmp_path)
+    now = time.time
+    monkeypatch.setattr(time, "time", lambda: now() + 1000)  # as after a restart of the machine
+    with dsm.restore(tmp_path) as cluster:
+        assert dict(cluster.cache("pages")) == {"long": [2]}
+
+
+def test_the_command_line_shows_what_is_there(shared, capsys):
+    cache = shared.cache("shown", store={}, write="back", flush_delay=600, ttl=0.001)
+    cache[7] = ("Ada",)  # not saved, so it does not expire
+    assert cache.get(8) is None
+    assert cli.main(["keys", shared.name, "--cache", "shown"]) == 0
+    assert cli.main(["get", shared.name, "7", "-c", "shown"]) == 0
+    assert capsys.readouterr().out == "7\n('Ada',)\n"
+    assert cli.main(["get", shared.name, "8", "-c", "shown"]) == 1
+    assert cli.main(["keys", shared.name, "-c", "another"]) == 2
