@@ -21,6 +21,7 @@ NODES_MAX = 63
 THREADS_MAX = 4096  # of a numeric library in one node
 QUOTA = "/sys/fs/cgroup/cpu.max"  # in a container: "microseconds of-so-many", or "max …"
 OWN_REGIONS = "\0"  # regions whose name begins so are the package's own
+SAVED_REGIONS = OWN_REGIONS + "+"  # those of them that checkpoints hold
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
 _SECONDS: tuple[Any, ...] = (int, float, numbers.Real)  # numpy's, too
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days: what fits the core's milliseconds
