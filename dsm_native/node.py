@@ -79,6 +79,7 @@ class Tasks:
         """From now on tasks of that sender run: they find what it has around it."""
         told = self.endpoint.settings[sender]
         if told != self._surroundings:  # those of one program's processes mostly are the same
+            _flush()  # an unfinished line is for who has sent tasks until now
             self._surroundings = None  # it may be interrupted
             take_over(self.payloads.decode(*told))
             self._surroundings = told

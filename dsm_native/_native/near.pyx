@@ -168,20 +168,35 @@ cdef class NearReader(RegionCore):
         self.copies[key] = copy
 
 
+cdef tuple entry_within(uint8_t codec, object buffer):
+    # Where the pickle of an entry begins and ends; (0, 0) if it is that of a bare value.
+    start, length = 0, len(buffer)
+    if codec == CODEC_PICKLE_BUFFERS:
+        count, length = struct.unpack_from("<I4xq", buffer)
+        start = 16 + 8 * count
+    elif codec != CODEC_PICKLE:
+        return 0, 0
+    end = start + length
+    start += 11 if buffer[start + 2] == 0x95 else 2  # PROTO, and perhaps FRAME
+    is_tuple = buffer[start] == 0x28 and buffer[end - 3] == 0x74  # MARK … TUPLE, MEMOIZE, STOP
+    return (start, end) if is_tuple else (0, 0)
+
+
+cdef class Holders(RegionCore):
+    """Reads this class for a cache's entry that has holders, and never unpickles."""
+
+    cdef object decode(self, uint8_t codec, object buffer):
+        start, end = entry_within(codec, buffer)
+        return Holders if start < end and buffer[end - 4] != 0x29 else None  # EMPTY_TUPLE
+
+
 cdef class Skimmer(RegionCore):
     """Reads a cache's entries (cache/entry.py) with None for values that would be unpickled: state
     and times are the first and last items of a tuple, so they stand at the ends of its pickle."""
 
     cdef object decode(self, uint8_t codec, object buffer):
-        start, length = 0, len(buffer)
-        if codec == CODEC_PICKLE_BUFFERS:
-            count, length = struct.unpack_from("<I4xq", buffer)
-            start = 16 + 8 * count
-        elif codec != CODEC_PICKLE:
-            return None
-        end = start + length
-        start += 11 if buffer[start + 2] == 0x95 else 2  # PROTO, and perhaps FRAME
-        if buffer[start] != 0x28:  # no MARK, so no tuple of five
+        start, end = entry_within(codec, buffer)
+        if start == end:
             return None
         if end - start > 25 and buffer[start + 1] == 0x4B:  # BININT1
             first, fresh, second, expires, rest = struct.unpack_from(">cdcd4s", buffer, end - 22)

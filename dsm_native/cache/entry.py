@@ -4,7 +4,7 @@ A value without a time, and that is no tuple, lies there as it is. All else is a
 
     (state, value, fresh, expires, holders)
 
-fresh, expires: on the monotonic clock, which all processes of a machine share; inf: never. holders:
+fresh, expires: by `CacheReader.now`, which is the same in all processes; inf: never. holders:
 who is about to change the entry, each (purpose, pid, start, serial). An entry is replaced by its
 version, so whoever was overtaken notices: the version of the entry that says "I load" is the right
 to store what was loaded. Nothing needs to be cleaned up after a killed holder: whoever comes upon

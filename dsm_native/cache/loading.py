@@ -7,7 +7,6 @@ ends, the placeholder goes: as long as its process lives, nobody else would remo
 from __future__ import annotations
 
 import contextlib
-import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
@@ -50,7 +49,7 @@ class Request:
         self.cache, self.key, self._lives = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE
         self.version = 0  # that was seen last, or of the placeholder
-        self._began = time.monotonic()
+        self._began = cache.now()
         self._placeholder: Entry | None = None  # while it may be there
 
     def waits(self) -> bool:
@@ -58,7 +57,7 @@ class Request:
         cache, key = self.cache, self.key
         while True:
             entry, self.version = look(cache, key)
-            now, holders, usable = time.monotonic(), entry[4], cache.usable(key, entry)
+            now, holders, usable = cache.now(), entry[4], cache.usable(key, entry)
             if usable and (now < entry[2] or holders or cache.unsaved(key)):
                 cache.hit(key)
                 self.done, self.value = True, value_of(entry)

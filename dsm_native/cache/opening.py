@@ -10,7 +10,7 @@ from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import BACKED, BOOKS, EXPIRING, MARKS, PREFIX
+from dsm_native.cache.contents import BACKED, BOOKS, EXPIRING, MARKS, PREFIX, clock_shift
 from dsm_native.cache.eviction import COUNTED, LIMIT
 from dsm_native.cache.keeping import Bound
 from dsm_native.cache.maintenance import PAUSE_S, Maintenance
@@ -75,7 +75,7 @@ def open_cache(
     cache.load_timeout = check_seconds("load_timeout", load_timeout)
     bounded = max_bytes is not None or maxsize is not None or BOOKS + name in known
     cache.bound = _bound(cache, max_bytes, maxsize) if bounded else None
-    cache.misses = 0
+    cache.misses, cache.shift = 0, clock_shift(handle)
     cache.live = check_flag("live", live)
     if copies not in ("invalidate", "update") or (copies == "update" and not live):
         raise UsageError(

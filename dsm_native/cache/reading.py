@@ -35,6 +35,7 @@ class CacheReader(NearReader, Region):
     ttl: float
     fresh: float
     load_timeout: float
+    shift: float  # see `now`
     misses: int
     bound: Bound | None
     marks: RegionCore | None = None  # of keys that the storage does not have yet
@@ -56,14 +57,17 @@ class CacheReader(NearReader, Region):
             if not self._may_be_read(entry):
                 return NO_VALUE
         if version:
-            self.keep_near(key, entry[1], version, entry[2])
+            self.keep_near(key, entry[1], version, entry[2] + self.shift)
             if self.news.updates:
                 self.news.listen()
         return entry[1]
 
-    @staticmethod
-    def _may_be_read(entry: Any) -> bool:
-        return entry[0] == PRESENT and not entry[4] and time.monotonic() < entry[2]
+    def _may_be_read(self, entry: Any) -> bool:
+        return entry[0] == PRESENT and not entry[4] and self.now() < entry[2]
+
+    def now(self) -> float:
+        """The time of entries: the monotonic clock, going on from where a checkpoint left it."""
+        return time.monotonic() - self.shift
 
     def begin(self) -> None:
         """Called by this process's first read or put, and by that of a forked child."""
@@ -92,7 +96,7 @@ class CacheReader(NearReader, Region):
 
     def usable(self, key: Any, entry: Any) -> bool:
         """Whether the entry says what the key has."""
-        return entry[0] != UNKNOWN and (time.monotonic() < entry[3] or self.unsaved(key))
+        return entry[0] != UNKNOWN and (self.now() < entry[3] or self.unsaved(key))
 
     def unsaved(self, key: Any) -> bool:
         """Whether the storage does not have it yet."""
@@ -229,5 +233,5 @@ class CacheReader(NearReader, Region):
         if ttl == fresh == math.inf:
             return ttl, ttl
         self.maintenance.start()
-        now = time.monotonic()
+        now = self.now()
         return now + min(fresh, ttl), now + ttl

@@ -61,7 +61,8 @@ class Maintenance(Data, Nodes):
         path: a directory of `checkpoint`, or a file. Only what `lost` tells comes back, with new
         versions: keys that are known to be lost, and in stripes with unknown losses all keys that
         are absent, so also ones that were deleted since the checkpoint. What was put meanwhile
-        stays. What is in no checkpoint stays lost, until it is put or accepted. Recorded as an
+        stays. What is in no checkpoint, or of a cache or a region with `ttl`, stays lost, until it
+        is put or accepted. Recorded as an
         event "filled" (see `failures`). Arrays are not touched.
 
         From any attached process; may be called again, also after a kill. Blocks for as long as the

@@ -11,13 +11,14 @@ What came with a task's function is known by its name as well: there is one clas
 from __future__ import annotations
 
 import contextlib
+import dis
 import io
 import os
 import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -29,7 +30,6 @@ from dsm_native.nodes import script
 from dsm_native.nodes.script import MainModule, Script, served
 from dsm_native.objects.hidden import hidden_region
 from dsm_native.tasks import pickling
-from dsm_native.tasks.functions import names_in
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
@@ -40,6 +40,7 @@ TAKEN_MAX = 256  # definitions that a node keeps although no task needs them now
 
 _GLOBALS = (type, FunctionType, *pickling.MADE_OF_FUNCTIONS)
 _UNBOUND = object()
+_COUNT = " "  # in place of a name: how many attributes the class has
 
 _Binding = tuple[Mapping[str, Any], str, Any]  # globals or a class's attributes, a name, its value
 
@@ -158,14 +159,25 @@ def _bindings(parts: list[Any]) -> list[_Binding]:
     """What these classes and functions find by name, as of now."""
     bindings: list[_Binding] = []
     for part in parts:
+        if isinstance(part, type):
+            bindings.append((vars(part), _COUNT, len(vars(part))))
         among = vars(part) if isinstance(part, type) else part.__globals__
-        names = [*among] if isinstance(part, type) else names_in(part.__code__)
+        names = [*among] if isinstance(part, type) else _globals_of(part.__code__)
         bindings += [(among, name, among.get(name, _UNBOUND)) for name in names]
     return bindings
 
 
+def _globals_of(code: CodeType) -> set[str]:
+    loads = ("LOAD_GLOBAL", "LOAD_NAME")
+    names = {step.argval for step in dis.get_instructions(code) if step.opname in loads}
+    return names.union(*(_globals_of(one) for one in code.co_consts if type(one) is CodeType))
+
+
 def _rebound(bindings: list[_Binding]) -> bool:
-    return any(among.get(name, _UNBOUND) is not value for among, name, value in bindings)
+    return any(
+        len(among) != value if name is _COUNT else among.get(name, _UNBOUND) is not value
+        for among, name, value in bindings
+    )
 
 
 def _of_others(region: RegionCore, name: str, whose: Script) -> Iterator[str]:

@@ -52,7 +52,7 @@ def _prints(function: Any, depth: int) -> list[Any]:
         raise _Unstable from None
     values += function.__defaults__ or ()
     values += (function.__kwdefaults__ or {}).values()
-    for name in names_in(function.__code__):
+    for name in _names(function.__code__):
         if name in function.__globals__:
             values.append(function.__globals__[name])
     for value in values:
@@ -68,12 +68,11 @@ def _prints(function: Any, depth: int) -> list[Any]:
     return prints
 
 
-def names_in(code: types.CodeType) -> set[str]:
-    """Among them are those of the globals that it uses."""
+def _names(code: types.CodeType) -> set[str]:
     names = set(code.co_names)
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            names |= names_in(constant)
+            names |= _names(constant)
     return names
 
 

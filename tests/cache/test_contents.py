@@ -34,16 +34,29 @@ def test_a_restored_cache_has_what_no_storage_has(tmp_path):
         assert back.cache_info().currsize == 3
 
 
+class Unreadable:
+    def __reduce__(self):
+        return dsm.attach, ("gone",)
+
+
 def test_restored_values_expire_by_the_wall_clock(tmp_path, monkeypatch):
     with dsm.Cluster(1, stripes=64) as cluster:
         cache = cluster.cache("pages")
         cache.put("short", [1], ttl=600)
         cache.put("long", [2], ttl=6000)
+        cache.put("odd", Unreadable(), ttl=6000)
         cluster.checkpoint(tmp_path)
     now = time.time
     monkeypatch.setattr(time, "time", lambda: now() + 1000)  # as after a restart of the machine
     with dsm.restore(tmp_path) as cluster:
-        assert dict(cluster.cache("pages")) == {"long": [2]}
+        cache = cluster.cache("pages")
+        assert sorted(cache) == ["long", "odd"]
+        assert (cache["long"], cache.get("short")) == ([2], None)
+        cache.put("new", 3, ttl=5500)
+        cluster.checkpoint(tmp_path / "again")
+    monkeypatch.setattr(time, "time", lambda: now() + 6200)
+    with dsm.restore(tmp_path / "again") as cluster:
+        assert dict(cluster.cache("pages")) == {"new": 3}
 
 
 def test_the_command_line_shows_what_is_there(shared, capsys):

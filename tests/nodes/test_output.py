@@ -35,7 +35,7 @@ def test_before_the_result_is_there(name, opening):
 
 def test_nodes_of_nobody_print_for_each_and_keep_no_pipe_open(name, tmp_path):
     with dsm.open(name, nodes=1) as cluster:
-        assert cluster.submit(abs, -1).result() == 1
+        cluster.submit(print, "for this process", end="").result()
         assert run(f"dsm.open({name!r})", capture_output=True).stdout == "from a task\ndone\n"
         with open(tmp_path / "log", "a") as log:
             run(f"dsm.open({name!r})", stdout=log)

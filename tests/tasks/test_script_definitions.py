@@ -296,11 +296,16 @@ with dsm.Cluster(nodes=1) as cluster:
     print(cluster.submit(look).result())
     Order.total = lambda self: 0
     print(cluster.submit(look).result())
+    Order.name = lambda self: self.total()
+    print(cluster.submit(lambda: dsm.current()["order"].name()).result())
+    sent = dsm.nodes.script.renewed
+    total = "no global of theirs"
+    print(cluster.submit(look).result(), dsm.nodes.script.renewed - sent)
 """
 
 
 def test_what_is_only_stored_has_the_globals_and_methods_of_now(tmp_path):
-    assert run_script(REBOUND, folder=tmp_path) == "(10, 1)\n(20, 2)\n(0, 2)"
+    assert run_script(REBOUND, folder=tmp_path) == "(10, 1)\n(20, 2)\n(0, 2)\n0\n(0, 2) 0"
 
 
 def test_a_function_can_be_pickled_although_another_task_has_brought_it_too():
