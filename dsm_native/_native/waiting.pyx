@@ -3,7 +3,7 @@
 # A wait sleeps on a word of the key's stripe, without the GIL, in slices after which signals,
 # the cluster's end and the object are looked at again.
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
-from dsm_native._native.codec cimport encode_key
+from dsm_native._native.codec cimport encode_key, encode_sought_key
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, dsm_call, dsm_call_make,
     dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_fault, dsm_key, dsm_key_stripe,
@@ -89,7 +89,7 @@ def version_of(region, key):
     cdef dsm_key encoded
     cdef unsigned char scratch[8]
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle.space, region.index, &encoded)
+    _keep = encode_sought_key(key, scratch, handle.space, region.index, &encoded)
     cdef dsm_call call = dsm_call_make(handle.space, 0)
     cdef uint64_t version = 0
     cdef dsm_status status = dsm_read_version(&call, &encoded, &version)

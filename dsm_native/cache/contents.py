@@ -95,8 +95,8 @@ def clock_shift(handle: Handle) -> float:
 def resume_caches(handle: Handle, taken_at: float, monotonic: float) -> None:
     """Before anybody uses a cluster that was filled from a checkpoint, taken when the two clocks
     showed these times. Values expire when they would have, by the wall clock. What a storage has,
-    or somebody was loading or changing, is forgotten; what it did not have is to be saved. Unpickles
-    nothing."""
+    or somebody was loading or changing, is forgotten; what it did not have is to be saved.
+    Unpickles nothing."""
     shift = (time.monotonic() - monotonic) - (time.time() - taken_at)
     if names := _names(handle):
         kept_region(handle, CLOCK)["shift"] = clock_shift(handle) + shift
