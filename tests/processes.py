@@ -6,6 +6,7 @@ Clusters of tests bear names with this session's prefix, so that what other prog
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import signal
@@ -59,6 +60,20 @@ def gone(name: str, patience_s: float = PATIENCE_S) -> None:
     """Waits until neither segments nor nodes of that name are left."""
     eventually(lambda: not segments_of(name), f"segments {segments_of(name)} vanish", patience_s)
     eventually(lambda: not node_pids(name), f"nodes {node_pids(name)} end", patience_s)
+
+
+def collected(name: str) -> None:
+    """Waits until a cluster that was dropped has ended.
+
+    One collection is not enough: it may come while a thread of the cluster is in its round.
+    """
+
+    def has_ended() -> bool:
+        gc.collect()
+        return not segments_of(name)
+
+    eventually(has_ended, f"cluster {name} is collected")
+    gone(name)
 
 
 def environment(**more: str) -> dict[str, str]:

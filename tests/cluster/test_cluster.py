@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 
 import pytest
-from processes import eventually, gone, node_pids, run, started
+from processes import collected, eventually, gone, node_pids, run, started
 
 import dsm_native as dsm
 
@@ -303,6 +302,4 @@ def test_one_that_is_dropped_ends_whatever_was_used_of_it():
             cluster.region("feed", consistency="causal")["key"] = 1
         return cluster.name
 
-    name = used()
-    gc.collect()
-    gone(name)
+    collected(used())

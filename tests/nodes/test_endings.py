@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import threading
 import time
 
 import pytest
-from processes import eventually, gone, node_pids, run, said, segments_of, started
+from processes import collected, eventually, gone, node_pids, run, said, segments_of, started
 
 import dsm_native as dsm
 
@@ -54,8 +53,7 @@ def test_a_dropped_cluster_ends_while_the_program_goes_on(name):
     pool = cluster.executor()
     assert list(pool.map(abs, [-1])) == [1]
     del cluster, pool
-    gc.collect()
-    gone(name, 5)
+    collected(name)
 
 
 def test_threads_may_close_under_the_feet_of_others(name):
