@@ -22,11 +22,19 @@ ADDED = [
 ]
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_public_methods_say_what_they_do(module):
-    for name, found in vars(import_module(module)).items():
-        if inspect.isclass(found) and found.__module__ == module and not name.startswith("_"):
-            assert found.__doc__, name
+def _classes(module: str) -> dict[str, type]:
+    members = inspect.getmembers(import_module(module), inspect.isclass)
+    return {name: found for name, found in members if found.__module__ == module}
+
+
+def test_public_classes_say_what_they_are():
+    silent = [
+        f"{module}.{name}"
+        for module in MODULES
+        for name, found in _classes(module).items()
+        if not name.startswith("_") and not found.__doc__
+    ]
+    assert not silent
 
 
 @pytest.mark.timeout(420)
@@ -35,9 +43,7 @@ def test_stubs_agree_with_the_extensions(tmp_path):
         # The stubs are then compared by name only; `make types` runs the whole comparison.
         for module in MODULES:
             stub = (ROOT / (module.replace(".", "/") + ".pyi")).read_text()
-            for name, found in vars(import_module(module)).items():
-                if inspect.isclass(found) and found.__module__ == module:
-                    assert f"class {name}" in stub
+            assert [name for name in _classes(module) if f"class {name}" not in stub] == []
         return
     allowed = tmp_path / "allowed"
     allowed.write_text("\n".join(ADDED))
