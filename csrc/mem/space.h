@@ -334,7 +334,9 @@ static inline bool dsm_intent_word_fits(const dsm_space *space, dsm_locator loca
   uint64_t offset = dsm_locator_offset(locator);
   if (offset % 8 != 0) return false;
   if (segment == DSM_CONTROL_SEGMENT)
-    return offset >= space->layout.region_counts && offset < space->layout.decision_logs;
+    return (offset >= space->layout.region_counts && offset < space->layout.decision_logs) ||
+           (offset >= space->layout.losses &&
+            offset < space->layout.losses + space->stripe_count * 8);
   if (segment > DSM_NODES_MAX || !dsm_space_present(space, segment - 1)) return false;
   bool arena = offset >= offsetof(dsm_node_shm, arena) && offset < sizeof(dsm_node_shm);
   return arena || (offset >= space->layout.stripe_copies && offset + 8 <= space->layout.node_bytes);

@@ -6,6 +6,8 @@
  */
 #include <stdio.h>
 
+#include "../../csrc/object/stripe_lock.h"
+#include "../../csrc/stripe/losses.h"
 #include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
@@ -68,7 +70,55 @@ static void try_story(const repair_story *story, uint32_t replicas) {
   dsm_sim_stop();
 }
 
+static void put_lost(void *context) {
+  fixture *by = context;
+  fixture_key key;
+  int64_t number = 7;
+  dsm_part part = {&number, sizeof number};
+  dsm_value value = {&part, 1, DSM_CODEC_INT64, sizeof number};
+  bool stored;
+  fixture_key_make(by, &key, 1);
+  CHECK_EQUAL(dsm_put_lost(&by->call, &key.key, &value, by->replicas, &stored), DSM_OK);
+  CHECK(stored);
+}
+
+/* A key that the stripe had lost unknown comes back from a checkpoint: it is there and lost no
+ * more, or neither. */
+static bool try_filling(void *context, unsigned at) {
+  uint32_t victim_pid, next_pid;
+  (void)context;
+  fixture victim = crash_attach(CLUSTER, &victim_pid);
+  bool left = crash_jump(at, put_lost, &victim);
+  snprintf(fixture_story, sizeof fixture_story, "filling, point %u %s", at, crash_point_name());
+  dsm_sim_process_kill(victim_pid);
+  fixture_abandon(&victim);
+  fixture next = crash_attach(CLUSTER, &next_pid);
+  dsm_route route;
+  CHECK_EQUAL(dsm_stripe_take(&next.call, 0, &route), DSM_OK);
+  dsm_stripe_drop(&next.call, 0, &route);
+  fixture_key key;
+  uint64_t version;
+  fixture_key_make(&next, &key, 1);
+  bool there = dsm_read_version(&next.call, &key.key, &version) == DSM_OK;
+  fixture_require(dsm_losses_count(next.call.space, 0) == !there, "the key is there or is lost");
+  fixture_check_clean(&next);
+  dsm_sim_process_kill(next_pid);
+  fixture_abandon(&next);
+  return left;
+}
+
+static void test_a_lost_key_comes_back_as_a_whole(void) {
+  static const fixture_shape shape = {CLUSTER, 2, 2, 1, 1u << 20};
+  dsm_sim_start(1);
+  fixture owner = fixture_create(&shape);
+  dsm_losses_set(owner.call.space, 0, 1);
+  CHECK(crash_each(1, 1, try_filling, NULL) > 10);
+  fixture_close(&owner, true);
+  dsm_sim_stop();
+}
+
 int main(void) {
+  test_a_lost_key_comes_back_as_a_whole();
   for (unsigned i = 0; i < repair_story_count; i++)
     for (uint32_t replicas = mend_stories[i].replicas;
          replicas <= 3 && replicas <= mend_stories[i].nodes; replicas++)
