@@ -76,7 +76,7 @@ dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t 
 dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) {
   dsm_route route;
   DSM_TRY(dsm_stripe_take(call, stripe, &route));
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   for (uint32_t i = route.count; i-- > 0;) {
     const dsm_atomic_u64 *word = &dsm_space_stripe_copy(call->space, route.nodes[i], stripe)->gen;
     if (dsm_log_get_sealed(&log, route.nodes[i] + 1u, word) < gen)

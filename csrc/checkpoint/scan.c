@@ -62,11 +62,8 @@ static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_rou
   dsm_preimage_stripe look;
   DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &look));
   for (uint32_t i = 0; i < route->count && !look.noted; i++) {
-    dsm_log log = dsm_log_make(call, NULL, 0);
-    unsigned node = route->nodes[i];
-    uint64_t gen = dsm_log_read_sealed(
-        &log, node + 1, &dsm_space_stripe_copy(call->space, node, scan->stripe)->gen);
-    if (log.status != DSM_OK) return log.status;
+    uint64_t gen;
+    DSM_TRY(dsm_stripe_gen(call, route->nodes[i], scan->stripe, &gen));
     if (gen > look.gen) look.gen = gen;
   }
   scan->gen = scan->gens[scan->stripe] = look.gen;

@@ -71,7 +71,7 @@ static dsm_status prepare(dsm_call *call, uint64_t *number) {
   bool ok;
   *number = dsm_snapshot_word_read(space, &snapshot->number, &ok) + 1;
   if (!ok) return dsm_fail(call, DSM_CORRUPT, "number of the checkpoint", -1, -1, 0, 0);
-  dsm_snapshot_word_write(space, &snapshot->number, *number);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &snapshot->number, *number);
   DSM_CRASH_POINT("snapshot.numbered");
   dsm_preimage_reserve(call);
   return DSM_OK;

@@ -19,25 +19,27 @@ dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
   dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
   const dsm_layout *layout = &space->layout;
   uint64_t first = layout->data_page, pages = layout->page_count - first;
-  for (unsigned i = 0; i < DSM_BIN_COUNT; i++) dsm_run_store(space, node + 1, &arena->bins[i], 0);
+  for (unsigned i = 0; i < DSM_BIN_COUNT; i++)
+    dsm_sealed_store(space, node + 1, &arena->bins[i], 0);
   for (unsigned i = 0; i < DSM_BIN_COUNT / 28; i++)
-    dsm_run_store(space, node + 1, &arena->occupied[i], 0);
-  dsm_run_store(space, node + 1, &arena->limbo, 0);
-  dsm_run_store(space, node + 1, &arena->limbo_next, 0);
-  dsm_run_store(space, node + 1, &arena->free_pages, 0);
-  dsm_run_store(space, node + 1, &arena->limbo_pages, 0);
-  dsm_run_store(space, node + 1, &arena->unbacked_pages, pages);
-  dsm_run_store(space, node + 1, &arena->unbacked, first);
+    dsm_sealed_store(space, node + 1, &arena->occupied[i], 0);
+  dsm_sealed_store(space, node + 1, &arena->limbo, 0);
+  dsm_sealed_store(space, node + 1, &arena->limbo_next, 0);
+  dsm_sealed_store(space, node + 1, &arena->free_pages, 0);
+  dsm_sealed_store(space, node + 1, &arena->limbo_pages, 0);
+  dsm_sealed_store(space, node + 1, &arena->unbacked_pages, pages);
+  dsm_sealed_store(space, node + 1, &arena->unbacked, first);
   dsm_page_shm *head = dsm_space_page(space, node, first);
   dsm_page_shm *tail = dsm_space_page(space, node, layout->page_count - 1);
   uint64_t base = layout->pages;
   DSM_TRY(dsm_os_segment_back(&space->nodes[node], base + first * sizeof *head, sizeof *head));
   DSM_TRY(dsm_os_segment_back(&space->nodes[node], base + (layout->page_count - 1) * sizeof *head,
                               sizeof *head));
-  dsm_run_store(space, node + 1, &head->run, (uint64_t)DSM_RUN_UNBACKED << 28 | pages);
+  dsm_sealed_store(space, node + 1, &head->run, (uint64_t)DSM_RUN_UNBACKED << 28 | pages);
   dsm_store_release_u64(&head->link,
                         dsm_link_seal(0, dsm_space_locator(space, node + 1, &head->link)));
-  if (pages > 1) dsm_run_store(space, node + 1, &tail->run, (uint64_t)DSM_RUN_TAIL << 28 | pages);
+  if (pages > 1)
+    dsm_sealed_store(space, node + 1, &tail->run, (uint64_t)DSM_RUN_TAIL << 28 | pages);
   return DSM_OK;
 }
 
@@ -133,7 +135,7 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
   dsm_log log = dsm__arena_log(call, node);
   uint64_t page = dsm_log_get_sealed(&log, node + 1, &arena->limbo_next);
   if (page)
-    dsm_run_store(call->space, node + 1, &arena->limbo_next, 0); /* it may be freed below */
+    dsm_sealed_store(call->space, node + 1, &arena->limbo_next, 0); /* it may be freed below */
   else
     dsm_store_seq_cst_u32(&arena->limbo_hint, 2);
   DSM_CRASH_POINT("arena.hint taken");
@@ -142,7 +144,7 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
   if (steps > LIMBO_STEPS) steps = LIMBO_STEPS;
   for (uint32_t step = 0; page && log.status == DSM_OK; step++) {
     if (step > steps) {
-      dsm_run_store(call->space, node + 1, &arena->limbo_next, page);
+      dsm_sealed_store(call->space, node + 1, &arena->limbo_next, page);
       return DSM_OK;
     }
     uint64_t next = dsm_run_list_next(&log, node, page);
@@ -204,8 +206,8 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
                                     pages * DSM_ARENA_PAGE_BYTES);
   DSM_CRASH_POINT("arena.warm");
   if (status == DSM_OK) {
-    dsm_run_store(call->space, node + 1, &dsm_space_page(call->space, node, page)->run,
-                  (uint64_t)kind << 28 | pages);
+    dsm_sealed_store(call->space, node + 1, &dsm_space_page(call->space, node, page)->run,
+                     (uint64_t)kind << 28 | pages);
     return DSM_OK;
   }
   DSM_TRY(dsm_arena_give(call, node, stripe, target));

@@ -42,18 +42,14 @@ dsm_status dsm_decision_word(dsm_call *call, const dsm_atomic_u64 *word, uint64_
   return dsm_fail(call, DSM_CORRUPT, "word of a decision record does not verify", -1, -1, raw, 0);
 }
 
-void dsm_decision_word_set(const dsm_space *space, dsm_atomic_u64 *word, uint64_t value) {
-  dsm_store_release_u64(word, dsm_seal(value, control_locator(space, word)));
-}
-
 dsm_status dsm_decision_init(const dsm_space *space) {
   for (uint32_t i = 0; i < DSM_DECISIONS_MAX; i++) {
     dsm_decision_shm *record = dsm_space_decision(space, i);
     DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));
-    dsm_decision_word_set(space, &record->decision, 0);
-    dsm_decision_word_set(space, &record->number, 0);
-    dsm_decision_word_set(space, &record->pending_count, 0);
-    dsm_decision_word_set(space, &record->backed, 0);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->decision, 0);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->number, 0);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->pending_count, 0);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->backed, 0);
   }
   return DSM_OK;
 }
@@ -76,7 +72,8 @@ void dsm_decision_arm(dsm_call *call, const dsm_decision_part *part, uint64_t nu
 }
 
 void dsm_decision_make(dsm_call *call, uint32_t record, uint64_t number) {
-  dsm_decision_word_set(call->space, &dsm_space_decision(call->space, record)->decision, number);
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT,
+                   &dsm_space_decision(call->space, record)->decision, number);
   dsm_fence_release();
   DSM_CRASH_POINT("decision.made");
 }

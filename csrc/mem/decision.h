@@ -38,7 +38,6 @@ static inline bool dsm_decision_refers(const dsm_intent_shm *intent) {
 dsm_status dsm_decision_init(const dsm_space *space);
 /* A sealed word of a record; DSM_CORRUPT if it does not verify. */
 dsm_status dsm_decision_word(dsm_call *call, const dsm_atomic_u64 *word, uint64_t *value);
-void dsm_decision_word_set(const dsm_space *space, dsm_atomic_u64 *word, uint64_t value);
 
 void dsm_decision_arm(dsm_call *call, const dsm_decision_part *part, uint64_t number);
 void dsm_decision_make(dsm_call *call, uint32_t record, uint64_t number);

@@ -39,6 +39,11 @@ static inline dsm_log dsm_log_make(dsm_call *call, dsm_intent_shm *intent, uint6
   return (dsm_log){.call = call, .intent = intent, .salt = salt};
 }
 
+/* Under the stripe's lock: its intent. */
+static inline dsm_log dsm_stripe_log(dsm_call *call, uint32_t stripe) {
+  return dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+}
+
 static inline void dsm_log_corrupt(dsm_log *log, const char *what, unsigned segment, uint64_t left,
                                    uint64_t right) {
   if (log->status == DSM_OK)

@@ -273,6 +273,28 @@ static inline dsm_locator dsm_space_locator(const dsm_space *space, unsigned seg
                           (uint64_t)((const uint8_t *)word - dsm_space_base(space, segment)));
 }
 
+/* Words that are sealed by their own place (base/word.h). *ok is false, and the value 0, if the
+ * check does not hold. */
+static inline uint64_t dsm_sealed_load(const dsm_space *space, unsigned segment,
+                                       const dsm_atomic_u64 *word, bool *ok) {
+  return dsm_unseal(dsm_load_acquire_u64(word), dsm_space_locator(space, segment, word), ok);
+}
+
+static inline void dsm_sealed_store(const dsm_space *space, unsigned segment, dsm_atomic_u64 *word,
+                                    uint64_t value) {
+  dsm_store_release_u64(word, dsm_seal(value, dsm_space_locator(space, segment, word)));
+}
+
+/* As dsm_sealed_load, for who cannot go on without the value: DSM_CORRUPT. */
+static inline dsm_status dsm_sealed_read(dsm_call *call, unsigned segment,
+                                         const dsm_atomic_u64 *word, uint64_t *value) {
+  bool ok;
+  *value = dsm_sealed_load(call->space, segment, word, &ok);
+  if (DSM_LIKELY(ok)) return DSM_OK;
+  return dsm_fail(call, DSM_CORRUPT, "sealed word does not verify", (int)segment - 1, -1,
+                  dsm_load_relaxed_u64(word), 0);
+}
+
 /* Routes: five node ids of 6 bits, count of 3 bits, low 11 bits of the epoch; sealed by stripe. */
 typedef struct dsm_route {
   uint64_t word; /* as read, to be compared after the copy */

@@ -80,10 +80,8 @@ static dsm_status highest(dsm_call *call, const dsm_move *self, const dsm_route 
   for (uint32_t i = 0; i < route->count + self->count; i++) {
     unsigned node = i < route->count ? route->nodes[i] : self->nodes[i - route->count];
     if (self->lost >> node & 1) continue;
-    dsm_log log = dsm_log_make(call, NULL, 0);
-    uint64_t own = dsm_log_read_sealed(
-        &log, node + 1, &dsm_space_stripe_copy(call->space, node, self->stripe)->gen);
-    if (log.status != DSM_OK) return log.status;
+    uint64_t own;
+    DSM_TRY(dsm_stripe_gen(call, node, self->stripe, &own));
     if (own > *gen) *gen = own;
   }
   if (self->lost >> route->nodes[0] & 1) *gen += LOSS_GAP;
@@ -94,7 +92,7 @@ static dsm_status highest(dsm_call *call, const dsm_move *self, const dsm_route 
 static dsm_status raise_generations(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint64_t gen;
   DSM_TRY(highest(call, self, route, &gen));
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, self->stripe), self->stripe);
+  dsm_log log = dsm_stripe_log(call, self->stripe);
   for (uint32_t place = 0; place < self->count; place++) {
     unsigned node = self->nodes[place];
     const dsm_atomic_u64 *word = &dsm_space_stripe_copy(call->space, node, self->stripe)->gen;
@@ -129,13 +127,11 @@ static dsm_status recount(dsm_call *call, const dsm_move *self) {
   for (uint32_t region = 0; region < regions && status == DSM_OK; region++) {
     bool ok;
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, self->stripe);
-    uint64_t counted = dsm_unseal(dsm_load_relaxed_u64(count),
-                                  dsm_space_locator(space, DSM_CONTROL_SEGMENT, count), &ok);
+    uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
     if (ok && counted > objects[region])
       dsm_losses_set(space, self->stripe,
                      dsm_losses_count(space, self->stripe) + counted - objects[region]);
-    dsm_store_release_u64(
-        count, dsm_seal(objects[region], dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, objects[region]);
   }
   free(objects);
   DSM_CRASH_POINT("move.recounted");
@@ -165,12 +161,12 @@ static dsm_status publish(dsm_call *call, dsm_move *self, const dsm_route *route
 }
 
 static dsm_status source_moved(dsm_call *call, const dsm_move *self, bool *moved) {
-  dsm_log log = dsm_log_make(call, NULL, 0);
-  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, self->source, self->stripe);
+  uint64_t gen;
+  DSM_TRY(dsm_stripe_gen(call, self->source, self->stripe, &gen));
   *moved =
-      dsm_log_read_sealed(&log, self->source + 1, &copy->gen) != self->began_gen ||
+      gen != self->began_gen ||
       dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->repairs) != self->repairs;
-  return log.status;
+  return DSM_OK;
 }
 
 /* Copies for one hold; *ready: in this hold every place has exactly what it needs. */

@@ -6,7 +6,6 @@
 #include "../stripe/put.h"
 
 #define VISITS_PER_OBJECT 16u /* slots looked at in the time that a copy takes */
-#define LIVE_BITS 22
 
 uint32_t dsm__move_copies(const dsm_space *space, uint16_t region, uint32_t count) {
   uint32_t copies =
@@ -24,10 +23,9 @@ bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t plac
 static void give_up(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   bool ok;
-  dsm_locator locator = dsm_space_locator(call->space, node + 1, &copy->gen);
-  uint64_t gen = dsm_unseal(dsm_load_relaxed_u64(&copy->gen), locator, &ok);
+  uint64_t gen = dsm_sealed_load(call->space, node + 1, &copy->gen, &ok);
   dsm_stripe_init(call->space, node, stripe);
-  dsm_store_release_u64(&copy->gen, dsm_seal(gen + 1, locator));
+  dsm_sealed_store(call->space, node + 1, &copy->gen, gen + 1);
 }
 
 /* The slot of the same object, whole, at another node of the route. */
@@ -98,13 +96,6 @@ static dsm_status visit(dsm_call *call, dsm_move *self, const dsm_route *route, 
   return DSM_OK;
 }
 
-static dsm_status generation(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *gen) {
-  dsm_log log = dsm_log_make(call, NULL, 0);
-  *gen =
-      dsm_log_read_sealed(&log, node + 1, &dsm_space_stripe_copy(call->space, node, stripe)->gen);
-  return log.status;
-}
-
 /* Begins a pass, or goes on with one whose slots still stand where they stood. What a repair may
  * have put back has an old version, so after one everything is compared again. */
 static dsm_status start_pass(dsm_call *call, dsm_move *self) {
@@ -115,7 +106,7 @@ static dsm_status start_pass(dsm_call *call, dsm_move *self) {
   if (self->passing && !repaired && word == self->table_word) return DSM_OK;
   if (repaired) self->clean_gen = 0;
   if (repaired || !self->passing)
-    DSM_TRY(generation(call, self->source, self->stripe, &self->began_gen));
+    DSM_TRY(dsm_stripe_gen(call, self->source, self->stripe, &self->began_gen));
   self->passing = true;
   self->repairs = repairs;
   self->table_word = word;
@@ -153,10 +144,10 @@ dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route
 }
 
 static dsm_status live_at(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *live) {
-  dsm_log log = dsm_log_make(call, NULL, 0);
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
-  *live = dsm_log_read_sealed(&log, node + 1, &copy->used) >> LIVE_BITS;
-  return log.status;
+  DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, live));
+  *live /= DSM_LIVE_ONE;
+  return DSM_OK;
 }
 
 dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self) {

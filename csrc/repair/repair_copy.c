@@ -12,23 +12,6 @@
 #define GEN_LEAP (1ull << 32) /* above any generation that a damaged word can have had */
 #define LEAPS_MAX 1000u       /* of them, and half of what a generation can be is left */
 
-static dsm_log repair_log(dsm_verify *verify) {
-  return dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
-                      verify->stripe);
-}
-
-static uint64_t unsealed(const dsm_verify *verify, unsigned node, const dsm_atomic_u64 *word,
-                         bool *ok) {
-  return dsm_unseal(dsm_load_relaxed_u64(word),
-                    dsm_space_locator(verify->call->space, node + 1, word), ok);
-}
-
-static void store_sealed(const dsm_verify *verify, unsigned node, dsm_atomic_u64 *word,
-                         uint64_t value) {
-  dsm_store_release_u64(word,
-                        dsm_seal(value, dsm_space_locator(verify->call->space, node + 1, word)));
-}
-
 /* The version of the newest valid object at a node. */
 static uint64_t newest_at(dsm_verify *verify, unsigned node) {
   dsm_table table;
@@ -47,50 +30,49 @@ static uint64_t newest_at(dsm_verify *verify, unsigned node) {
 
 /* A generation that no version of the stripe has reached: from the other replicas, or by a leap. */
 static uint64_t next_gen(dsm_verify *verify) {
+  dsm_space *space = verify->call->space;
   uint64_t highest = 0, newest = 0;
   bool any = false;
   for (uint32_t i = 0; i < verify->route.count; i++) {
     bool ok;
     unsigned node = verify->route.nodes[i];
-    uint64_t gen = unsealed(
-        verify, node, &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->gen, &ok);
+    uint64_t gen = dsm_sealed_load(space, node + 1,
+                                   &dsm_space_stripe_copy(space, node, verify->stripe)->gen, &ok);
     uint64_t version = newest_at(verify, node);
     any |= ok;
     if (ok && gen > highest) highest = gen;
     if (version > newest) newest = version;
   }
   /* Who has leapt before must leap further: the stripe may be lost with all its replicas again. */
-  uint64_t leaps =
-      1 + dsm_load_relaxed_u32(&dsm_space_lock(verify->call->space, verify->stripe)->repairs);
+  uint64_t leaps = 1 + dsm_load_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs);
   if (!any) highest = (leaps < LEAPS_MAX ? leaps : LEAPS_MAX) * GEN_LEAP;
   return (newest > highest || !any ? newest + highest : highest) + 1;
 }
 
 /* Words that do not verify become empty ones; *dead: the table's place was among them. */
 static bool reset_words(dsm_verify *verify, unsigned node, bool *dead) {
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_space *space = verify->call->space;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
   dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)copy;
   bool repaired = false, ok;
   dsm_table table;
-  *dead = !dsm_table_decode(verify->call->space, node, verify->stripe,
-                            dsm_load_relaxed_u64(&copy->table), &table);
+  *dead =
+      !dsm_table_decode(space, node, verify->stripe, dsm_load_relaxed_u64(&copy->table), &table);
   if (*dead) {
-    store_sealed(verify, node, &copy->used, 0);
+    dsm_sealed_store(space, node + 1, &copy->used, 0);
     for (size_t i = 0; i < DSM_INLINE_SLOTS; i++) dsm_store_release_u64(&copy->inline_slots[i], 0);
-    store_sealed(verify, node, &copy->table, 0);
+    dsm_sealed_store(space, node + 1, &copy->table, 0);
   } else if (table.slots && dsm_load_relaxed_u64(table.slots - 1) == 0) {
-    dsm_store_release_u64(table.slots - 1, dsm_seal((uint64_t)verify->stripe << 8 | table.size,
-                                                    dsm_space_locator(verify->call->space, node + 1,
-                                                                      table.slots - 1)));
+    dsm_sealed_store(space, node + 1, table.slots - 1, (uint64_t)verify->stripe << 8 | table.size);
     repaired = true;
   }
-  unsealed(verify, node, &copy->gen, &ok);
-  if (!ok) store_sealed(verify, node, &copy->gen, next_gen(verify));
+  dsm_sealed_load(space, node + 1, &copy->gen, &ok);
+  if (!ok) dsm_sealed_store(space, node + 1, &copy->gen, next_gen(verify));
   repaired |= !ok;
   for (size_t i = 0; i < sizeof *copy / sizeof *words; i++) {
     if (&words[i] >= copy->inline_slots && &words[i] <= &copy->gen) continue;
-    unsealed(verify, node, &words[i], &ok);
-    if (!ok) store_sealed(verify, node, &words[i], 0);
+    dsm_sealed_load(space, node + 1, &words[i], &ok);
+    if (!ok) dsm_sealed_store(space, node + 1, &words[i], 0);
     repaired |= !ok;
     DSM_CRASH_POINT("repair.word");
   }
@@ -117,7 +99,7 @@ static uint64_t run_of(dsm_verify *verify, unsigned node, const dsm_table *table
 /* Empties a slot that names no valid object. */
 static bool drop_slot(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
-  dsm_log log = repair_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t page = run_of(verify, node, table, index);
   dsm_log_set(&log, node + 1, &table->slots[index], DSM_SLOT_TOMBSTONE);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,
@@ -210,9 +192,10 @@ static void remember_slab(dsm_repair *repair, unsigned node, uint64_t slot) {
 /* Slabs in which nothing is left go back: the rebuilt lists do not have them. */
 static void give_empty_slabs(dsm_repair *repair, unsigned node) {
   dsm_verify *verify = repair->verify;
+  dsm_space *space = verify->call->space;
   bool ok;
-  uint64_t spare = unsealed(
-      verify, node, &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->spare, &ok);
+  uint64_t spare = dsm_sealed_load(space, node + 1,
+                                   &dsm_space_stripe_copy(space, node, verify->stripe)->spare, &ok);
   for (uint32_t i = 0; i < repair->page_count; i++) {
     bool used = repair->pages[i] == spare;
     for (uint64_t at = 0; at < verify->extent_count; at++)
@@ -239,7 +222,8 @@ static bool drop_bad_slots(dsm_repair *repair, unsigned node) {
 
 /* Recounts the slots, and raises the generation above every version. */
 static bool recount(dsm_verify *verify, unsigned node) {
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_space *space = verify->call->space;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
   dsm_table table;
   uint64_t live = 0, filled = 0;
   bool repaired = false, ok;
@@ -249,14 +233,15 @@ static bool recount(dsm_verify *verify, unsigned node) {
     filled += slot != DSM_SLOT_EMPTY;
     live += slot > DSM_SLOT_TOMBSTONE;
   }
-  uint64_t used = unsealed(verify, node, &copy->used, &ok);
+  uint64_t used = dsm_sealed_load(space, node + 1, &copy->used, &ok);
   if (!ok || used != (live << 22 | filled)) {
-    store_sealed(verify, node, &copy->used, live << 22 | filled);
+    dsm_sealed_store(space, node + 1, &copy->used, live << 22 | filled);
     repaired = true;
   }
-  uint64_t newest = newest_at(verify, node), gen = unsealed(verify, node, &copy->gen, &ok);
+  uint64_t newest = newest_at(verify, node),
+           gen = dsm_sealed_load(space, node + 1, &copy->gen, &ok);
   if (!ok || newest > gen) {
-    store_sealed(verify, node, &copy->gen, next_gen(verify));
+    dsm_sealed_store(space, node + 1, &copy->gen, next_gen(verify));
     repaired = true;
   }
   return repaired;
@@ -284,7 +269,7 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   if (verify->starved) return false; /* what is not remembered would be given away */
   dsm_verify_sort(verify);
   uint64_t heads[DSM_FIT_COUNT] = {0};
-  dsm_log log = repair_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   for (uint64_t first = 0; first < verify->extent_count;) {
     uint64_t page = verify->extents[first].offset / DSM_ARENA_PAGE_BYTES;
     bool apart;
@@ -297,12 +282,13 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
     DSM_CRASH_POINT("repair.slab");
   }
   for (unsigned list = 0; list < DSM_FIT_COUNT; list++)
-    store_sealed(verify, node, &copy->partial[list], heads[list]);
+    dsm_sealed_store(space, node + 1, &copy->partial[list], heads[list]);
   return true;
 }
 
 bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
   dsm_verify *verify = repair->verify;
+  dsm_space *space = verify->call->space;
   unsigned node = verify->route.nodes[replica];
   bool dead;
   uint64_t unknown = repair->unknown, count = 0;
@@ -327,19 +313,20 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
   free(orphans);
   repaired |= recount(verify, node);
   /* Who has looked at the copy while it was repaired must look again. */
-  dsm_atomic_u64 *gen = &dsm_space_stripe_copy(verify->call->space, node, verify->stripe)->gen;
-  store_sealed(verify, node, gen, unsealed(verify, node, gen, &dead) + 1);
+  dsm_atomic_u64 *gen = &dsm_space_stripe_copy(space, node, verify->stripe)->gen;
+  dsm_sealed_store(space, node + 1, gen, dsm_sealed_load(space, node + 1, gen, &dead) + 1);
   return repaired;
 }
 
 /* A copy that the route does not name: it becomes empty, and its runs are found unclaimed by the
  * walk over the arena. */
 static void give_up(dsm_verify *verify, unsigned node) {
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
+  dsm_space *space = verify->call->space;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
   uint64_t gen = next_gen(verify);
   dsm_pending_extents_forget(verify->call, verify->stripe, node);
-  dsm_stripe_init(verify->call->space, node, verify->stripe);
-  store_sealed(verify, node, &copy->gen, gen);
+  dsm_stripe_init(space, node, verify->stripe);
+  dsm_sealed_store(space, node + 1, &copy->gen, gen);
 }
 
 void dsm_repair_leftover(dsm_verify *verify, unsigned node) {
@@ -353,8 +340,7 @@ void dsm_repair_leftover(dsm_verify *verify, unsigned node) {
 }
 
 bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page) {
-  dsm_log log = dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
-                             verify->stripe);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   dsm_slab_retire(&log, node, verify->stripe, page);
   return dsm_log_commit(&log) == DSM_OK &&
          dsm_stripe_release_reserved(verify->call, verify->stripe, node) == DSM_OK;

@@ -121,12 +121,12 @@ bool dsm_repair_attach(dsm_verify *verify, unsigned node, const dsm_repair_orpha
       dsm_table_find(call, node, verify->stripe, &key, &found) != DSM_OK || found.offset ||
       !found.slot)
     return false;
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, verify->stripe), verify->stripe);
+  dsm_log log = dsm_stripe_log(call, verify->stripe);
   uint64_t gen = dsm_log_read_sealed(&log, node + 1, &copy->gen);
   dsm_log_once(&log, node + 1, found.slot, dsm_slot_make(orphan->offset, orphan->hash));
   dsm_log_once_sealed(&log, node + 1, &copy->used,
-                      dsm_log_read_sealed(&log, node + 1, &copy->used) + DSM_LIVE_ONE +
-                          (found.slot_word == DSM_SLOT_EMPTY ? DSM_USED_ONE : 0));
+                      dsm_log_read_sealed(&log, node + 1, &copy->used) +
+                          dsm_found_insertion(&found));
   dsm_log_once_sealed(&log, node + 1, &copy->gen,
                       (header.version > gen ? header.version : gen) + 1);
   if (dsm_log_commit(&log) != DSM_OK) return false;

@@ -90,13 +90,12 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
   for (uint32_t region = 0; region < verify->region_count; region++) {
     bool ok;
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
-    dsm_locator locator = dsm_space_locator(space, DSM_CONTROL_SEGMENT, count);
-    uint64_t counted = dsm_unseal(dsm_load_relaxed_u64(count), locator, &ok);
+    uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
     if (ok && counted == regions[region].objects) continue;
     if (ok && counted > regions[region].objects) missing += counted - regions[region].objects;
     if (!ok && repair->unknown) missing++;
     if (missing) dsm_losses_set(space, verify->stripe, before + missing);
-    dsm_store_release_u64(count, dsm_seal(regions[region].objects, locator));
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, regions[region].objects);
     DSM_CRASH_POINT("repair.recounted");
     repaired = true;
   }

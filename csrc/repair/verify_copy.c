@@ -4,11 +4,6 @@
 #include "../stripe/fill_checksum.h"
 #include "verify.h"
 
-static dsm_log quiet_log(dsm_verify *verify) {
-  return dsm_log_make(verify->call, dsm_space_intent(verify->call->space, verify->stripe),
-                      verify->stripe);
-}
-
 bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uint64_t left,
                         uint64_t right) {
   dsm_fail(verify->call, DSM_CORRUPT, what, (int)node, verify->stripe, left, right);
@@ -79,7 +74,7 @@ static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_
                               found.slot_word);
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
-  dsm_log log = quiet_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t gen = dsm_log_get_sealed(&log, node + 1, &copy->gen);
   if (header.version > gen)
     return dsm_verify_problem(verify, "object is newer than its stripe", node, header.version, gen);
@@ -115,7 +110,7 @@ static bool verify_table(dsm_verify *verify, unsigned node) {
     else if (slot != DSM_SLOT_EMPTY && slot != DSM_SLOT_TOMBSTONE)
       sound = dsm_verify_problem(verify, "slot names nothing", node, slot, i);
   }
-  dsm_log log = quiet_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t used = dsm_log_get_sealed(&log, node + 1, &copy->used);
   if (log.status != DSM_OK)
     sound = dsm_verify_fault(verify);
@@ -165,7 +160,7 @@ static bool verify_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool
   uint64_t wanted = dsm_verify_slab_bits(verify, first, &apart);
   if (!mark_run(verify, node, page, DSM_RUN_SLAB, 1)) return false;
   if (!apart) return dsm_verify_problem(verify, "extents overlap", node, page, wanted);
-  dsm_log log = quiet_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   unsigned fit;
   const dsm_slab_shm *slab = dsm_slab_at(&log, node, verify->stripe, page, &fit);
   uint64_t bits = slab ? dsm_slab_bits(&log, node, slab) : 0;
@@ -183,7 +178,7 @@ static bool verify_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool
 static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
-  dsm_log log = quiet_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t listed = 0;
   for (unsigned list = 0; list < DSM_FIT_COUNT; list++) {
     uint64_t page = dsm_log_get_sealed(&log, node + 1, &copy->partial[list]);
@@ -223,7 +218,7 @@ static bool verify_slabs(dsm_verify *verify, unsigned node) {
 static bool verify_words(dsm_verify *verify, unsigned node) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
-  dsm_log log = quiet_log(verify);
+  dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   const dsm_atomic_u64 *words = (const dsm_atomic_u64 *)(const void *)copy;
   for (size_t i = 0; i < sizeof *copy / sizeof *words; i++)
     if (&words[i] < copy->inline_slots || &words[i] >= &copy->gen)

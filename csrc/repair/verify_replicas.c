@@ -46,8 +46,7 @@ static bool verify_counters(dsm_verify *verify) {
   for (uint32_t region = 0; region < verify->region_count; region++) {
     bool ok;
     const dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
-    uint64_t value = dsm_unseal(dsm_load_relaxed_u64(count),
-                                dsm_space_locator(space, DSM_CONTROL_SEGMENT, count), &ok);
+    uint64_t value = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
     if (!ok || value != verify->regions[region].objects)
       sound = dsm_verify_problem(verify, "count of the region differs", verify->route.nodes[0],
                                  value, verify->regions[region].objects);

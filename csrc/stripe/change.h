@@ -10,8 +10,6 @@
 #include "prefetch.h"
 
 #define DSM_ANY_VERSION UINT64_MAX
-#define DSM_LIVE_ONE (1ull << 22) /* in a copy's `used`: one live slot */
-#define DSM_USED_ONE 1ull         /* one slot that is not empty */
 
 typedef struct dsm_change {
   dsm_call *call;
@@ -53,10 +51,6 @@ dsm_status dsm_change_next(dsm_change *self);
 void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica);
 /* Lists the new count of the region's objects in this stripe. */
 void dsm_change_count(const dsm_change *self, dsm_log *log, int difference);
-
-static inline dsm_log dsm_change_log(const dsm_change *self) {
-  return dsm_log_make(self->call, dsm_space_intent(self->call->space, self->stripe), self->stripe);
-}
 
 /* What no kill leaves behind: replicas that disagree about the key. */
 static inline bool dsm_change_doubtful(dsm_change *self) {

@@ -29,7 +29,7 @@ static void list_delete(dsm_change *self, dsm_log *log, uint32_t replica) {
 
 dsm_status dsm_delete_locked(dsm_change *self) {
   DSM_TRY(dsm_change_next(self));
-  dsm_log log = dsm_change_log(self);
+  dsm_log log = dsm_stripe_log(self->call, self->stripe);
   for (uint32_t i = self->replicas; i-- > 0;) list_delete(self, &log, i);
   if (self->found[0].header.codec != DSM_CODEC_ABSENT) dsm_change_count(self, &log, -1);
   return dsm_log_commit(&log);
@@ -45,7 +45,7 @@ dsm_status dsm_erase(dsm_call *call, uint32_t stripe, unsigned node, const dsm_k
   DSM_TRY(dsm_change_find(&self));
   if (!self.found[0].offset) return DSM_OK;
   DSM_TRY(dsm_change_next(&self));
-  dsm_log log = dsm_change_log(&self);
+  dsm_log log = dsm_stripe_log(call, stripe);
   list_delete(&self, &log, 0);
   DSM_TRY(dsm_log_commit(&log));
   return dsm_stripe_release_reserved(call, stripe, node);

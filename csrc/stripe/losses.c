@@ -17,8 +17,7 @@ uint64_t dsm_losses_count(const dsm_space *space, uint32_t stripe) {
   const dsm_atomic_u64 *word = dsm_space_losses(space, stripe);
   bool ok;
   if (DSM_LIKELY(!(dsm_load_acquire_u32(&lock->pending) & DSM_PENDING_LOST))) return 0;
-  return dsm_unseal(dsm_load_acquire_u64(word), dsm_space_locator(space, DSM_CONTROL_SEGMENT, word),
-                    &ok);
+  return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, word, &ok);
 }
 
 void dsm_losses_set(const dsm_space *space, uint32_t stripe, uint64_t count) {

@@ -8,7 +8,6 @@
 #define RUN_BIT (1ull << 42)
 #define UNIT_BITS 36
 #define UNIT_MASK ((1ull << UNIT_BITS) - 1)
-#define USED_LIVE_BITS 22
 
 static dsm_locator locator_of(const dsm_space *space, const dsm_atomic_u64 *word) {
   return dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
@@ -16,16 +15,14 @@ static dsm_locator locator_of(const dsm_space *space, const dsm_atomic_u64 *word
 
 void dsm_pending_extent_place(const dsm_space *space, dsm_pending_extent_shm *pending,
                               unsigned node, uint32_t stripe) {
-  dsm_store_release_u64(&pending->place,
-                        dsm_seal((uint64_t)stripe << 8 | node, locator_of(space, &pending->place)));
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &pending->place, (uint64_t)stripe << 8 | node);
 }
 
 /* The place of a pending extent: false if it was never used or is damaged. */
 static bool place_read(const dsm_space *space, const dsm_pending_extent_shm *pending,
                        unsigned *node, uint32_t *stripe) {
   bool ok;
-  uint64_t place =
-      dsm_unseal(dsm_load_acquire_u64(&pending->place), locator_of(space, &pending->place), &ok);
+  uint64_t place = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &pending->place, &ok);
   *node = (unsigned)(place & 255);
   *stripe = (uint32_t)(place >> 8);
   return ok && *node < DSM_NODES_MAX && dsm_space_present(space, *node) &&
@@ -69,7 +66,7 @@ dsm_status dsm_pending_extents_take(dsm_call *call, dsm_pending_extent_shm *pend
     DSM_TRY(wanted->aligned
                 ? dsm_stripe_reserve_run(call, nodes[i], stripe, DSM_RUN_VALUE, pages)
                 : dsm_stripe_reserve_extent(call, nodes[i], stripe, wanted->bytes, &slabs[i]));
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   for (uint32_t i = 0; i < count && log.status == DSM_OK; i++) {
     log.first = log.count;
     offsets[i] = wanted->aligned ? take_run(&log, nodes[i], stripe)
@@ -111,7 +108,7 @@ static void list_give(dsm_log *log, dsm_pending_extent_shm *pending, unsigned no
 
 dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pending,
                                     const uint8_t *nodes, uint32_t count, uint32_t stripe) {
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   for (uint32_t i = 0; i < count; i++) list_give(&log, &pending[i], nodes[i], stripe);
   if (log.count == 0) return log.status;
   DSM_TRY(dsm_log_commit(&log));
@@ -157,10 +154,10 @@ dsm_status dsm_pending_extents_release(dsm_call *call, uint32_t stripe) {
 
 dsm_status dsm_stripe_tidy(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   uint64_t used = dsm_log_read_sealed(&log, node + 1, &copy->used);
   uint64_t table = dsm_log_read_sealed(&log, node + 1, &copy->table);
-  if (log.status != DSM_OK || used >> USED_LIVE_BITS || table == 0) return log.status;
+  if (log.status != DSM_OK || used >= DSM_LIVE_ONE || table == 0) return log.status;
   dsm_log_set_sealed(&log, node + 1, &copy->table, 0);
   dsm_log_set_sealed(&log, node + 1, &copy->used, 0);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,

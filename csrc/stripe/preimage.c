@@ -9,7 +9,7 @@
 #define LINE_MASK ((uint64_t)DSM_LINE_BYTES - 1)
 
 static void invalidate(const dsm_space *space, uint64_t number) {
-  dsm_snapshot_word_write(space, &dsm_space_snapshot(space)->invalid, number);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &dsm_space_snapshot(space)->invalid, number);
 }
 
 /* Room for a saved object: its offset in the area, 0 if there is none. */
@@ -99,15 +99,13 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
       word, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &dsm_space_control(space)->snapshot),
       &ok);
   if (!ok) return; /* a damaged word is no checkpoint; who takes one notices that it is not his */
-  uint64_t raw = dsm_load_relaxed_u64(&record->state);
-  uint64_t state =
-      raw ? dsm_unseal(raw, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &record->state), &ok) : 0;
+  uint64_t state = dsm_snapshot_word_read(space, &record->state, &ok);
   if (ok && state == (number << 1 | 1)) return;
   if (ok && state != number << 1) {
-    dsm_snapshot_word_write(space, &record->saved, 0);
-    dsm_snapshot_word_write(space, &record->gen, replaced->gen);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->saved, 0);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->gen, replaced->gen);
     DSM_CRASH_POINT("snapshot.noting");
-    dsm_snapshot_word_write(space, &record->state, number << 1);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->state, number << 1);
     DSM_CRASH_POINT("snapshot.noted");
   }
   dsm_preimage_stripe look;
@@ -127,7 +125,7 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
   if (replica < 0 || !save(&quiet, replaced, (uint32_t)replica, look.saved, &offset))
     invalidate(space, number);
   else
-    dsm_snapshot_word_write(space, &record->saved, offset);
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->saved, offset);
   DSM_CRASH_POINT("snapshot.kept");
 }
 
@@ -182,7 +180,7 @@ dsm_status dsm_preimage_stripe_read(dsm_call *call, uint64_t number, uint32_t st
 }
 
 void dsm_preimage_stripe_done(dsm_call *call, uint64_t number, uint32_t stripe) {
-  dsm_snapshot_word_write(call->space, &dsm_space_snapshot_stripe(call->space, stripe)->state,
-                          number << 1 | 1);
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT,
+                   &dsm_space_snapshot_stripe(call->space, stripe)->state, number << 1 | 1);
   DSM_CRASH_POINT("snapshot.walked");
 }

@@ -45,11 +45,6 @@ static inline uint64_t dsm_snapshot_word_read(const dsm_space *space, const dsm_
   return raw == 0 ? 0 : dsm_unseal(raw, dsm_space_locator(space, DSM_CONTROL_SEGMENT, word), ok);
 }
 
-static inline void dsm_snapshot_word_write(const dsm_space *space, dsm_atomic_u64 *word,
-                                           uint64_t value) {
-  dsm_store_release_u64(word, dsm_seal(value, dsm_space_locator(space, DSM_CONTROL_SEGMENT, word)));
-}
-
 /* The word that a change reads once, with all its locks held; 0: no checkpoint runs. */
 static inline uint64_t dsm_snapshot_word(const dsm_space *space) {
   return dsm_load_relaxed_u64(&dsm_space_control(space)->snapshot);

@@ -93,8 +93,8 @@ static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
   dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));
   if (!found->offset)
     dsm_log_once_sealed(log, segment, &copy->used,
-                        dsm_log_read_sealed(log, segment, &copy->used) + DSM_LIVE_ONE +
-                            (found->slot_word == DSM_SLOT_EMPTY ? DSM_USED_ONE : 0));
+                        dsm_log_read_sealed(log, segment, &copy->used) +
+                            dsm_found_insertion(found));
   dsm_log_once_sealed(log, segment, &copy->gen, change->gen);
   list_old(self, log, replica);
 }
@@ -111,7 +111,7 @@ dsm_status dsm_put_locked(dsm_putting *self) {
   dsm_change *change = &self->change;
   DSM_TRY(reserve(self));
   DSM_TRY(dsm_change_next(change));
-  dsm_log log = dsm_change_log(change);
+  dsm_log log = dsm_stripe_log(change->call, change->stripe);
   for (uint32_t i = change->replicas; i-- > 0;) list_put(self, &log, i);
   if (!change->copies) count_change(self, &log);
   DSM_TRY(dsm_log_commit(&log));

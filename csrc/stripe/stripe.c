@@ -13,7 +13,7 @@ void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe) {
 
 dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   if (dsm_log_get_sealed(&log, node + 1, &copy->reserved) != 0)
     DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
   for (unsigned i = 0; i < DSM_RETIRE_MAX && log.status == DSM_OK; i++)
@@ -28,7 +28,7 @@ static void owe_release(dsm_call *call, uint32_t stripe) {
 
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab) {
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   bool needed = dsm_slab_needs_page(&log, node, stripe, bytes, slab);
   if (log.status != DSM_OK || !needed) return log.status;
   return dsm_arena_take(call, node, stripe, DSM_RUN_SLAB, 1,
@@ -38,7 +38,7 @@ dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t str
 dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                                   uint64_t pages) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   uint64_t held = dsm_log_get_sealed(&log, node + 1, &copy->reserved);
   if (log.status != DSM_OK) return log.status;
   if (held) {

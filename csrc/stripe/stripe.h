@@ -24,6 +24,13 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
 /* Writes the empty copies of a new node. Before any other process can attach. */
 void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe);
 
+/* The generation of the stripe's copy at a node; DSM_CORRUPT. */
+static inline dsm_status dsm_stripe_gen(dsm_call *call, unsigned node, uint32_t stripe,
+                                        uint64_t *gen) {
+  return dsm_sealed_read(call, node + 1, &dsm_space_stripe_copy(call->space, node, stripe)->gen,
+                         gen);
+}
+
 /* Marks that values of the stripe at the node wait for their checksum. */
 static inline void dsm_stripe_owe_checksum(const dsm_space *space, unsigned node, uint32_t stripe) {
   dsm_fetch_or_acq_rel_u64(dsm_space_checksums_owed(space, node, stripe), 1ull << (stripe % 64));

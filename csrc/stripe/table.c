@@ -4,9 +4,6 @@
 #include "../base/crash.h"
 #include "stripe.h"
 
-#define USED_BITS 22
-#define USED_MASK ((1ull << USED_BITS) - 1)
-
 dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_table *out) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t word = dsm_load_acquire_u64(&copy->table);
@@ -198,7 +195,7 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
   else if (bytes > DSM_SMALL_BYTES_MAX)
     DSM_TRY(
         dsm_stripe_reserve_run(call, node, stripe, DSM_RUN_TABLE, bytes / DSM_ARENA_PAGE_BYTES));
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
+  dsm_log log = dsm_stripe_log(call, stripe);
   uint64_t offset = extent_for(&log, node, stripe, size, slab), live;
   if (log.status != DSM_OK) return log.status;
   dsm_atomic_u64 *mark = (dsm_atomic_u64 *)(void *)(call->space->nodes[node].base + offset);
@@ -209,7 +206,7 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
         &log, node + 1, mark,
         dsm_seal((uint64_t)stripe << 8 | size, dsm_space_locator(call->space, node + 1, mark)));
   dsm_log_set_sealed(&log, node + 1, &copy->table, offset / DSM_ALLOC_UNIT_BYTES << 6 | size);
-  dsm_log_set_sealed(&log, node + 1, &copy->used, live << USED_BITS | live);
+  dsm_log_set_sealed(&log, node + 1, &copy->used, live * DSM_LIVE_ONE + live);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,
                      dsm_log_get_sealed(&log, node + 1, &copy->gen) + 1);
   if (old->slots) extent_give(&log, node, stripe, old);
@@ -223,11 +220,10 @@ dsm_status dsm_table_reserve_for(dsm_call *call, unsigned node, uint32_t stripe,
   dsm_table table;
   *moved = false;
   DSM_TRY(dsm_table_read(call, node, stripe, &table));
-  dsm_log log = dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
-  uint64_t used =
-      dsm_log_read_sealed(&log, node + 1, &dsm_space_stripe_copy(call->space, node, stripe)->used);
-  if (log.status != DSM_OK) return log.status;
-  uint64_t filled = used & USED_MASK, live = used >> USED_BITS;
+  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
+  uint64_t used;
+  DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, &used));
+  uint64_t filled = used % DSM_LIVE_ONE, live = used / DSM_LIVE_ONE;
   /* One slot stays empty, to end the probing; more of them where probing would be long. */
   uint64_t room = table.size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table.capacity * 13 / 16;
   if (table.slots && filled + more <= room) return DSM_OK;

@@ -22,6 +22,7 @@
 #define DSM_SLOT_TOMBSTONE 0x2AAull
 #define DSM_TABLE_SIZES 20u /* 6 slots to 2^22 - 1 */
 #define DSM_TABLE_INLINE 0u
+#define DSM_LIVE_ONE (1ull << 22) /* in a copy's `used`; below it, the slots that are not empty */
 
 typedef struct dsm_table {
   dsm_atomic_u64 *slots; /* NULL: no table yet */
@@ -36,6 +37,11 @@ typedef struct dsm_found {
   uint64_t offset;      /* of the object; 0 if absent */
   dsm_header header;    /* of the object, if present */
 } dsm_found;
+
+/* What a key that is put where it was not found adds to the copy's `used`. */
+static inline uint64_t dsm_found_insertion(const dsm_found *found) {
+  return DSM_LIVE_ONE + (found->slot_word == DSM_SLOT_EMPTY);
+}
 
 static inline uint32_t dsm_table_capacity(unsigned size) {
   return size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS : (8u << size) - 1;

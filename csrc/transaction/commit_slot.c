@@ -34,7 +34,7 @@ static dsm_status visit(dsm_call *call, uint32_t record) {
     DSM_TRY(status);
     DSM_CRASH_POINT("slot.visited");
   }
-  dsm_decision_word_set(call->space, &decision->pending_count, 0);
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->pending_count, 0);
   return DSM_OK;
 }
 
@@ -82,7 +82,7 @@ static dsm_status back(dsm_call *call, uint32_t record, uint64_t pending) {
   if (status != DSM_OK)
     return dsm_fail(call, status, "no room for a transaction's log", -1, -1, wanted * log_bytes, 0);
   DSM_CRASH_POINT("slot.backed");
-  dsm_decision_word_set(space, &decision->backed, wanted);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &decision->backed, wanted);
   return DSM_OK;
 }
 
@@ -128,9 +128,9 @@ dsm_status dsm_commit_slot_begin(dsm_call *call, dsm_commit_slot *slot, uint64_t
   DSM_TRY(dsm_decision_word(call, &decision->number, &begun));
   DSM_TRY(dsm_decision_word(call, &decision->decision, &decided));
   slot->number = (begun > decided ? begun : decided) + 1;
-  dsm_decision_word_set(call->space, &decision->number, slot->number);
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->number, slot->number);
   DSM_CRASH_POINT("slot.numbered");
-  dsm_decision_word_set(call->space, &decision->pending_count, pending);
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->pending_count, pending);
   DSM_CRASH_POINT("slot.opened");
   return DSM_OK;
 }
@@ -138,7 +138,7 @@ dsm_status dsm_commit_slot_begin(dsm_call *call, dsm_commit_slot *slot, uint64_t
 void dsm_commit_slot_end(dsm_call *call, const dsm_commit_slot *slot, bool clean) {
   dsm_decision_shm *decision = dsm_space_decision(call->space, slot->record);
   if (clean)
-    dsm_decision_word_set(call->space, &decision->pending_count, 0);
+    dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->pending_count, 0);
   else
     dsm_fetch_or_acq_rel_u32(&decision->lock.pending, DSM_PENDING_REPAIR);
   DSM_CRASH_POINT("slot.ended");

@@ -91,11 +91,8 @@ static dsm_status next_gen(dsm_commit *self, uint32_t first) {
   dsm_access_group *group = &self->accesses[first]->group;
   uint32_t stripe = self->accesses[first]->stripe;
   for (uint32_t i = 0; i < group->route.count; i++) {
-    unsigned node = group->route.nodes[i];
-    dsm_log log = dsm_log_make(self->call, NULL, 0);
-    uint64_t gen = dsm_log_read_sealed(
-        &log, node + 1, &dsm_space_stripe_copy(self->call->space, node, stripe)->gen);
-    if (log.status != DSM_OK) return log.status;
+    uint64_t gen;
+    DSM_TRY(dsm_stripe_gen(self->call, group->route.nodes[i], stripe, &gen));
     if (gen > group->gen) group->gen = gen;
   }
   group->gen++;

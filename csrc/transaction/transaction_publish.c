@@ -2,9 +2,6 @@
 #include "../base/crash.h"
 #include "transaction_steps.h"
 
-#define LIVE_ONE (1ull << 22)
-#define USED_ONE 1ull
-
 /* The part of the record's log that is being written. */
 typedef struct listing {
   dsm_commit *commit;
@@ -26,13 +23,6 @@ static void append_sealed(listing *self, unsigned segment, const dsm_atomic_u64 
   append(self, segment, word, dsm_seal(value, locator));
 }
 
-static dsm_status read_sealed(const dsm_commit *self, unsigned segment, const dsm_atomic_u64 *word,
-                              uint64_t *value) {
-  dsm_log log = dsm_log_make(self->call, NULL, 0);
-  *value = dsm_log_read_sealed(&log, segment, word);
-  return log.status;
-}
-
 /* Change of the number of the region's keys by one access: -1, 0 or 1. */
 static int difference_of(const dsm_access *access) {
   bool before = access->found[0].offset != 0;
@@ -49,13 +39,13 @@ static uint64_t list_slot(listing *self, const dsm_access_group *group, const ds
   if (access->kind == DSM_ACCESS_DELETE) {
     if (!found->offset) return 0;
     append(self, node + 1, found->slot, DSM_SLOT_TOMBSTONE);
-    return 0 - LIVE_ONE;
+    return 0 - DSM_LIVE_ONE;
   }
   uint64_t offset = access->offset[replica];
   append(self, node + 1, &dsm_object_at(space, node, offset)->version, group->gen);
   append(self, node + 1, found->slot, dsm_slot_make(offset, access->key.hash));
   if (found->offset) return 0;
-  return LIVE_ONE + (found->slot_word == DSM_SLOT_EMPTY ? USED_ONE : 0);
+  return dsm_found_insertion(found);
 }
 
 /* The old object ceases to be, and its extent takes the new one's place in the pending extent. */
@@ -86,14 +76,14 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
   uint32_t end = first + group->members;
   uint64_t used, before, change = 0;
   bool any = false;
-  DSM_TRY(read_sealed(commit, node + 1, &sub->used, &used));
+  DSM_TRY(dsm_sealed_read(commit->call, node + 1, &sub->used, &used));
   before = used;
   for (uint32_t at = first; at < end; at++) {
     const dsm_access *access = commit->accesses[at];
     if (access->kind == DSM_ACCESS_READ || replica >= access->replicas) continue;
     any = true;
     change = list_slot(self, group, access, replica);
-    if ((int64_t)change < 0 && used < LIVE_ONE)
+    if ((int64_t)change < 0 && used < DSM_LIVE_ONE)
       return dsm_fail(commit->call, DSM_CORRUPT, "count of live slots is below one", (int)node,
                       commit->accesses[first]->stripe, used, 0);
     used += change;
@@ -126,7 +116,7 @@ static dsm_status list_counts(listing *self, uint32_t first) {
     if (change == 0) continue;
     const dsm_atomic_u64 *word = dsm_space_region_count(commit->call->space, region, stripe);
     uint64_t count;
-    DSM_TRY(read_sealed(commit, DSM_CONTROL_SEGMENT, word, &count));
+    DSM_TRY(dsm_sealed_read(commit->call, DSM_CONTROL_SEGMENT, word, &count));
     if ((int64_t)count + change < 0)
       return dsm_fail(commit->call, DSM_CORRUPT, "count of the region is below one", -1, stripe,
                       count, 0);
