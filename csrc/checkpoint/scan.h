@@ -35,8 +35,8 @@ typedef struct dsm_scan_value {
   const dsm_atomic_u64 *checksum; /* its checksum's word; NULL: it has none */
   dsm_record record;
   uint64_t done;
-  const uint8_t *key, *value; /* the value lies in a pinned run */
-  uint8_t key_copy[DSM_KEY_BYTES_MAX];
+  const uint8_t *value; /* in a pinned run */
+  uint8_t key[DSM_KEY_BYTES_MAX];
 } dsm_scan_value;
 
 typedef struct dsm_checkpoint_scan {

@@ -98,23 +98,22 @@ static bool is_large(const dsm_header *header) {
 
 static void begin_large(dsm_checkpoint_scan *scan, const source *object, uint32_t pin) {
   dsm_scan_value *large = &scan->large;
-  dsm_copy_out(large->key_copy, object->key, object->header.key_bytes);
+  dsm_copy_out(large->key, object->key, object->header.key_bytes);
   large->active = true;
   large->pin = pin;
   large->record = record_of(&object->header);
   large->done = 0;
-  large->key = large->key_copy;
   large->value = object->value;
   large->checksum = object->header.flags & DSM_OBJECT_LAZY ? object->checksum_word : NULL;
 }
 
 static source source_at(const dsm_space *space, unsigned node, uint64_t slot,
-                        const dsm_header *header, uint64_t hash) {
+                        const dsm_header *header, const dsm_key *key) {
   dsm_object_shm *object = dsm_object_at(space, node, dsm_slot_offset(slot));
   bool lazy = header->flags & DSM_OBJECT_LAZY;
   return (source){.header = *header,
-                  .key_hash = hash,
-                  .key = (const uint8_t *)object + header->key_offset,
+                  .key_hash = key->hash,
+                  .key = key->bytes,
                   .value = (const uint8_t *)object + header->value_offset,
                   .checksum = lazy ? dsm_load_relaxed_u64(dsm_object_value_hash(object)) : 0,
                   .checksum_word = dsm_object_value_hash(object)};
@@ -130,14 +129,14 @@ static dsm_status salvage(dsm_call *call, uint32_t stripe, const dsm_route *rout
     if (dsm_table_read(call, route->nodes[i], stripe, &table) != DSM_OK) continue;
     for (uint32_t at = 0; table.slots && at < table.capacity; at++) {
       dsm_header header;
-      uint64_t hash;
+      dsm_key key;
       *found = dsm_load_relaxed_u64(&table.slots[at]);
       *node = route->nodes[i];
       if (*found <= DSM_SLOT_TOMBSTONE || *found >> 36 != slot >> 36 ||
-          dsm_slot_object(call, *node, stripe, *found, &header, &hash) != DSM_OK ||
+          dsm_slot_object(call, *node, stripe, *found, &header, &key) != DSM_OK ||
           header.version > gen)
         continue;
-      source object = source_at(call->space, *node, *found, &header, hash);
+      source object = source_at(call->space, *node, *found, &header, &key);
       if (sound(&object, object.value)) return DSM_OK;
     }
   }
@@ -153,13 +152,13 @@ static void mark(dsm_checkpoint_scan *scan, uint64_t version, uint64_t key_hash)
 static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *slice,
                                unsigned node, uint64_t slot, bool *full) {
   dsm_header header;
-  uint64_t hash;
-  DSM_TRY(dsm_slot_object(call, node, scan->stripe, slot, &header, &hash));
+  dsm_key key;
+  DSM_TRY(dsm_slot_object(call, node, scan->stripe, slot, &header, &key));
   if (header.version > scan->gen || scan->hidden[header.region]) return DSM_OK;
-  source object = source_at(call->space, node, slot, &header, hash);
+  source object = source_at(call->space, node, slot, &header, &key);
   const char *what = "object's checksum differs";
   if (header.version <= scan->after) {
-    mark(scan, header.version, hash);
+    mark(scan, header.version, key.hash);
     return DSM_OK;
   }
   if (!is_large(&header)) {
@@ -181,7 +180,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
     scan->large.node = node;
     scan->large.slot = slot;
   }
-  mark(scan, header.version, hash);
+  mark(scan, header.version, key.hash);
   return DSM_OK;
 }
 
@@ -342,7 +341,8 @@ dsm_status dsm_slice_value_verify(dsm_call *call, dsm_checkpoint_scan *scan) {
   if (value_holds(large)) return DSM_OK;
   dsm_route route;
   dsm_header header;
-  uint64_t hash, other = 0, slot = large->slot;
+  dsm_key key;
+  uint64_t other = 0, slot = large->slot;
   unsigned node = large->node;
   bool ours = large->pin != DSM_PIN_NONE;
   dsm_fail(call, DSM_CORRUPT, "value's checksum differs", (int)node, scan->stripe, slot,
@@ -352,14 +352,14 @@ dsm_status dsm_slice_value_verify(dsm_call *call, dsm_checkpoint_scan *scan) {
   DSM_TRY(dsm_stripe_take(call, scan->stripe, &route));
   call->fault = fault;
   dsm_status status = salvage(call, scan->stripe, &route, slot, scan->gen, &node, &other);
-  if (status == DSM_OK) status = dsm_slot_object(call, node, scan->stripe, other, &header, &hash);
+  if (status == DSM_OK) status = dsm_slot_object(call, node, scan->stripe, other, &header, &key);
   uint32_t pin = DSM_PIN_NONE;
   if (status == DSM_OK && header.version == large->record.version)
     pin = dsm_pin_claim(call->space, node, dsm_slot_offset(other) / DSM_ARENA_PAGE_BYTES);
   dsm_stripe_drop(call, scan->stripe, &route);
   if (pin == DSM_PIN_NONE) return DSM_CORRUPT;
   dsm_pin_release(call->space, large->pin);
-  source object = source_at(call->space, node, other, &header, hash);
+  source object = source_at(call->space, node, other, &header, &key);
   begin_large(scan, &object, pin);
   return DSM_OK;
 }

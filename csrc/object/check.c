@@ -39,10 +39,11 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
 typedef struct suspects {
   dsm_verify *verify;
   unsigned node;
-  uint64_t *pages;
-  uint32_t *stripes;
+  struct {
+    uint64_t page;
+    uint32_t stripe;
+  } * runs;
   uint64_t count, room;
-  bool out_of_memory;
 } suspects;
 
 static void suspect(void *context, uint64_t page, const dsm_run *run) {
@@ -50,18 +51,11 @@ static void suspect(void *context, uint64_t page, const dsm_run *run) {
   if (run->kind < DSM_RUN_SLAB || run->kind > DSM_RUN_COLD ||
       dsm_verify_marked(self->verify, self->node, page))
     return;
-  if (self->count == self->room) {
-    uint64_t room = self->room ? self->room * 2 : 64;
-    uint64_t *pages = realloc(self->pages, room * sizeof *pages);
-    if (pages) self->pages = pages;
-    uint32_t *stripes = realloc(self->stripes, room * sizeof *stripes);
-    if (stripes) self->stripes = stripes;
-    self->out_of_memory |= !pages || !stripes;
-    if (!pages || !stripes) return;
-    self->room = room;
-  }
-  self->pages[self->count] = page;
-  self->stripes[self->count++] = run->stripe;
+  self->runs =
+      dsm_verify_grow(self->verify, self->runs, self->count, &self->room, sizeof *self->runs);
+  if (self->count == self->room) return;
+  self->runs[self->count].page = page;
+  self->runs[self->count++].stripe = run->stripe;
 }
 
 static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page, uint32_t stripe) {
@@ -126,17 +120,10 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
     dsm_repair_request_arenas(verify->call->space);
   }
   for (uint64_t i = 0; i < found.count && status == DSM_OK; i++)
-    status = check_suspect(verify, node, found.pages[i], found.stripes[i]);
-  if (found.out_of_memory && status == DSM_OK) status = DSM_OS;
-  free(found.pages);
-  free(found.stripes);
+    status = check_suspect(verify, node, found.runs[i].page, found.runs[i].stripe);
+  if (verify->starved && status == DSM_OK) status = DSM_OS;
+  free(found.runs);
   return status;
-}
-
-static dsm_status check_regions(dsm_verify *verify) {
-  uint64_t count;
-  if (dsm_region_count(verify->call, &count) != DSM_OK) dsm_verify_fault(verify);
-  return DSM_OK;
 }
 
 dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *context,
@@ -152,7 +139,8 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *co
   verify->report = report;
   verify->repair = repair;
   dsm_status status = dsm_nodes_whole(call);
-  if (status == DSM_OK) status = check_regions(verify);
+  uint64_t regions;
+  if (status == DSM_OK && dsm_region_count(call, &regions) != DSM_OK) dsm_verify_fault(verify);
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++) {
     if (!dsm_space_present(space, node)) continue;
     verify->marked[node] = calloc(space->layout.page_count / 64 + 1, 8);

@@ -108,9 +108,10 @@ static dsm_status count_objects(dsm_call *call, const dsm_move *self, uint64_t r
   DSM_TRY(dsm_table_read(call, self->source, self->stripe, &table));
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     dsm_header header;
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    dsm_key key;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
-    DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &hash));
+    DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &key));
     if (header.region < regions && header.codec != DSM_CODEC_ABSENT) objects[header.region]++;
   }
   return DSM_OK;

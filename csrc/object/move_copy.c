@@ -80,13 +80,9 @@ static dsm_status ensure(dsm_call *call, dsm_move *self, const dsm_route *route,
 
 static dsm_status visit(dsm_call *call, dsm_move *self, const dsm_route *route, uint64_t slot) {
   dsm_header header;
-  uint64_t hash;
-  DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &hash));
+  dsm_key key;
+  DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &key));
   uint32_t copies = dsm__move_copies(call->space, header.region, self->count);
-  const uint8_t *object =
-      (const uint8_t *)dsm_object_at(call->space, self->source, dsm_slot_offset(slot));
-  dsm_key key = {object + header.key_offset, header.key_bytes, header.key_kind, header.region,
-                 hash};
   for (uint32_t place = 0; place < copies; place++) {
     if (!dsm__move_lacks(self, route, place)) continue;
     self->wanted[place]++;
@@ -167,15 +163,12 @@ dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool 
   DSM_TRY(live_at(call, node, self->stripe, &live));
   DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
   for (uint32_t i = 0; live != self->wanted[place] && table.slots && i < table.capacity; i++) {
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     dsm_header header;
+    dsm_key key;
     dsm_found found;
-    DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &hash));
-    const uint8_t *object =
-        (const uint8_t *)dsm_object_at(call->space, node, dsm_slot_offset(slot));
-    dsm_key key = {object + header.key_offset, header.key_bytes, header.key_kind, header.region,
-                   hash};
+    DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &key));
     DSM_TRY(dsm_table_find(call, self->source, self->stripe, &key, &found));
     if (found.offset && place < dsm__move_copies(call->space, header.region, self->count)) continue;
     if (erased++ == self->step_objects) return DSM_OK;
@@ -195,16 +188,13 @@ static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uin
   uint32_t erased = 0;
   DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     dsm_header header;
-    DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &hash));
+    dsm_key key;
+    DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &key));
     if (place < dsm__move_copies(call->space, header.region, self->count)) continue;
     if (erased++ == self->step_objects) return DSM_OK;
-    const uint8_t *object =
-        (const uint8_t *)dsm_object_at(call->space, node, dsm_slot_offset(slot));
-    dsm_key key = {object + header.key_offset, header.key_bytes, header.key_kind, header.region,
-                   hash};
     DSM_TRY(dsm_erase(call, self->stripe, node, &key));
     DSM_CRASH_POINT("move.erased");
     /* The table ends with its last object. */

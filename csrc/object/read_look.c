@@ -27,8 +27,7 @@ static probe candidate(const dsm_space *space, const dsm_key *key, uint64_t slot
           0;
   if (DSM_LIKELY(same)) return PROBE_HIT;
   /* Two keys may share a tag, but a key that does not have the slot's tag is damage. */
-  uint64_t hash = dsm_key_hash(space, (const uint8_t *)object + out->header.key_offset,
-                               out->header.key_bytes, out->header.key_kind, out->header.region);
+  uint64_t hash = dsm_object_key(space, out->node, offset, &out->header).hash;
   return dsm_slot_tagged(slot, hash) ? PROBE_MISS : PROBE_CHANGED;
 }
 
@@ -42,11 +41,8 @@ static bool others_slot_holds(const dsm_space *space, unsigned node, uint64_t sl
   dsm_header header;
   uint64_t offset = dsm_slot_offset(slot);
   if (slot == DSM_SLOT_TOMBSTONE) return true;
-  const dsm_object_shm *object = dsm_object_at(space, node, offset);
-  dsm_header_read(object, &header);
-  return header.version != 0 && dsm_object_fits(space, offset, &header) &&
-         dsm_slot_tagged(slot, dsm_key_hash(space, (const uint8_t *)object + header.key_offset,
-                                            header.key_bytes, header.key_kind, header.region));
+  return dsm_object_live(space, node, offset, &header) &&
+         dsm_slot_tagged(slot, dsm_object_key(space, node, offset, &header).hash);
 }
 
 /* `alone`: no backup bears out a miss, so the slots on the way must. */

@@ -23,9 +23,10 @@ dsm_status dsm_losses_named(dsm_call *call, uint32_t stripe, uint64_t *named) {
   dsm_status status = dsm_table_read(call, route.nodes[0], stripe, &table);
   for (uint32_t i = 0; status == DSM_OK && table.slots && i < table.capacity; i++) {
     dsm_header header;
-    uint64_t hash, slot = dsm_load_relaxed_u64(&table.slots[i]);
+    dsm_key key;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot > DSM_SLOT_TOMBSTONE &&
-        dsm_slot_object(call, route.nodes[0], stripe, slot, &header, &hash) == DSM_OK)
+        dsm_slot_object(call, route.nodes[0], stripe, slot, &header, &key) == DSM_OK)
       *named += header.codec == DSM_CODEC_LOST;
   }
   if (dsm_losses_count(call->space, stripe) == 0) dsm_losses_set(call->space, stripe, 0);

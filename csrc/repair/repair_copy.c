@@ -82,14 +82,15 @@ static bool reset_words(dsm_verify *verify, unsigned node, bool *dead) {
 /* The run of pages that goes with a slot: a value's run of this stripe that holds no valid object
  * and that no other slot names; 0 for none. */
 static uint64_t run_of(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
-  uint64_t slot = dsm_load_relaxed_u64(&table->slots[index]), hash;
+  uint64_t slot = dsm_load_relaxed_u64(&table->slots[index]);
   uint64_t offset = dsm_slot_offset(slot), page = offset / DSM_ARENA_PAGE_BYTES;
   dsm_header header;
+  dsm_key key;
   dsm_run run;
   if (slot <= DSM_SLOT_TOMBSTONE || offset % DSM_ARENA_PAGE_BYTES != 0 ||
       !dsm_offset_fits(verify->call->space, offset) ||
       dsm_run_read(verify->call, node, page, &run) != DSM_OK || run.kind != DSM_RUN_VALUE ||
-      run.stripe != verify->stripe || dsm_repair_object(verify, node, offset, &header, &hash))
+      run.stripe != verify->stripe || dsm_repair_object(verify, node, offset, &header, &key))
     return 0;
   for (uint32_t i = 0; i < table->capacity; i++)
     if (i != index && dsm_slot_offset(dsm_load_relaxed_u64(&table->slots[i])) == offset) return 0;
@@ -112,28 +113,20 @@ static bool drop_slot(dsm_verify *verify, unsigned node, const dsm_table *table,
 
 /* False without memory: then the slot stays for who has some. */
 static bool remember_key(dsm_repair *repair, unsigned node, uint64_t slot) {
+  dsm_verify *verify = repair->verify;
   dsm_header header;
-  uint64_t hash;
+  dsm_key key;
   if (slot <= DSM_SLOT_TOMBSTONE ||
-      dsm_slot_object(repair->verify->call, node, repair->verify->stripe, slot, &header, &hash) !=
-          DSM_OK) {
+      dsm_slot_object(verify->call, node, verify->stripe, slot, &header, &key) != DSM_OK) {
     repair->unknown++;
     return true;
   }
-  if (repair->key_count == repair->key_room) {
-    uint32_t room = repair->key_room ? repair->key_room * 2 : 16;
-    dsm_repair_key *larger = realloc(repair->keys, room * sizeof *larger);
-    if (!larger) return false;
-    repair->keys = larger;
-    repair->key_room = room;
-  }
-  uint8_t *bytes = malloc(header.key_bytes + 1u);
+  repair->keys =
+      dsm_verify_grow(verify, repair->keys, repair->key_count, &repair->key_room, sizeof key);
+  uint8_t *bytes = repair->key_count < repair->key_room ? malloc(key.length + 1u) : NULL;
   if (!bytes) return false;
-  const dsm_object_shm *object =
-      dsm_object_at(repair->verify->call->space, node, dsm_slot_offset(slot));
-  memcpy(bytes, (const uint8_t *)object + header.key_offset, header.key_bytes);
-  repair->keys[repair->key_count++] =
-      (dsm_repair_key){bytes, header.key_bytes, header.region, header.key_kind};
+  key.bytes = memcpy(bytes, key.bytes, key.length);
+  repair->keys[repair->key_count++] = key;
   return true;
 }
 
@@ -238,18 +231,13 @@ static bool recount(dsm_verify *verify, unsigned node) {
     dsm_sealed_store(space, node + 1, &copy->used, live << 22 | filled);
     repaired = true;
   }
-  uint64_t newest = newest_at(verify, node),
-           gen = dsm_sealed_load(space, node + 1, &copy->gen, &ok);
+  uint64_t newest = newest_at(verify, node);
+  uint64_t gen = dsm_sealed_load(space, node + 1, &copy->gen, &ok);
   if (!ok || newest > gen) {
     dsm_sealed_store(space, node + 1, &copy->gen, next_gen(verify));
     repaired = true;
   }
   return repaired;
-}
-
-static void remember_orphan(dsm_verify *verify, const dsm_repair_orphan *orphan) {
-  if (orphan->bytes <= DSM_SMALL_BYTES_MAX)
-    dsm_verify_remember(verify, orphan->offset, orphan->bytes);
 }
 
 /* Rebuilds bits and lists of the copy's slabs from the extents that are referred to, or will be.
@@ -265,7 +253,9 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   verify->tell = tell;
   *verify->report = report;
   if (sound && orphan_count == 0) return false;
-  for (uint64_t i = 0; i < orphan_count; i++) remember_orphan(verify, &orphans[i]);
+  for (uint64_t i = 0; i < orphan_count; i++)
+    if (orphans[i].bytes <= DSM_SMALL_BYTES_MAX)
+      dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);
   if (verify->starved) return false; /* what is not remembered would be given away */
   dsm_verify_sort(verify);
   uint64_t heads[DSM_FIT_COUNT] = {0};

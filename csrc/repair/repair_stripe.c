@@ -45,17 +45,11 @@ static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *whole) 
   return repaired;
 }
 
-static dsm_key key_of(const dsm_verify *verify, const dsm_repair_key *gone) {
-  dsm_key key = {gone->bytes, gone->length, gone->kind, gone->region, 0};
-  key.hash = dsm_key_hash(verify->call->space, key.bytes, key.length, key.kind, key.region);
-  return key;
-}
-
 /* Keys that were dropped with their damaged objects, and that no replica has brought back. */
 static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
   static const dsm_value nothing = {.codec = DSM_CODEC_LOST};
-  for (uint32_t i = 0; i < repair->key_count; i++) {
-    dsm_key key = key_of(verify, &repair->keys[i]);
+  for (uint64_t i = 0; i < repair->key_count; i++) {
+    dsm_key key = repair->keys[i];
     dsm_found found;
     if (dsm_table_find(verify->call, verify->route.nodes[0], verify->stripe, &key, &found) !=
             DSM_OK ||
@@ -81,9 +75,10 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
   if (dsm_table_read(verify->call, primary, verify->stripe, &table) != DSM_OK) return false;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     dsm_header header;
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    dsm_key key;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot > DSM_SLOT_TOMBSTONE &&
-        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &hash) == DSM_OK &&
+        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &key) == DSM_OK &&
         header.region < verify->region_count && header.codec != DSM_CODEC_ABSENT)
       regions[header.region].objects++;
   }
@@ -104,11 +99,11 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
 }
 
 static void forget_keys(dsm_repair *repair) {
-  for (uint32_t i = 0; i < repair->key_count; i++) free(repair->keys[i].bytes);
+  for (uint64_t i = 0; i < repair->key_count; i++) free((void *)repair->keys[i].bytes);
   free(repair->keys);
 }
 
-bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
+void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   dsm_space *space = verify->call->space;
   dsm_atomic_u32 *pending = &dsm_space_lock(space, verify->stripe)->pending;
   dsm_repair repair = {.verify = verify};
@@ -134,5 +129,4 @@ bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
     dsm_fetch_add_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs, 1);
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->stripes_repaired, 1);
   }
-  return repaired;
 }

@@ -6,25 +6,18 @@
 
 #include "verify.h"
 
-/* A key whose object was dropped: its bytes held, its value did not. */
-typedef struct dsm_repair_key {
-  uint8_t *bytes;
-  uint32_t length;
-  uint16_t region;
-  uint8_t kind;
-} dsm_repair_key;
-
 /* A valid object that no slot names. */
 typedef struct dsm_repair_orphan {
-  uint64_t offset, bytes, hash;
+  uint64_t offset, bytes, version;
+  dsm_key key;
 } dsm_repair_orphan;
 
 #define DSM_REPAIR_PAGES 64u /* more of them are left to the walk over the arena */
 
 typedef struct dsm_repair {
   dsm_verify *verify;
-  dsm_repair_key *keys;
-  uint32_t key_count, key_room;
+  dsm_key *keys; /* copies, of dropped objects: their bytes held, their values did not */
+  uint64_t key_count, key_room;
   uint64_t pages[DSM_REPAIR_PAGES]; /* slabs of objects that were dropped from the present copy */
   uint32_t page_count;
   uint64_t unknown; /* slots that were dropped without a key */
@@ -36,7 +29,7 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica);
 
 /* Verifies what lies at an offset as an object of the stripe, whatever its slot may say. */
 bool dsm_repair_object(dsm_verify *verify, unsigned node, uint64_t offset, dsm_header *header,
-                       uint64_t *hash);
+                       dsm_key *key);
 
 /* The valid objects in the stripe's memory at the node that its table does not have: allocates
  * *found, to be freed. Walks the arena under its lock. */

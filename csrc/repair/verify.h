@@ -43,6 +43,11 @@ void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int6
 /* Reports the fault that the check's call carries. */
 bool dsm_verify_fault(dsm_verify *verify);
 
+/* A list of `count` items with room for one more: the same, or a larger one. Without memory it stays
+ * as it is, *room too, and the check is starved. */
+void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,
+                      size_t item_bytes);
+
 /* Verifies header, key and value of the object in a slot. */
 bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_header *header,
                        dsm_key *key);
@@ -72,11 +77,11 @@ bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound);
 void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes);
 void dsm_verify_sort(dsm_verify *verify);
 
-/* Repairs, all under the stripe's lock; each returns whether it repaired something. `unsound` has a
- * bit per replica whose copy did not hold. */
-bool dsm_repair_stripe(dsm_verify *verify, uint32_t unsound);
+/* Repairs, all under the stripe's lock. `unsound` has a bit per replica whose copy did not hold. */
+void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound);
 /* A copy that the route does not name and that does not hold: it is given up, or left to a move. */
 void dsm_repair_leftover(dsm_verify *verify, unsigned node);
+/* Gives a run of the stripe back that nothing refers to; false if it could not. */
 bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page);
 
 static inline bool dsm_verify_marked(const dsm_verify *verify, unsigned node, uint64_t page) {

@@ -26,26 +26,24 @@ bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_hea
                        dsm_key *key) {
   if (!verify->shallow)
     return dsm_slot_verify(verify->call, node, verify->stripe, slot, header, key) == DSM_OK;
-  uint64_t hash;
-  if (dsm_slot_object(verify->call, node, verify->stripe, slot, header, &hash) != DSM_OK)
-    return false;
-  const uint8_t *object =
-      (const uint8_t *)dsm_object_at(verify->call->space, node, dsm_slot_offset(slot));
-  *key = (dsm_key){object + header->key_offset, header->key_bytes, header->key_kind, header->region,
-                   hash};
-  return true;
+  return dsm_slot_object(verify->call, node, verify->stripe, slot, header, key) == DSM_OK;
+}
+
+void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,
+                      size_t item_bytes) {
+  if (count < *room) return items;
+  uint64_t more = *room ? *room * 2 : 64;
+  void *larger = realloc(items, more * item_bytes);
+  if (larger) *room = more;
+  verify->starved |= !larger;
+  return larger ? larger : items;
 }
 
 void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes) {
-  if (verify->extent_count == verify->extent_room) {
-    uint64_t room = verify->extent_room ? verify->extent_room * 2 : 256;
-    dsm_verify_extent *larger = realloc(verify->extents, room * sizeof *larger);
-    if (!larger) verify->starved = true;
-    if (!larger) return;
-    verify->extents = larger;
-    verify->extent_room = room;
-  }
-  verify->extents[verify->extent_count++] = (dsm_verify_extent){offset, bytes};
+  verify->extents = dsm_verify_grow(verify, verify->extents, verify->extent_count,
+                                    &verify->extent_room, sizeof *verify->extents);
+  if (verify->extent_count < verify->extent_room)
+    verify->extents[verify->extent_count++] = (dsm_verify_extent){offset, bytes};
 }
 
 /* A run that the copy refers to: its page map entry must say the same. */

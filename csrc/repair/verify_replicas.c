@@ -61,15 +61,12 @@ bool dsm_verify_replicas(dsm_verify *verify) {
   bool sound = true;
   if (dsm_table_read(verify->call, primary, verify->stripe, &table) != DSM_OK) return false;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
-    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]), hash;
+    uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     dsm_header header;
+    dsm_key key;
     if (slot <= DSM_SLOT_TOMBSTONE ||
-        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &hash) != DSM_OK)
+        dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &key) != DSM_OK)
       continue; /* reported with the primary's copy */
-    const uint8_t *object =
-        (const uint8_t *)dsm_object_at(verify->call->space, primary, dsm_slot_offset(slot));
-    dsm_key key = {object + header.key_offset, header.key_bytes, header.key_kind, header.region,
-                   hash};
     uint32_t wanted = replicas_of(verify, header.region);
     for (uint32_t replica = 0; replica < wanted; replica++) expected[replica]++;
     for (uint32_t replica = 1; replica < wanted; replica++)

@@ -3,23 +3,14 @@
 
 #include "../mem/pin.h"
 
-/* A damaged header must not make us read, or mark, what is not this object's. */
-static bool pending(const dsm_space *space, const dsm_object_shm *object,
-                    const dsm_header *header) {
-  uint64_t key_hash = dsm_key_hash(space, (const uint8_t *)object + header->key_offset,
-                                   header->key_bytes, header->key_kind, header->region);
-  return (uint32_t)(header->binding >> 32) ==
-         dsm_object_checksum(header->version, header->shape, header->binding, key_hash, 0);
-}
-
 static bool unhashed(const dsm_space *space, unsigned node, uint64_t slot, dsm_header *header) {
   uint64_t offset = dsm_slot_offset(slot);
-  if (slot <= DSM_SLOT_TOMBSTONE || !dsm_offset_fits(space, offset)) return false;
-  dsm_object_shm *object = dsm_object_at(space, node, offset);
-  dsm_header_read(object, header);
-  return header->version != 0 && dsm_object_fits(space, offset, header) &&
-         header->flags & DSM_OBJECT_LAZY &&
-         dsm_load_relaxed_u64(dsm_object_value_hash(object)) == 0 && pending(space, object, header);
+  if (slot <= DSM_SLOT_TOMBSTONE || !dsm_object_live(space, node, offset, header) ||
+      !(header->flags & DSM_OBJECT_LAZY) ||
+      dsm_load_relaxed_u64(dsm_object_value_hash(dsm_object_at(space, node, offset))) != 0)
+    return false;
+  /* A damaged header must not make us read, or mark, what is not this object's. */
+  return dsm_object_sound(header, dsm_object_key(space, node, offset, header).hash, NULL);
 }
 
 static void hash_object(const dsm_space *space, unsigned node, uint64_t offset,

@@ -27,7 +27,7 @@ static dsm_status reserve(dsm_putting *self) {
     if (log.status != DSM_OK) return log.status;
     if (!change->found[i].offset && change->found[i].slot_word != DSM_SLOT_TOMBSTONE) {
       bool moved;
-      DSM_TRY(dsm_table_reserve(change->call, node, change->stripe, &moved));
+      DSM_TRY(dsm_table_reserve(change->call, node, change->stripe, 1, &moved));
       any_moved |= moved;
     }
     if (wanted->flags & DSM_OBJECT_ALIGNED)

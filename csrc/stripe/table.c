@@ -13,36 +13,29 @@ dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_ta
 }
 
 dsm_status dsm_slot_object(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
-                           dsm_header *header, uint64_t *hash) {
+                           dsm_header *header, dsm_key *key) {
   const dsm_space *space = call->space;
   uint64_t offset = dsm_slot_offset(slot);
   if (!dsm_offset_fits(space, offset))
     return dsm_fail(call, DSM_CORRUPT, "slot points outside", (int)node, stripe, slot, offset);
-  const dsm_object_shm *object = dsm_object_at(space, node, offset);
-  dsm_header_read(object, header);
-  if (header->version == 0 || !dsm_object_fits(space, offset, header))
+  if (!dsm_object_live(space, node, offset, header))
     return dsm_fail(call, DSM_CORRUPT, "slot names no live object", (int)node, stripe, slot,
                     header->version);
-  *hash = dsm_key_hash(space, (const uint8_t *)object + header->key_offset, header->key_bytes,
-                       header->key_kind, header->region);
-  if (!dsm_slot_tagged(slot, *hash) || dsm_key_stripe(space, *hash) != stripe)
+  *key = dsm_object_key(space, node, offset, header);
+  if (!dsm_slot_tagged(slot, key->hash) || dsm_key_stripe(space, key->hash) != stripe)
     return dsm_fail(call, DSM_CORRUPT, "object's key is not the slot's", (int)node, stripe, slot,
-                    *hash);
+                    key->hash);
   return DSM_OK;
 }
 
 dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                            dsm_header *header, dsm_key *key) {
-  uint64_t hash;
-  DSM_TRY(dsm_slot_object(call, node, stripe, slot, header, &hash));
+  DSM_TRY(dsm_slot_object(call, node, stripe, slot, header, key));
   dsm_object_shm *object = dsm_object_at(call->space, node, dsm_slot_offset(slot));
-  const uint8_t *bytes = (const uint8_t *)object;
-  *key = (dsm_key){bytes + header->key_offset, header->key_bytes, header->key_kind, header->region,
-                   hash};
-  const uint8_t *value = bytes + header->value_offset;
+  const uint8_t *value = (const uint8_t *)object + header->value_offset;
   uint64_t checksum =
       header->flags & DSM_OBJECT_LAZY ? dsm_load_relaxed_u64(dsm_object_value_hash(object)) : 0;
-  if (dsm_object_sound(header, hash, value) &&
+  if (dsm_object_sound(header, key->hash, value) &&
       (checksum == 0 || checksum == dsm_value_hash(value, header->value_bytes)))
     return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "object's checksum differs", (int)node, stripe,
@@ -60,16 +53,11 @@ static bool same_key(const dsm_object_shm *object, const dsm_header *header, con
  * Another key must have the slot's tag as well: anything else is damage. */
 static dsm_status compare_slot(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                                const dsm_key *key, dsm_header *header, bool *same) {
-  uint64_t offset = dsm_slot_offset(slot), hash;
-  if (DSM_LIKELY(dsm_offset_fits(call->space, offset))) {
-    const dsm_object_shm *object = dsm_object_at(call->space, node, offset);
-    dsm_header_read(object, header);
-    *same = header->version != 0 && dsm_object_fits(call->space, offset, header) &&
-            same_key(object, header, key);
-    if (DSM_LIKELY(*same)) return DSM_OK;
-  }
-  *same = false;
-  return dsm_slot_object(call, node, stripe, slot, header, &hash);
+  uint64_t offset = dsm_slot_offset(slot);
+  dsm_key other;
+  *same = dsm_object_live(call->space, node, offset, header) &&
+          same_key(dsm_object_at(call->space, node, offset), header, key);
+  return DSM_LIKELY(*same) ? DSM_OK : dsm_slot_object(call, node, stripe, slot, header, &other);
 }
 
 dsm_status dsm_table_probe(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *table,
@@ -110,11 +98,12 @@ bool dsm_table_way_valid(dsm_call *call, unsigned node, uint32_t stripe, const d
   if (!table->slots) return true;
   uint32_t at = dsm_slot_home(hash, table->capacity);
   for (uint32_t step = 0; step < table->capacity; step++) {
-    uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]), others;
+    uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]);
     dsm_header header;
+    dsm_key other;
     if (slot == DSM_SLOT_EMPTY) return true;
     if (slot != DSM_SLOT_TOMBSTONE &&
-        dsm_slot_object(call, node, stripe, slot, &header, &others) != DSM_OK)
+        dsm_slot_object(call, node, stripe, slot, &header, &other) != DSM_OK)
       return false;
     if (++at == table->capacity) at = 0;
   }
@@ -169,12 +158,12 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t stripe, const dsm
     uint64_t slot = dsm_load_relaxed_u64(&old->slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     dsm_header header;
-    uint64_t hash;
-    DSM_TRY(dsm_slot_object(call, node, stripe, slot, &header, &hash));
+    dsm_key key;
+    DSM_TRY(dsm_slot_object(call, node, stripe, slot, &header, &key));
     if (++*live >= capacity)
       return dsm_fail(call, DSM_CORRUPT, "more live slots than counted", (int)node, stripe, *live,
                       capacity);
-    uint32_t at = dsm_slot_home(hash, capacity), looked = 0;
+    uint32_t at = dsm_slot_home(key.hash, capacity), looked = 0;
     for (; dsm_load_relaxed_u64(&slots[at]) != DSM_SLOT_EMPTY; looked++) {
       if (looked == capacity)
         return dsm_fail(call, DSM_CORRUPT, "a new table is damaged", (int)node, stripe, *live, 0);
@@ -215,8 +204,8 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
   return dsm_stripe_release_reserved(call, stripe, node);
 }
 
-dsm_status dsm_table_reserve_for(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
-                                 bool *moved) {
+dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
+                             bool *moved) {
   dsm_table table;
   *moved = false;
   DSM_TRY(dsm_table_read(call, node, stripe, &table));

@@ -108,6 +108,22 @@ static inline bool dsm_offset_fits(const dsm_space *space, uint64_t offset) {
          offset + 2 * DSM_ALLOC_UNIT_BYTES <= space->layout.node_bytes;
 }
 
+/* Reads the header at an offset; true if it is a live object's that lies inside the segment. */
+static inline bool dsm_object_live(const dsm_space *space, unsigned node, uint64_t offset,
+                                   dsm_header *header) {
+  if (!dsm_offset_fits(space, offset)) return false;
+  dsm_header_read(dsm_object_at(space, node, offset), header);
+  return header->version != 0 && dsm_object_fits(space, offset, header);
+}
+
+/* The key of such an object, hashed; it borrows the object's bytes. */
+static inline dsm_key dsm_object_key(const dsm_space *space, unsigned node, uint64_t offset,
+                                     const dsm_header *header) {
+  const uint8_t *bytes = (const uint8_t *)dsm_object_at(space, node, offset) + header->key_offset;
+  return (dsm_key){bytes, header->key_bytes, header->key_kind, header->region,
+                   dsm_key_hash(space, bytes, header->key_bytes, header->key_kind, header->region)};
+}
+
 dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_table *out);
 
 /* Finds the key, or the slot where it would be put. DSM_OK in both cases (see `offset`). */
@@ -121,21 +137,17 @@ dsm_status dsm_table_find(dsm_call *call, unsigned node, uint32_t stripe, const 
 bool dsm_table_way_valid(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *table,
                          uint64_t hash);
 
-/* Reads and verifies the header and key of the object in a live slot; its key hash in *hash. */
+/* Reads and verifies the header and key of the object in a live slot; *key borrows its bytes. */
 dsm_status dsm_slot_object(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
-                           dsm_header *header, uint64_t *hash);
+                           dsm_header *header, dsm_key *key);
 
-/* The same, and compares the checksums of the object; *key borrows the bytes of its key. */
+/* The same, and compares the checksums of the object. */
 dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                            dsm_header *header, dsm_key *key);
 
 /* Makes sure that so many more keys fit; may replace the table (its own intent), so find again. */
-dsm_status dsm_table_reserve_for(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
-                                 bool *moved);
-static inline dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe,
-                                           bool *moved) {
-  return dsm_table_reserve_for(call, node, stripe, 1, moved);
-}
+dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
+                             bool *moved);
 
 /* Lists the end of an empty table: the copy goes back to having none. Before dsm_slab_finish. */
 void dsm_table_drop(dsm_log *log, unsigned node, uint32_t stripe);

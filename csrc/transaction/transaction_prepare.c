@@ -77,8 +77,8 @@ static dsm_status make_room(dsm_commit *self, uint32_t first) {
     if (!into_empty) continue;
     /* A new table has none of the tombstones that some of them would have taken. */
     bool moved;
-    DSM_TRY(dsm_table_reserve_for(self->call, group->route.nodes[replica],
-                                  self->accesses[first]->stripe, insertions, &moved));
+    DSM_TRY(dsm_table_reserve(self->call, group->route.nodes[replica],
+                              self->accesses[first]->stripe, insertions, &moved));
     any_moved |= moved;
   }
   for (uint32_t at = first; (any_moved || any_lost) && at < end; at++)
