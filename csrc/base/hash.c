@@ -100,7 +100,7 @@ static uint64_t merge_sums(const uint64_t sums[8], const unsigned char *secret, 
   for (int i = 0; i < 8; i += 2) {
     uint64_t left = sums[i] ^ dsm__hash_read64(secret + 8 * i);
     uint64_t right = sums[i + 1] ^ dsm__hash_read64(secret + 8 * i + 8);
-    result += dsm__hash_multiply_fold(left, right);
+    result += dsm_hash_fold(left, right);
   }
   return dsm__hash_avalanche(result);
 }
@@ -122,9 +122,8 @@ static uint64_t hash_striped(const unsigned char *bytes, size_t length, uint64_t
 /* The mixing step with a secret that starts at any byte. */
 static uint64_t mix_at(const unsigned char *bytes, size_t secret_byte, uint64_t seed) {
   const unsigned char *secret = (const unsigned char *)dsm__hash_secret + secret_byte;
-  return dsm__hash_multiply_fold(dsm__hash_read64(bytes) ^ (dsm__hash_read64(secret) + seed),
-                                 dsm__hash_read64(bytes + 8) ^
-                                     (dsm__hash_read64(secret + 8) - seed));
+  return dsm_hash_fold(dsm__hash_read64(bytes) ^ (dsm__hash_read64(secret) + seed),
+                       dsm__hash_read64(bytes + 8) ^ (dsm__hash_read64(secret + 8) - seed));
 }
 
 static uint64_t hash_middle(const unsigned char *bytes, size_t length, uint64_t seed) {

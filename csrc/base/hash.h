@@ -59,7 +59,8 @@ static inline uint64_t dsm__hash_rotate(uint64_t value, unsigned bits) {
   return value << bits | value >> (64 - bits);
 }
 
-static inline uint64_t dsm__hash_multiply_fold(uint64_t left, uint64_t right) {
+/* The two halves of the product, one over the other. */
+static inline uint64_t dsm_hash_fold(uint64_t left, uint64_t right) {
   __extension__ unsigned __int128 product = (unsigned __int128)left * right;
   return (uint64_t)product ^ (uint64_t)(product >> 64);
 }
@@ -83,8 +84,7 @@ static inline uint64_t dsm__hash64_9to16(const unsigned char *bytes, size_t leng
   const uint64_t *secret = dsm__hash_secret;
   uint64_t low = ((secret[3] ^ secret[4]) + seed) ^ dsm__hash_read64(bytes);
   uint64_t high = ((secret[5] ^ secret[6]) - seed) ^ dsm__hash_read64(bytes + length - 8);
-  return dsm__hash_avalanche(length + __builtin_bswap64(low) + high +
-                             dsm__hash_multiply_fold(low, high));
+  return dsm__hash_avalanche(length + __builtin_bswap64(low) + high + dsm_hash_fold(low, high));
 }
 
 static inline uint64_t dsm__hash64_4to8(const unsigned char *bytes, size_t length, uint64_t seed) {
@@ -112,8 +112,8 @@ static inline uint64_t dsm__hash64_0to3(const unsigned char *bytes, size_t lengt
 static inline uint64_t dsm__hash_mix(const unsigned char *bytes, size_t secret_word,
                                      uint64_t seed) {
   const uint64_t *secret = dsm__hash_secret + secret_word;
-  return dsm__hash_multiply_fold(dsm__hash_read64(bytes) ^ (secret[0] + seed),
-                                 dsm__hash_read64(bytes + 8) ^ (secret[1] - seed));
+  return dsm_hash_fold(dsm__hash_read64(bytes) ^ (secret[0] + seed),
+                       dsm__hash_read64(bytes + 8) ^ (secret[1] - seed));
 }
 
 static inline uint64_t dsm__hash64_17to128(const unsigned char *bytes, size_t length,

@@ -13,9 +13,8 @@ dsm_log dsm__arena_log(dsm_call *call, unsigned node) {
 /* Damage: the intent is finished or given up, and all that follows from the heads is made anew. The
  * lock is held, and dropped if that fails. */
 dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
-  dsm_intent_shm *intent = dsm_space_arena_intent(call->space, node);
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
-  if (dsm_intent_replay(call, intent, ARENA_SALT + node) != DSM_OK) dsm_intent_give_up(intent);
+  dsm_intent_settle(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
   dsm_status status = dsm__arena_follow(call, node);
   if (status == DSM_OK) return status;
   dsm_store_release_u32(&lock->quarantined, 1);

@@ -2,31 +2,27 @@
 #include "decision.h"
 
 #include "../base/crash.h"
+#include "../base/hash.h"
 
 #define ELSEWHERE (1ull << 32) /* in an intent's count: the entries are in a decision's log */
 
-static uint64_t fold(uint64_t left, uint64_t right) {
-  __uint128_t product = (__uint128_t)left * right;
-  return (uint64_t)product ^ (uint64_t)(product >> 64);
-}
-
 static uint64_t entries_checksum(const dsm_intent_entry_shm *entries, uint64_t count) {
-  uint64_t sum = fold(count ^ 0xA24BAED4963EE407ull, 0x9FB21C651E98DF25ull);
+  uint64_t sum = dsm_hash_fold(count ^ 0xA24BAED4963EE407ull, 0x9FB21C651E98DF25ull);
   for (uint64_t i = 0; i < count; i++)
-    sum += fold(dsm_load_relaxed_u64(&entries[i].locator) ^ 0x8EBC6AF09C88C6E3ull,
-                dsm_load_relaxed_u64(&entries[i].value) ^
-                    (0x589965CC75374CC3ull + i * 0x9E3779B97F4A7C15ull));
+    sum += dsm_hash_fold(dsm_load_relaxed_u64(&entries[i].locator) ^ 0x8EBC6AF09C88C6E3ull,
+                         dsm_load_relaxed_u64(&entries[i].value) ^
+                             (0x589965CC75374CC3ull + i * 0x9E3779B97F4A7C15ull));
   return sum;
 }
 
 /* Of the intent itself; never 0. Other constants than those of an ordinary intent. */
 static uint64_t intent_checksum(const dsm_intent_shm *intent, uint64_t salt) {
-  uint64_t sum = fold(dsm_load_relaxed_u64(&intent->count) ^ 0xD1B54A32D192ED03ull,
-                      salt ^ 0x8CB92BA72F3D8DD7ull);
-  sum += fold(dsm_load_relaxed_u64(&intent->decision) ^ 0xAEF17502108EF2D9ull,
-              dsm_load_relaxed_u64(&intent->decided) ^ 0xC2B2AE3D27D4EB4Full);
-  sum += fold(dsm_load_relaxed_u64(&intent->entries[0].locator) ^ 0xE7037ED1A0B428DBull,
-              dsm_load_relaxed_u64(&intent->entries[0].value) ^ 0x165667919E3779F9ull);
+  uint64_t sum = dsm_hash_fold(dsm_load_relaxed_u64(&intent->count) ^ 0xD1B54A32D192ED03ull,
+                               salt ^ 0x8CB92BA72F3D8DD7ull);
+  sum += dsm_hash_fold(dsm_load_relaxed_u64(&intent->decision) ^ 0xAEF17502108EF2D9ull,
+                       dsm_load_relaxed_u64(&intent->decided) ^ 0xC2B2AE3D27D4EB4Full);
+  sum += dsm_hash_fold(dsm_load_relaxed_u64(&intent->entries[0].locator) ^ 0xE7037ED1A0B428DBull,
+                       dsm_load_relaxed_u64(&intent->entries[0].value) ^ 0x165667919E3779F9ull);
   return sum | 1;
 }
 

@@ -2,22 +2,18 @@
 #include "intent.h"
 
 #include "../base/crash.h"
+#include "../base/hash.h"
 #include "decision.h"
-
-static uint64_t fold(uint64_t left, uint64_t right) {
-  __uint128_t product = (__uint128_t)left * right;
-  return (uint64_t)product ^ (uint64_t)(product >> 64);
-}
 
 /* Sum of independent products, so that the processor overlaps them; never 0. */
 static inline uint64_t checksum(const dsm_intent_shm *intent, uint64_t count, uint64_t salt,
                                 uint64_t decision, uint64_t decided) {
-  uint64_t sum = fold(count ^ 0x9FB21C651E98DF25ull, salt ^ 0x165667919E3779F9ull);
-  sum += fold(decision ^ 0xA0761D6478BD642Full, decided ^ 0xE7037ED1A0B428DBull);
+  uint64_t sum = dsm_hash_fold(count ^ 0x9FB21C651E98DF25ull, salt ^ 0x165667919E3779F9ull);
+  sum += dsm_hash_fold(decision ^ 0xA0761D6478BD642Full, decided ^ 0xE7037ED1A0B428DBull);
   for (uint64_t i = 0; i < count; i++)
-    sum += fold(dsm_load_relaxed_u64(&intent->entries[i].locator) ^ 0x8EBC6AF09C88C6E3ull,
-                dsm_load_relaxed_u64(&intent->entries[i].value) ^
-                    (0x589965CC75374CC3ull + i * 0x9E3779B97F4A7C16ull));
+    sum += dsm_hash_fold(dsm_load_relaxed_u64(&intent->entries[i].locator) ^ 0x8EBC6AF09C88C6E3ull,
+                         dsm_load_relaxed_u64(&intent->entries[i].value) ^
+                             (0x589965CC75374CC3ull + i * 0x9E3779B97F4A7C16ull));
   return sum | 1;
 }
 
@@ -62,21 +58,8 @@ dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t sa
     if (!dsm_intent_word_fits(space, locator))
       return dsm_fail(call, DSM_CORRUPT, "intent points outside", -1, -1, locator, count);
   }
-  bool carried = decision == 0;
-  if (!carried) {
-    unsigned segment = dsm_locator_segment(decision);
-    if (segment > DSM_NODES_MAX || (segment && !dsm_space_present(space, segment - 1)) ||
-        dsm_locator_offset(decision) % 8 != 0 ||
-        dsm_locator_offset(decision) + 8 >
-            (segment == 0 ? space->control.bytes : space->layout.node_bytes))
-      return dsm_fail(call, DSM_CORRUPT, "decision points outside", -1, -1, decision, 0);
-    const uint8_t *base = dsm_space_base(space, segment);
-    carried =
-        dsm_load_acquire_u64(
-            (const dsm_atomic_u64 *)(const void *)(base + dsm_locator_offset(decision))) == decided;
-  }
   DSM_CRASH_POINT("replay.verified");
-  if (carried) carry_out(space, intent, count);
+  carry_out(space, intent, count);
   dsm_store_release_u64(&intent->armed, 0);
   DSM_CRASH_POINT("replay.cleared");
   return DSM_OK;
@@ -87,4 +70,8 @@ void dsm_intent_give_up(dsm_intent_shm *intent) {
   dsm_store_release_u64(&intent->decision, 0);
   dsm_store_release_u64(&intent->decided, 0);
   dsm_store_release_u64(&intent->count, 0);
+}
+
+void dsm_intent_settle(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
+  if (dsm_intent_replay(call, intent, salt) != DSM_OK) dsm_intent_give_up(intent);
 }

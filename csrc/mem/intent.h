@@ -9,7 +9,7 @@
  *   I  armed is 0 or a checksum of the record, so damage is told from a true intent (I-10).
  *   I  the words listed are protected by the lock whose intent this is (or by a lock nested in it).
  *   I  an intent with a decision locator is carried out only if that word holds `decided`: several
- *      stripes then change by one store elsewhere. The single-key operations leave it 0.
+ *      stripes then change by one store elsewhere (decision.h). A dsm_log leaves it 0.
  *
  * A dsm_log is the intent under construction. Reads through it see its own pending stores. The
  * first damaged word it meets makes it fail: later reads give 0 and dsm_log_commit refuses with
@@ -126,5 +126,7 @@ dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t sa
 
 /* Drops an intent that does not verify. The lock must be held. */
 void dsm_intent_give_up(dsm_intent_shm *intent);
+/* Before a repair: the intent is carried out or, if that cannot be, given up. */
+void dsm_intent_settle(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
 
 #endif

@@ -101,41 +101,22 @@ static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lo
 }
 
 /* A stripe whose repair failed: its intent is finished or, if it does not verify, given up; then
- * what the replicas tell counts. */
-static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, dsm_route *route) {
+ * what the replicas tell counts. Who leaves lost nodes aside leaves that for when the route names them no more. */
+static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost,
+                                   dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  dsm_intent_shm *intent = dsm_space_intent(call->space, stripe);
-  DSM_TRY(take_whole(call, lock));
-  dsm_status status = read_route(call, stripe, 0, route);
-  if (status == DSM_OK) {
-    if (dsm_intent_replay(call, intent, stripe) != DSM_OK) dsm_intent_give_up(intent);
-    DSM_CRASH_POINT("stripe.given up");
-    status = dsm_stripe_repair_locked(call, stripe, route);
-  }
-  if (status == DSM_OK) {
-    dsm_store_release_u32(&lock->quarantined, 0);
-    dsm_lock_repaired(lock, DSM_OK);
-    return DSM_OK;
-  }
-  dsm_lock_drop(lock);
-  return status;
-}
-
-/* The same for who leaves lost nodes aside: the rest is repaired when the route names them no more.
- */
-static dsm_status take_quarantined_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
-                                           dsm_route *route) {
-  dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  dsm_intent_shm *intent = dsm_space_intent(call->space, stripe);
   DSM_TRY(take_whole(call, lock));
   dsm_status status = read_route(call, stripe, lost, route);
+  if (status == DSM_OK) {
+    dsm_intent_settle(call, dsm_space_intent(call->space, stripe), stripe);
+    if (lost) dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_DAMAGE | DSM_PENDING_EXTENTS);
+    DSM_CRASH_POINT("stripe.given up");
+    if (!lost) status = dsm_stripe_repair_locked(call, stripe, route);
+  }
   if (status != DSM_OK) {
     dsm_lock_drop(lock);
     return status;
   }
-  if (dsm_intent_replay(call, intent, stripe) != DSM_OK) dsm_intent_give_up(intent);
-  dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_DAMAGE | DSM_PENDING_EXTENTS);
-  DSM_CRASH_POINT("stripe.despite");
   dsm_store_release_u32(&lock->quarantined, 0);
   dsm_lock_repaired(lock, DSM_OK);
   return DSM_OK;
@@ -146,7 +127,6 @@ static dsm_status take_quarantined_despite(dsm_call *call, uint32_t stripe, uint
 static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
                          bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  dsm_intent_shm *intent = dsm_space_intent(call->space, stripe);
   dsm_route kept = without(route, lost);
   DSM_TRY(dsm_nodes_whole(call));
   dsm_status status =
@@ -154,8 +134,7 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_DAMAGE))))
     return status;
-  if (status == DSM_CORRUPT && dsm_intent_replay(call, intent, stripe) != DSM_OK)
-    dsm_intent_give_up(intent);
+  if (status == DSM_CORRUPT) dsm_intent_settle(call, dsm_space_intent(call->space, stripe), stripe);
   status = dsm_stripe_repair_locked(call, stripe, route);
   /* What cannot be repaired but was marked by a reader only is refused where it is met. */
   return status == DSM_CORRUPT && !must_repair ? DSM_OK : status;
@@ -170,9 +149,7 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
   if (DSM_LIKELY(status == DSM_OK) && DSM_UNLIKELY(behind(call->space)))
     status = take_current(call, lock, &must_repair);
   if (DSM_UNLIKELY(status != DSM_OK)) {
-    if (status == DSM_CORRUPT)
-      status = lost ? take_quarantined_despite(call, stripe, lost, route)
-                    : take_quarantined(call, stripe, route);
+    if (status == DSM_CORRUPT) status = take_quarantined(call, stripe, lost, route);
     if (status != DSM_OK) call->fault.stripe = stripe;
     return status;
   }

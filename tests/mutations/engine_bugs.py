@@ -96,8 +96,8 @@ BUGS = (
         "whoever repairs leaves out the last word of an intent",
         "engine",
         "mem/intent.c",
-        "  if (carried) carry_out(space, intent, count);",
-        "  if (carried) carry_out(space, intent, count - (count > 1));",
+        "  carry_out(space, intent, count);",
+        "  carry_out(space, intent, count - (count > 1));",
     ),
     Bug(
         "an intent that does not verify is carried out",
@@ -111,14 +111,14 @@ BUGS = (
         "engine",
         "stripe/change.c",
         "  if (DSM_UNLIKELY(snapshot != 0) && !self->copies) keep(self, snapshot);",
-        "  (void)cut, (void)keep;",
+        "  (void)snapshot, (void)keep;",
     ),
     Bug(
         "a commit saves nothing for the checkpoint",
         "engine",
         "transaction/transaction.c",
         "  if (DSM_UNLIKELY(snapshot != 0)) keep(self, snapshot);",
-        "  (void)cut, (void)keep;",
+        "  (void)snapshot, (void)keep;",
     ),
     Bug(
         "a move notes a generation for the checkpoint as if it were a change",
