@@ -14,35 +14,6 @@
 #define LIMBO_STEPS 64        /* runs looked at in one reclaim, */
 #define LIMBO_PINS 262144u    /* and pins: fewer runs, where there are many */
 
-dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
-  dsm_space *space = call->space;
-  dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
-  const dsm_layout *layout = &space->layout;
-  uint64_t first = layout->data_page, pages = layout->page_count - first;
-  for (unsigned i = 0; i < DSM_BIN_COUNT; i++)
-    dsm_sealed_store(space, node + 1, &arena->bins[i], 0);
-  for (unsigned i = 0; i < DSM_BIN_COUNT / 28; i++)
-    dsm_sealed_store(space, node + 1, &arena->occupied[i], 0);
-  dsm_sealed_store(space, node + 1, &arena->limbo, 0);
-  dsm_sealed_store(space, node + 1, &arena->limbo_next, 0);
-  dsm_sealed_store(space, node + 1, &arena->free_pages, 0);
-  dsm_sealed_store(space, node + 1, &arena->limbo_pages, 0);
-  dsm_sealed_store(space, node + 1, &arena->unbacked_pages, pages);
-  dsm_sealed_store(space, node + 1, &arena->unbacked, first);
-  dsm_page_shm *head = dsm_space_page(space, node, first);
-  dsm_page_shm *tail = dsm_space_page(space, node, layout->page_count - 1);
-  uint64_t base = layout->pages;
-  DSM_TRY(dsm_os_segment_back(&space->nodes[node], base + first * sizeof *head, sizeof *head));
-  DSM_TRY(dsm_os_segment_back(&space->nodes[node], base + (layout->page_count - 1) * sizeof *head,
-                              sizeof *head));
-  dsm_sealed_store(space, node + 1, &head->run, (uint64_t)DSM_RUN_UNBACKED << 28 | pages);
-  dsm_store_release_u64(&head->link,
-                        dsm_link_seal(0, dsm_space_locator(space, node + 1, &head->link)));
-  if (pages > 1)
-    dsm_sealed_store(space, node + 1, &tail->run, (uint64_t)DSM_RUN_TAIL << 28 | pages);
-  return DSM_OK;
-}
-
 static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
   dsm_arena_usage usage = {0};
   dsm_arena_usage_read(call, node, &usage);

@@ -1,4 +1,4 @@
-/* Making an arena's lists and counters anew from the heads of its runs.
+/* Making an arena's lists and counters from the heads of its runs: at first, and anew.
  *
  * The heads tile the segment, each sealed by its place; all else (tails, bins, the lists of runs
  * without memory and in limbo, the counters) follows from them. If the chain of heads itself is
@@ -75,6 +75,30 @@ static void add(const dsm_space *space, unsigned node, dsm_arena_shm *arena, uin
   }
 }
 
+static void store_counters(const dsm_space *space, unsigned node, dsm_arena_shm *arena,
+                           const dsm_arena_usage *seen) {
+  dsm_sealed_store(space, node + 1, &arena->free_pages, seen->free_pages);
+  dsm_sealed_store(space, node + 1, &arena->unbacked_pages, seen->unbacked_pages);
+  dsm_sealed_store(space, node + 1, &arena->limbo_pages, seen->limbo_pages);
+}
+
+dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
+  const dsm_space *space = call->space;
+  dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
+  uint64_t first = space->layout.data_page, last = space->layout.page_count - 1;
+  uint64_t map = space->layout.pages, entry = sizeof(dsm_page_shm);
+  dsm_run all = {.kind = DSM_RUN_UNBACKED, .pages = last - first + 1};
+  dsm_arena_usage seen = {0};
+  DSM_TRY(dsm_os_segment_back(&space->nodes[node], map + first * entry, entry));
+  DSM_TRY(dsm_os_segment_back(&space->nodes[node], map + last * entry, entry));
+  dsm_sealed_store(space, node + 1, &dsm_space_page(space, node, first)->run,
+                   (uint64_t)all.kind << 28 | all.pages);
+  clear(space, node, arena);
+  add(space, node, arena, first, &all, &seen);
+  store_counters(space, node, arena, &seen);
+  return DSM_OK;
+}
+
 dsm_status dsm__arena_follow(dsm_call *call, unsigned node) {
   const dsm_space *space = call->space;
   dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
@@ -93,9 +117,7 @@ dsm_status dsm__arena_follow(dsm_call *call, unsigned node) {
     add(space, node, arena, page, &run, &seen);
     DSM_CRASH_POINT("arena.rebuilding");
   }
-  dsm_sealed_store(space, node + 1, &arena->free_pages, seen.free_pages);
-  dsm_sealed_store(space, node + 1, &arena->unbacked_pages, seen.unbacked_pages);
-  dsm_sealed_store(space, node + 1, &arena->limbo_pages, seen.limbo_pages);
+  store_counters(space, node, arena, &seen);
   dsm_store_release_u32(&arena->limbo_hint, 1);
   DSM_CRASH_POINT("arena.rebuilt");
   dsm_store_release_u32(&dsm_space_node_lock(call->space, node)->quarantined, 0);

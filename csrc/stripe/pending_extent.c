@@ -45,15 +45,9 @@ uint64_t dsm_pending_extent_word(const dsm_space *space, const dsm_pending_exten
 
 /* The run that the copy has reserved, for an object that is not live yet. */
 static uint64_t take_run(dsm_log *log, unsigned node, uint32_t stripe) {
-  const dsm_space *space = log->call->space;
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
-  uint64_t page = dsm_log_read_sealed(log, node + 1, &copy->reserved);
-  if (log->status == DSM_OK && (page < space->layout.data_page || page >= space->layout.page_count))
-    dsm_log_corrupt(log, "reserved run outside the segment", node + 1, page, 0);
+  uint64_t offset = dsm_stripe_take_run(log, node, stripe);
   if (log->status != DSM_OK) return 0;
-  dsm_log_once_sealed(log, node + 1, &copy->reserved, 0);
-  uint64_t offset = page * DSM_ARENA_PAGE_BYTES;
-  dsm_store_release_u64(&dsm_object_at(space, node, offset)->version, 0);
+  dsm_store_release_u64(&dsm_object_at(log->call->space, node, offset)->version, 0);
   return offset;
 }
 

@@ -41,22 +41,13 @@ static dsm_status reserve(dsm_putting *self) {
   return any_moved ? dsm_change_find(change) : DSM_OK;
 }
 
-static uint64_t take_reserved(dsm_log *log, unsigned node, uint32_t stripe) {
-  const dsm_layout *layout = &log->call->space->layout;
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->reserved);
-  if (log->status == DSM_OK && (page < layout->data_page || page >= layout->page_count))
-    dsm_log_corrupt(log, "reserved run outside the segment", node + 1, page, 0);
-  dsm_log_set_sealed(log, node + 1, &copy->reserved, 0);
-  return page * DSM_ARENA_PAGE_BYTES;
-}
-
 /* The extent of the new object at one replica, taken within the log. */
 static uint64_t take_extent(const dsm_putting *self, dsm_log *log, uint32_t replica) {
   const dsm_put_place *place = &self->places[replica];
   unsigned node = self->change.route.nodes[replica];
   if (DSM_LIKELY(place->overwrite.page)) return place->overwrite.offset;
-  if (self->wanted.flags & DSM_OBJECT_ALIGNED) return take_reserved(log, node, self->change.stripe);
+  if (self->wanted.flags & DSM_OBJECT_ALIGNED)
+    return dsm_stripe_take_run(log, node, self->change.stripe);
   return dsm_slab_take(log, node, self->change.stripe, self->wanted.bytes, place->slab);
 }
 

@@ -22,10 +22,6 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
   return log.status;
 }
 
-static void owe_release(dsm_call *call, uint32_t stripe) {
-  dsm_fetch_or_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, DSM_PENDING_RELEASE);
-}
-
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab) {
   dsm_log log = dsm_stripe_log(call, stripe);
@@ -47,6 +43,16 @@ dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe
     if (run.pages == pages && run.kind == kind) return DSM_OK;
     DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
   }
-  owe_release(call, stripe);
+  dsm_fetch_or_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, DSM_PENDING_RELEASE);
   return dsm_arena_take(call, node, stripe, kind, pages, &copy->reserved);
+}
+
+uint64_t dsm_stripe_take_run(dsm_log *log, unsigned node, uint32_t stripe) {
+  const dsm_layout *layout = &log->call->space->layout;
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
+  uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->reserved);
+  if (page < layout->data_page || page >= layout->page_count)
+    dsm_log_corrupt(log, "reserved run outside the segment", node + 1, page, 0);
+  dsm_log_set_sealed(log, node + 1, &copy->reserved, 0);
+  return page * DSM_ARENA_PAGE_BYTES;
 }

@@ -18,6 +18,8 @@ dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t str
 /* Makes sure that copy->reserved names a run of exactly `pages`. */
 dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                                   uint64_t pages);
+/* Lists that this run is reserved no longer; its offset, which counts unless the log has failed. */
+uint64_t dsm_stripe_take_run(dsm_log *log, unsigned node, uint32_t stripe);
 /* Gives the copy's reserved and retired runs back to the arena. */
 dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned node);
 

@@ -133,9 +133,7 @@ static uint64_t extent_for(dsm_log *log, unsigned node, uint32_t stripe, unsigne
   if (size == DSM_TABLE_INLINE)
     return dsm_locator_offset(dsm_space_locator(log->call->space, node + 1, &copy->table));
   if (bytes <= DSM_SMALL_BYTES_MAX) return dsm_slab_take(log, node, stripe, bytes, slab);
-  uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->reserved);
-  dsm_log_set_sealed(log, node + 1, &copy->reserved, 0);
-  return page * DSM_ARENA_PAGE_BYTES;
+  return dsm_stripe_take_run(log, node, stripe);
 }
 
 static void extent_give(dsm_log *log, unsigned node, uint32_t stripe, const dsm_table *table) {
