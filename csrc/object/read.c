@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 #include "../mem/nodes.h"
 #include "../mem/pin.h"
-#include "../stripe/route_restore.h"
+#include "../stripe/route.h"
 
 #define RETRIES_BEFORE_YIELD 256
 

@@ -2,7 +2,7 @@
 #include "read_look.h"
 
 #include "../base/crash.h"
-#include "../stripe/route_restore.h"
+#include "../stripe/route.h"
 
 typedef enum probe {
   PROBE_HIT,

@@ -6,7 +6,7 @@
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "../repair/repair.h"
-#include "../stripe/route_restore.h"
+#include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "stripe_lock.h"
 

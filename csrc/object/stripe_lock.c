@@ -8,7 +8,6 @@
 #include "../stripe/change_notify.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
-#include "../stripe/route_restore.h"
 
 #define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
 #define TURN_US 300u                         /* longer than it takes to wake a sleeper */

@@ -2,7 +2,7 @@
  *
  * The key is found at every replica of its region; then the change lists its stores in the stripe's
  * intent. Nothing here stores anything that a reader could see. Who takes and drops the lock:
- * object/change.h.
+ * object/write.c.
  */
 #ifndef DSM_STRIPE_CHANGE_H
 #define DSM_STRIPE_CHANGE_H

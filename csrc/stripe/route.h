@@ -1,8 +1,13 @@
-/* Changing the route of a stripe, and remembering where a move may have left something.
+/* Reading and changing the route of a stripe, and remembering where a move may have left something.
  *
  * A route changes by one store, under its stripe's lock, once everything that it will name is
  * there. Node headers hold copies, so that the control segment is no single point (I-7); a kill
  * between the store and the copies is made good by the next taker of the lock.
+ *
+ * The route in the control segment is the one that counts. Where it does not verify, the copy that
+ * most nodes agree on takes its place, by one compare-and-swap with the damaged word: whoever
+ * publishes a new route meanwhile wins, and a route that verifies is never replaced, whatever it
+ * names. Any process may do so at any time, with or without the stripe's lock.
  *
  * Leftovers: a bit per node whose copy of this stripe may hold more than the route says,
  * or something without being named at all. A bit is set before a move first touches such a copy and
@@ -16,6 +21,11 @@
 
 #include "../mem/nodes.h"
 
+/* Reads the route; follows the nodes and restores it if need be. DSM_CORRUPT if no copy verifies.
+ */
+dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out);
+/* True if the route verifies now, and this process has its nodes. */
+bool dsm_route_restore(const dsm_space *space, uint32_t stripe);
 /* Publishes the route, with the lock held, then its copies. */
 void dsm_route_publish(const dsm_space *space, uint32_t stripe, const uint8_t *nodes,
                        uint32_t count);

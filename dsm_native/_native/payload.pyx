@@ -32,7 +32,7 @@ cdef extern from "mem/space.h" nogil:
         uint8_t nodes[5]
 
 
-cdef extern from "stripe/route_restore.h" nogil:
+cdef extern from "stripe/route.h" nogil:
     dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) noexcept
 
 

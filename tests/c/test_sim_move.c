@@ -9,7 +9,7 @@
 #include "../../csrc/node/registry.h"
 #include "../../csrc/object/move.h"
 #include "os_sim.h"
-#include "../../csrc/stripe/route_restore.h"
+#include "../../csrc/stripe/route.h"
 #include "check_main.h"
 #include "fixture.h"
 

@@ -14,7 +14,6 @@
 #include "../../csrc/object/scan.h"
 #include "os_sim.h"
 #include "../../csrc/stripe/route.h"
-#include "../../csrc/stripe/route_restore.h"
 #include "../../csrc/transaction/read_set.h"
 #include "check_main.h"
 #include "crash_hook.h"

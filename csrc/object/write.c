@@ -1,0 +1,220 @@
+/* Changes of one key: each takes the stripe, does its work (stripe/put.h), once more after a repair
+ * if it met damage, and drops the stripe. */
+#include "write.h"
+
+#include "../repair/repair.h"
+#include "../stripe/losses.h"
+#include "../stripe/put.h"
+#include "decide.h"
+#include "stripe_lock.h"
+
+/* Asks for the lines of the stripe, if the caller has not: as early as can be. */
+static inline void ask_ahead(const dsm_call *call, const dsm_key *key) {
+  dsm_ahead ahead;
+  if (!call->prefetched) dsm_ahead_heads(&ahead, call->space, key->hash);
+}
+
+/* Once per change: repairs the stripe and finds the key anew. False: nothing more can be done. */
+static bool repair(dsm_change *self) {
+  if (self->repaired) return false;
+  self->repaired = true;
+  self->verified = false;
+  return dsm_stripe_repair_locked(self->call, self->stripe, &self->route) == DSM_OK &&
+         dsm_change_find(self) == DSM_OK;
+}
+
+/* Takes the stripe and finds the key. On failure nothing is held. */
+static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, uint32_t replicas) {
+  self->call = call;
+  self->key = key;
+  self->stripe = dsm_key_stripe(call->space, key->hash);
+  self->transfer = 0;
+  self->verified = self->copies = self->repaired = self->finds = false;
+  DSM_TRY(dsm_stripe_take(call, self->stripe, &self->route));
+  self->replicas = replicas < self->route.count ? replicas : self->route.count;
+  dsm_status status = dsm_change_find(self);
+  if (DSM_UNLIKELY(status == DSM_CORRUPT || (status == DSM_OK && dsm_change_doubtful(self))))
+    status = repair(self) ? DSM_OK : DSM_CORRUPT;
+  if (DSM_UNLIKELY(status != DSM_OK)) dsm_stripe_drop(call, self->stripe, &self->route);
+  return status;
+}
+
+/* Drops the stripe; returns `status`. */
+static dsm_status end(dsm_change *self, dsm_status status) {
+  dsm_stripe_drop(self->call, self->stripe, &self->route);
+  return status;
+}
+
+static inline dsm_status begin_put(dsm_putting *self, dsm_call *call, const dsm_key *key,
+                                   const dsm_value *value, uint32_t replicas) {
+  ask_ahead(call, key);
+  self->value = value;
+  self->whole = NULL;
+  DSM_TRY(dsm_new_object_make(call, key, value, &self->wanted));
+  return begin(&self->change, call, key, replicas);
+}
+
+dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                   dsm_condition condition, uint64_t *version) {
+  dsm_putting self;
+  DSM_TRY(begin_put(&self, call, key, value, condition.replicas));
+  dsm_status status;
+  do {
+    status = dsm_change_check(&self.change, condition.if_version, version);
+    if (status == DSM_OK) status = dsm_put_locked(&self);
+  } while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
+  if (status == DSM_OK) *version = self.change.gen;
+  return end(&self.change, status);
+}
+
+dsm_status dsm_delete(dsm_call *call, const dsm_key *key, dsm_condition condition,
+                      uint64_t *version) {
+  dsm_change self;
+  ask_ahead(call, key);
+  DSM_TRY(begin(&self, call, key, condition.replicas));
+  dsm_status status;
+  do {
+    status = dsm_change_check(&self, condition.if_version, version);
+    if (status == DSM_OK && !self.found[0].offset) {
+      status = dsm_change_known(&self);
+      if (status == DSM_OK) status = DSM_NOT_FOUND;
+    }
+    if (status == DSM_OK) status = dsm_delete_locked(&self);
+  } while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self));
+  if (status == DSM_OK) *version = self.gen;
+  return end(&self, status);
+}
+
+/* The counter that the primary holds, verified; an absent key is 0. */
+static dsm_status read_counter(dsm_change *self, int64_t *out) {
+  const dsm_found *found = &self->found[0];
+  *out = 0;
+  if (!found->offset) return dsm_change_known(self);
+  DSM_TRY(dsm_change_verify(self, 0));
+  DSM_TRY(dsm_change_known(self));
+  if (found->header.codec != DSM_CODEC_INT64 || found->header.value_bytes != sizeof *out)
+    return dsm_fail(self->call, DSM_WRONG_TYPE, "counter", self->route.nodes[0], self->stripe,
+                    found->header.codec, DSM_CODEC_INT64);
+  const uint8_t *object =
+      (const uint8_t *)dsm_object_at(self->call->space, self->route.nodes[0], found->offset);
+  dsm_copy_out(out, object + found->header.value_offset, sizeof *out);
+  return DSM_OK;
+}
+
+static dsm_status add_locked(dsm_putting *self, int64_t difference, int64_t *result) {
+  dsm_change *change = &self->change;
+  int64_t before, after = 0;
+  DSM_TRY(read_counter(change, &before));
+  if (__builtin_add_overflow(before, difference, &after))
+    return dsm_fail(change->call, DSM_OVERFLOW, "counter", change->route.nodes[0], change->stripe,
+                    (uint64_t)before, (uint64_t)difference);
+  dsm_part part = {&after, sizeof after};
+  dsm_value value = {&part, 1, DSM_CODEC_INT64, sizeof after};
+  self->value = &value;
+  self->whole = NULL;
+  DSM_TRY(dsm_new_object_make(change->call, change->key, &value, &self->wanted));
+  DSM_TRY(dsm_put_locked(self));
+  *result = after;
+  return DSM_OK;
+}
+
+dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint32_t replicas,
+                   int64_t *result, uint64_t *version) {
+  dsm_putting self;
+  ask_ahead(call, key);
+  DSM_TRY(begin(&self.change, call, key, replicas));
+  dsm_status status;
+  do status = add_locked(&self, difference, result);
+  while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
+  if (status == DSM_OK) *version = self.change.gen;
+  return end(&self.change, status);
+}
+
+dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                        uint64_t version, uint32_t replicas, bool *stored) {
+  dsm_putting self;
+  *stored = false;
+  DSM_TRY(begin_put(&self, call, key, value, replicas));
+  self.change.transfer = version;
+  *stored = !self.change.found[0].offset;
+  dsm_status status = *stored ? dsm_put_locked(&self) : DSM_OK;
+  *stored &= status == DSM_OK;
+  return end(&self.change, status);
+}
+
+/* Whether an older copy of the key may be put. */
+static dsm_status look_for_loss(dsm_change *self, bool *lost) {
+  const dsm_found *found = &self->found[0];
+  self->finds = !found->offset && dsm_losses_count(self->call->space, self->stripe) > 0;
+  *lost = self->finds;
+  if (!found->offset) return DSM_OK;
+  DSM_TRY(dsm_change_verify(self, 0));
+  *lost = found->header.codec == DSM_CODEC_LOST;
+  return DSM_OK;
+}
+
+dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                        uint32_t replicas, bool *stored) {
+  dsm_putting self;
+  *stored = false;
+  DSM_TRY(begin_put(&self, call, key, value, replicas));
+  dsm_status status;
+  do {
+    status = look_for_loss(&self.change, stored);
+    if (status == DSM_OK && *stored) status = dsm_put_locked(&self);
+  } while (status == DSM_CORRUPT && repair(&self.change));
+  *stored &= status == DSM_OK;
+  return end(&self.change, status);
+}
+
+/* The primary's object, verified; *there: whether there is one. What was lost counts as absent: who
+ * decides has other copies to look at. Not so a loss that he has put himself, with a stamp. */
+static dsm_status look(dsm_change *self, dsm_present *object, bool *there) {
+  const dsm_found *found = &self->found[0];
+  *there =
+      found->offset != 0 && (found->header.codec != DSM_CODEC_LOST || found->header.value_bytes);
+  if (!*there) return DSM_OK;
+  DSM_TRY(dsm_change_verify(self, 0));
+  const uint8_t *bytes =
+      (const uint8_t *)dsm_object_at(self->call->space, self->route.nodes[0], found->offset);
+  *object = (dsm_present){bytes + found->header.value_offset, found->header.value_bytes,
+                          found->header.codec};
+  return DSM_OK;
+}
+
+static dsm_status decide_locked(dsm_putting *self, dsm_decide *decide, void *context) {
+  dsm_present object;
+  bool there;
+  DSM_TRY(look(&self->change, &object, &there));
+  self->value = decide(context, there ? &object : NULL);
+  if (!self->value) return DSM_OK;
+  DSM_TRY(dsm_new_object_make(self->change.call, self->change.key, self->value, &self->wanted));
+  return dsm_put_locked(self);
+}
+
+dsm_status dsm_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                           dsm_decide *decide, void *context) {
+  dsm_putting self;
+  self.whole = NULL;
+  ask_ahead(call, key);
+  DSM_TRY(begin(&self.change, call, key, replicas));
+  dsm_status status;
+  do status = decide_locked(&self, decide, context);
+  while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
+  return end(&self.change, status);
+}
+
+dsm_status dsm_delete_if(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                         dsm_is_over *is_over, void *context) {
+  dsm_change self;
+  dsm_present object;
+  bool there;
+  DSM_TRY(begin(&self, call, key, replicas));
+  dsm_status status;
+  do {
+    status = look(&self, &object, &there);
+    if (status == DSM_OK)
+      status = there && is_over(context, &object) ? dsm_delete_locked(&self) : DSM_NOT_FOUND;
+  } while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self));
+  return end(&self, status);
+}
