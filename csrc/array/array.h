@@ -160,6 +160,12 @@ static inline uint64_t dsm_array_session_salt(const dsm_array *array, uint32_t s
   return (array->geometry.segment_number << 32 ^ 0x53455353494F4Eull) + session;
 }
 
+/* The stamp of a tile; *ok is false, and the stamp 0, if it does not verify. */
+static inline uint64_t dsm_array_stamp(const dsm_array *array, uint64_t tile, bool *ok) {
+  return dsm_unseal(dsm_load_acquire_u64(&dsm_array_tile(array, tile)->stamp),
+                    dsm_array_tile_salt(array, tile), ok);
+}
+
 /* From now on backups may lag behind the primary, since somebody can write to it in place. */
 static inline void dsm_array_raw(const dsm_array *array) {
   dsm_store_seq_cst_u32(&dsm_array_header(array, 0)->raw, 1);

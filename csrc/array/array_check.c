@@ -70,22 +70,11 @@ static void check_sessions(const check *self) {
   }
 }
 
-static uint64_t greatest_stamp(const dsm_array *array) {
-  uint64_t greatest = 0;
-  for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
-    bool ok;
-    uint64_t stamp = dsm_unseal(dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->stamp),
-                                dsm_array_tile_salt(array, tile), &ok);
-    if (ok && stamp > greatest) greatest = stamp;
-  }
-  return greatest;
-}
-
 static void check_words(const check *self, uint64_t tile) {
   const dsm_array *array = self->array;
   dsm_array_tile_shm *words = dsm_array_tile(array, tile);
   bool ok;
-  uint32_t holder = dsm_load_acquire_u32(&words->lock) & ~DSM_ARRAY_AWAITED;
+  uint32_t holder = dsm_array_holder(array, tile);
   if (holder > DSM_ARRAY_SESSIONS) {
     problem(self, "lock of a tile", tile, holder);
     if (self->repair) {
@@ -99,7 +88,7 @@ static void check_words(const check *self, uint64_t tile) {
   if (ok || dsm_load_acquire_u64(&words->stamp) != raw) return;
   problem(self, "stamp of a tile does not verify", tile, raw);
   if (!self->repair) return;
-  uint64_t stamp = (greatest_stamp(array) | 1) + 1;
+  uint64_t stamp = (dsm_array_stamp_greatest(array) | 1) + 1;
   dsm_store_seq_cst_u64(&words->stamp, dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
   tell_repair(self, "stamp of a tile was made anew");
 }
@@ -140,7 +129,7 @@ static void check_copies(const check *self, uint64_t tile) {
                        high - low);
     tell_repair(self, "copies of a tile were made equal");
   }
-  dsm_array_cancel(&brief, array, &block);
+  dsm_array_cancel(array, &block);
 }
 
 dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, bool repair,
@@ -148,8 +137,7 @@ dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, bool repair,
   check self = {call, array, repair, tell, context, report};
   if (!check_files(&self)) return DSM_OK;
   check_sessions(&self);
-  bool compares =
-      array->geometry.replicas > 1 && !dsm_load_acquire_u32(&dsm_array_header(array, 0)->raw);
+  bool compares = array->geometry.replicas > 1 && !dsm_array_is_raw(array);
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
     check_words(&self, tile);
     if (compares) check_copies(&self, tile);

@@ -54,6 +54,25 @@ bool dsm_array_stamp_raise(const dsm_array *array, uint64_t tile, bool held) {
   return true;
 }
 
+uint64_t dsm_array_stamp_greatest(const dsm_array *array) {
+  uint64_t greatest = 0;
+  for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
+    bool ok;
+    uint64_t stamp = dsm_array_stamp(array, tile, &ok);
+    if (stamp > greatest) greatest = stamp;
+  }
+  return greatest;
+}
+
+dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t first,
+                                uint64_t last) {
+  for (uint64_t tile = first; tile <= last; tile++) {
+    uint32_t torn = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->torn);
+    if (torn) return dsm_fail(call, DSM_TORN, "torn tile", -1, -1, tile, torn);
+  }
+  return DSM_OK;
+}
+
 /* Memory for the tiles' image, where there is only an image. */
 static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
@@ -79,7 +98,7 @@ dsm_status dsm_array_image(dsm_call *call, const dsm_array *array, const dsm_arr
   const dsm_array_geometry_shm *geometry = &array->geometry;
   bool only_image = geometry->replicas == 1;
   if (geometry->undo && only_image) DSM_TRY(back_image(call, array, block));
-  if (geometry->undo && (only_image || dsm_load_acquire_u32(&dsm_array_header(array, 0)->raw))) {
+  if (geometry->undo && (only_image || dsm_array_is_raw(array))) {
     dsm_array_phase_set(array, block->session, DSM_ARRAY_IMAGING);
     DSM_CRASH_POINT("array.imaging");
     dsm_array_copy_out(array, block->low, block->high);
@@ -156,8 +175,7 @@ void dsm_array_unlock(const dsm_array *array, uint64_t tile) {
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   dsm_array_session_shm *words = dsm_array_session(array, session);
   for (uint64_t tile = first; tile <= last; tile++) {
-    dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
-    if ((dsm_load_acquire_u32(lock) & ~DSM_ARRAY_AWAITED) != session + 1) continue;
+    if (dsm_array_holder(array, tile) != session + 1) continue;
     dsm_array_stamp_raise(array, tile, false);
     DSM_CRASH_POINT("tile.released");
     dsm_array_unlock(array, tile);
@@ -178,9 +196,7 @@ static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
 static void mark_torn(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   uint32_t pid = dsm_load_relaxed_u32(&dsm_array_session(array, session)->pid);
   for (uint64_t tile = first; tile <= last; tile++) {
-    if ((dsm_load_relaxed_u32(&dsm_array_tile(array, tile)->lock) & ~DSM_ARRAY_AWAITED) !=
-        session + 1)
-      continue;
+    if (dsm_array_holder(array, tile) != session + 1) continue;
     dsm_store_release_u32(&dsm_array_tile(array, tile)->torn, pid ? pid : UINT32_MAX);
     DSM_CRASH_POINT("array.torn");
   }
@@ -197,7 +213,7 @@ static bool may_publish(const dsm_call *call, const dsm_array *array,
 }
 
 static dsm_status refuse(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
-  dsm_array_cancel(call, array, block);
+  dsm_array_cancel(array, block);
   return dsm_fail(call, DSM_CORRUPT, "primary of an array was damaged under an open block", -1, -1,
                   array->number, 0);
 }
@@ -217,7 +233,7 @@ dsm_status dsm_array_write_publish(dsm_call *call, const dsm_array *array, dsm_a
   clear_torn(array, block);
   dsm_array_phase_set(array, block->session, DSM_ARRAY_DONE);
   DSM_CRASH_POINT("array.done");
-  dsm_array_cancel(call, array, block);
+  dsm_array_cancel(array, block);
   return DSM_OK;
 }
 
@@ -233,7 +249,7 @@ dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array, dsm_a
     mark_torn(array, block->session, block->first, block->last);
   dsm_array_phase_set(array, block->session, DSM_ARRAY_DONE);
   DSM_CRASH_POINT("array.restored");
-  dsm_array_cancel(call, array, block);
+  dsm_array_cancel(array, block);
   return restored ? DSM_OK
                   : dsm_fail(call, DSM_TORN, "no image to restore a block from", -1, -1,
                              block->first, 0);
@@ -311,8 +327,7 @@ uint32_t dsm_array_sessions(const dsm_array *array) {
   return high < DSM_ARRAY_SESSIONS ? high : DSM_ARRAY_SESSIONS;
 }
 
-void dsm_array_cancel(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
-  (void)call;
+void dsm_array_cancel(const dsm_array *array, dsm_array_block *block) {
   if (block->session == DSM_ARRAY_NO_SESSION) return;
   dsm_array_release(array, block->session, block->first, block->last);
   block->session = DSM_ARRAY_NO_SESSION;

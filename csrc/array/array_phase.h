@@ -18,6 +18,12 @@ void dsm_array_session_wake(const dsm_array *array, uint32_t session);
 /* The next odd (held) or even stamp. False if it does not verify: then it stays as it is. */
 bool dsm_array_stamp_raise(const dsm_array *array, uint64_t tile, bool held);
 
+/* The greatest of the stamps that verify. */
+uint64_t dsm_array_stamp_greatest(const dsm_array *array);
+/* DSM_TORN, with tile and pid, if one of these tiles is. */
+dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t first,
+                                uint64_t last);
+
 /* Makes the image of the block if it needs one, then enters WRITING. DSM_STORE_FULL. */
 dsm_status dsm_array_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block);
 /* Primary to all copies that replicate, or only to the image; [low, high). Pages copied: none from

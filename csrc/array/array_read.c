@@ -6,6 +6,7 @@
 #include "../base/copy.h"
 #include "../base/crash.h"
 #include "array_directory.h"
+#include "array_phase.h"
 
 typedef struct seen {
   uint32_t holder; /* session + 1, or 0 */
@@ -15,7 +16,7 @@ typedef struct seen {
 static seen look(const dsm_array *array, uint64_t tile) {
   const dsm_array_tile_shm *words = dsm_array_tile(array, tile);
   seen found = {.stamp = dsm_load_acquire_u64(&words->stamp)};
-  found.holder = dsm_load_acquire_u32(&words->lock) & ~DSM_ARRAY_AWAITED;
+  found.holder = dsm_array_holder(array, tile);
   if (found.holder >= 1 && found.holder <= DSM_ARRAY_SESSIONS)
     found.state = dsm_load_acquire_u64(&dsm_array_session(array, found.holder - 1)->state);
   return found;
@@ -81,23 +82,13 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
   return DSM_OK;
 }
 
-static dsm_status check_torn(dsm_call *call, const dsm_array *array, uint64_t first,
-                             uint64_t last) {
-  for (uint64_t tile = first; tile <= last; tile++) {
-    uint32_t torn = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->torn);
-    if (torn) return dsm_fail(call, DSM_TORN, "torn tile", -1, -1, tile, torn);
-  }
-  return DSM_OK;
-}
-
 /* What was copied is the array's, from copies that were its own all the time: numbers never repeat,
  * and a primary that was lost has no magic, or none of its words. */
 static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t first,
                                 uint64_t last) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
   bool ok = dsm_array_trusted(array);
-  for (uint64_t tile = first; tile <= last && ok; tile++)
-    dsm_unseal(look(array, tile).stamp, dsm_array_tile_salt(array, tile), &ok);
+  for (uint64_t tile = first; tile <= last && ok; tile++) dsm_array_stamp(array, tile, &ok);
   return ok ? DSM_OK : dsm_fail(call, DSM_CORRUPT, "primary of an array", -1, -1, first, last);
 }
 
@@ -116,7 +107,7 @@ dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64
   for (uint64_t tile = first; tile <= last && status == DSM_OK; tile++)
     if (!same(before[tile - first], look(array, tile))) status = DSM_RETRY;
   if (status == DSM_OK) status = check_trusted(call, array, first, last);
-  if (status == DSM_OK) status = check_torn(call, array, first, last);
+  if (status == DSM_OK) status = dsm_array_check_torn(call, array, first, last);
   if (before != brief) free(before);
   return status;
 }
@@ -130,8 +121,7 @@ dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
 
 uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile) {
   bool ok;
-  uint64_t raw = dsm_load_acquire_u64(&dsm_array_tile(array, tile)->stamp);
-  return dsm_unseal(raw, dsm_array_tile_salt(array, tile), &ok) >> 1;
+  return dsm_array_stamp(array, tile, &ok) >> 1;
 }
 
 void dsm_array_usage_read(const dsm_array *array, dsm_array_usage *out) {

@@ -39,8 +39,7 @@ bool dsm_array_words_valid(const dsm_array *array) {
   uint64_t zero;
   bool hold = stamps_unsound(array, &zero) == 0;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++)
-    hold &= (dsm_load_relaxed_u32(&dsm_array_tile(array, tile)->lock) & ~DSM_ARRAY_AWAITED) <=
-            DSM_ARRAY_SESSIONS;
+    hold &= dsm_array_holder(array, tile) <= DSM_ARRAY_SESSIONS;
   return hold;
 }
 
@@ -112,19 +111,16 @@ static dsm_status judge(repair *self) {
 /* With the tiles held: stamps that do not verify go on above all others. */
 static void repair_stamps(const repair *self) {
   const dsm_array *array = &self->old;
-  uint64_t greatest = 0;
   if (!self->holds || dsm_array_words_valid(array)) return;
-  for (unsigned repairs = 0; repairs < 2; repairs++)
-    for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
-      bool ok;
-      dsm_atomic_u64 *word = &dsm_array_tile(array, tile)->stamp;
-      uint64_t salt = dsm_array_tile_salt(array, tile);
-      uint64_t stamp = dsm_unseal(dsm_load_relaxed_u64(word), salt, &ok);
-      if (ok && stamp > greatest) greatest = stamp;
-      if (ok || !repairs) continue;
-      dsm_store_seq_cst_u64(word, dsm_seal((greatest + 1) | 1, salt));
-      self->done->copies++;
-    }
+  uint64_t stamp = (dsm_array_stamp_greatest(array) + 1) | 1;
+  for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
+    bool ok;
+    dsm_array_stamp(array, tile, &ok);
+    if (ok) continue;
+    dsm_store_seq_cst_u64(&dsm_array_tile(array, tile)->stamp,
+                          dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
+    self->done->copies++;
+  }
 }
 
 static uint8_t *elements(const repair *self, uint32_t copy) {
@@ -315,7 +311,7 @@ dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
   /* Patient: what is not completed keeps others off the array until this process ends. */
   while (dsm_array_complete(call, entry) == DSM_LOCK_TIMEOUT && running(call->space)) continue;
   call->fault = fault;
-  dsm_array_cancel(call, &self.old, &self.block);
+  dsm_array_cancel(&self.old, &self.block);
   dsm_array_close(&self.old);
   dsm_array_close(&self.new);
   return status;

@@ -77,6 +77,12 @@ static uint64_t deadline(const dsm_call *call) {
   return dsm_os_monotonic_ns() + (uint64_t)call->wait_ms * 1000000u;
 }
 
+/* Of so much time that is left, how long to sleep at once (I-4). */
+static uint32_t slice_us(uint64_t left_ns) {
+  uint64_t left_us = left_ns / 1000 + 1;
+  return left_us < DSM_LOCK_SLICE_MS * 1000 ? (uint32_t)left_us : DSM_LOCK_SLICE_MS * 1000;
+}
+
 /* Waits until the lock word is no longer `word`: a spin, then a sleep until the deadline. Deals
  * with a dead holder. DSM_OK: look again. */
 static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t tile, uint32_t word,
@@ -94,10 +100,7 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
   if (now >= until) return timed_out(call, array, holder, "tile of an array is held", tile);
   if (!(word & DSM_ARRAY_AWAITED) && !dsm_cas_acq_rel_u32(lock, &word, word | DSM_ARRAY_AWAITED))
     return DSM_OK;
-  uint64_t left_us = (until - now) / 1000 + 1;
-  uint32_t slice_us = DSM_LOCK_SLICE_MS * 1000;
-  dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED,
-                   left_us < slice_us ? (uint32_t)left_us : slice_us);
+  dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED, slice_us(until - now));
   return DSM_OK;
 }
 
@@ -132,11 +135,7 @@ static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_ar
 
 static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
   if (block->accepts_torn || block->holds) return DSM_OK;
-  for (uint64_t tile = block->first; tile <= block->last; tile++) {
-    uint32_t torn = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->torn);
-    if (torn) return dsm_fail(call, DSM_TORN, "torn tile", -1, -1, tile, torn);
-  }
-  return DSM_OK;
+  return dsm_array_check_torn(call, array, block->first, block->last);
 }
 
 /* With the tiles held: whether anything may begin here. Who only holds others off needs no sound
@@ -168,10 +167,8 @@ static dsm_status await_readers(dsm_call *call, const dsm_array *array,
       now = dsm_os_monotonic_ns();
       if (now >= until)
         return timed_out(call, array, i, "tile of an array is being read", block->first);
-      uint64_t left_us = (until - now) / 1000 + 1;
-      uint32_t slice_us = DSM_LOCK_SLICE_MS * 1000;
       dsm_os_word_wait((const dsm_atomic_u32 *)(const void *)&reader->state, (uint32_t)state,
-                       left_us < slice_us ? (uint32_t)left_us : slice_us);
+                       slice_us(until - now));
     }
   }
   return DSM_OK;
@@ -190,7 +187,7 @@ static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_
 dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   if (block->first > block->last) return check_meant(call, array, block);
   dsm_status status = write_begin(call, array, block);
-  if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(call, array, block);
+  if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(array, block);
   return status;
 }
 
@@ -244,6 +241,6 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
 dsm_status dsm_array_read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   if (block->first > block->last) return check_meant(call, array, block);
   dsm_status status = read_begin(call, array, block);
-  if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(call, array, block);
+  if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(array, block);
   return status;
 }

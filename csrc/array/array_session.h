@@ -81,7 +81,7 @@ dsm_status dsm_array_write_publish(dsm_call *call, const dsm_array *array, dsm_a
  * torn; DSM_CORRUPT: as for publish. */
 dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array, dsm_array_block *block);
 /* Ends a reading block, or a begin that has not succeeded. */
-void dsm_array_cancel(dsm_call *call, const dsm_array *array, dsm_array_block *block);
+void dsm_array_cancel(const dsm_array *array, dsm_array_block *block);
 
 /* Copies the whole primary to the backups, for an array that is not yet published. */
 void dsm_array_replicate(const dsm_array *array);
@@ -96,6 +96,10 @@ dsm_status dsm_array_release_dead(dsm_call *call);
 
 /* Phase of a session's state word; DSM_ARRAY_PHASES if it does not verify. */
 dsm_array_phase dsm_array_phase_read(const dsm_array *array, uint32_t session, uint64_t *state);
+/* Session + 1 of who has the tile, 0 if nobody; beyond DSM_ARRAY_SESSIONS it is damage. */
+static inline uint32_t dsm_array_holder(const dsm_array *array, uint64_t tile) {
+  return dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock) & ~DSM_ARRAY_AWAITED;
+}
 /* Sessions to look at. */
 uint32_t dsm_array_sessions(const dsm_array *array);
 

@@ -1,31 +1,13 @@
 /* Comparing pages with the widest unit that the processor has. */
 #include "page_diff.h"
 
-#include <string.h>
-
 #include "../base/copy.h"
 #include "../base/crash.h"
 #include "../base/limits.h"
 
-#if defined(__x86_64__)
-#include <immintrin.h>
-#endif
-
-typedef bool page_differs(const uint8_t *left, const uint8_t *right);
-
-/* What follows is for whole pages; the ends of a range go through dsm_copy_compare. */
-static bool differs_by_words(const uint8_t *left, const uint8_t *right) {
-  for (size_t at = 0; at < DSM_PAGE_BYTES; at += 64) {
-    uint64_t mine[8], theirs[8], different = 0;
-    memcpy(mine, left + at, sizeof mine);
-    memcpy(theirs, right + at, sizeof theirs);
-    for (size_t i = 0; i < 8; i++) different |= mine[i] ^ theirs[i];
-    if (different) return true;
-  }
-  return false;
-}
-
 #if defined(__x86_64__) && !defined(DSM_COPY_ATOMIC)
+#include <immintrin.h>
+
 #define DIFF_BLOCK_BYTES 256u
 /* Two streams are read in step; asking for a line this far ahead keeps both running. */
 #define DIFF_AHEAD_BYTES 1024u
@@ -49,35 +31,21 @@ __attribute__((target("avx2"))) static bool differs_by_avx2(const uint8_t *left,
 }
 #endif
 
-static bool differs_atomically(const uint8_t *left, const uint8_t *right) {
-  return dsm_copy_compare(left, right, DSM_PAGE_BYTES) != 0;
-}
-
-static page_differs *choose(void) {
-#if defined(DSM_COPY_ATOMIC)
-  return differs_atomically;
-#elif defined(__x86_64__)
-  if (__builtin_cpu_supports("avx2")) return differs_by_avx2;
+/* Of a whole page, or of the part at an end of the range. */
+static bool differs(const uint8_t *left, const uint8_t *right, uint64_t bytes) {
+#if defined(__x86_64__) && !defined(DSM_COPY_ATOMIC)
+  if (bytes == DSM_PAGE_BYTES && __builtin_cpu_supports("avx2"))
+    return differs_by_avx2(left, right);
 #endif
-  (void)differs_atomically;
-  return differs_by_words;
-}
-
-const char *dsm_page_diff_unit(void) {
-  page_differs *chosen = choose();
-  if (chosen == differs_by_words) return "64-bit words";
-  return chosen == differs_atomically ? "relaxed bytes" : "AVX2";
+  return dsm_copy_compare(left, right, bytes) != 0;
 }
 
 static uint64_t walk(uint8_t *target, const uint8_t *left, const uint8_t *right, uint64_t bytes) {
-  page_differs *differs = choose();
   uint64_t changed = 0;
   for (uint64_t at = 0; at < bytes;) {
     uint64_t part = DSM_PAGE_BYTES - ((uintptr_t)(left + at) & (DSM_PAGE_BYTES - 1));
     if (part > bytes - at) part = bytes - at;
-    bool different = part == DSM_PAGE_BYTES ? differs(left + at, right + at)
-                                            : dsm_copy_compare(left + at, right + at, part) != 0;
-    if (different) {
+    if (differs(left + at, right + at, part)) {
       changed++;
       if (target) {
         DSM_CRASH_POINT("page_diff.page");

@@ -79,8 +79,7 @@ cdef extern from "array/array_session.h" nogil:
                                        dsm_array_block *block, uint64_t *pages) noexcept
     dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array,
                                        dsm_array_block *block) noexcept
-    void dsm_array_cancel(dsm_call *call, const dsm_array *array,
-                          dsm_array_block *block) noexcept
+    void dsm_array_cancel(const dsm_array *array, dsm_array_block *block) noexcept
     void dsm_array_replicate(const dsm_array *array) noexcept
 
 
@@ -115,7 +114,6 @@ cdef extern from "array/array_repair.h" nogil:
 cdef extern from "array/page_diff.h" nogil:
     uint64_t dsm_page_diff_copy(void *target, const void *source, uint64_t bytes) noexcept
     uint64_t dsm_page_diff_count(const void *left, const void *right, uint64_t bytes) noexcept
-    const char *dsm_page_diff_unit() noexcept
 
 
 cdef class ArrayMap:

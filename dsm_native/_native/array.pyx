@@ -303,7 +303,7 @@ cdef class ArrayBlock:
             if self.writes and self.map.array.geometry.undo and not self.block.holds:
                 dsm_array_write_restore(&call, &self.map.array, &self.block)
             else:
-                dsm_array_cancel(&call, &self.map.array, &self.block)
+                dsm_array_cancel(&self.map.array, &self.block)
 
     def publish(self):
         """Replicates what changed and releases; the number of pages that were copied."""
@@ -342,11 +342,9 @@ cdef class ArrayBlock:
 
     def cancel(self):
         """Releases without a change: for reading, and for holding others off."""
-        cdef dsm_call call
         self.refuse()
-        call = dsm_call_make(&self.map.cluster.space, 0)
         with nogil:
-            dsm_array_cancel(&call, &self.map.array, &self.block)
+            dsm_array_cancel(&self.map.array, &self.block)
         self.forget()
 
 

@@ -2,9 +2,7 @@
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.stdint cimport uint64_t
 
-from dsm_native._native.array cimport (
-    dsm_page_diff_copy, dsm_page_diff_count, dsm_page_diff_unit,
-)
+from dsm_native._native.array cimport dsm_page_diff_copy, dsm_page_diff_count
 
 from dsm_native.exceptions import UsageError
 
@@ -39,8 +37,3 @@ def page_diff_copy(target, source):
 def page_diff_count(left_bytes, right_bytes):
     """Number of pages that differ between two contiguous buffers of one size."""
     return over_both(left_bytes, right_bytes, False)
-
-
-def page_diff_unit():
-    """What compares pages on this machine."""
-    return dsm_page_diff_unit().decode()

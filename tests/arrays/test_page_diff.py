@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm_native._native.page_diff import page_diff_copy, page_diff_count, page_diff_unit
+from dsm_native._native.page_diff import page_diff_copy, page_diff_count
 
 PAGE = 4096
 
@@ -62,4 +62,3 @@ def test_sizes_must_agree():
         page_diff_copy(bytearray(3), b"12")
     with pytest.raises(ValueError, match="against"):
         page_diff_count(b"123", b"12")
-    assert page_diff_unit()

@@ -117,7 +117,7 @@ static void replace(array_story *self, fixture *by) {
   }
   dsm_array_publish(&by->call, entry, meant);
   dsm_array_complete(&by->call, entry);
-  dsm_array_cancel(&by->call, &old, &block);
+  dsm_array_cancel(&old, &block);
   dsm_array_close(&old);
 }
 
