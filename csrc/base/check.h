@@ -1,12 +1,12 @@
-/* Assertions at three prices. assert() is not used: Python builds with -DNDEBUG, which would
+/* Assertions at two prices. assert() is not used: Python builds with -DNDEBUG, which would
  * silently remove it.
  *
- * DSM_ASSERT    programmer errors, in every build: one predictable branch, aborts with file, line
- * and expression. DSM_DEBUG     the same in builds with -DDSM_DEBUG_CHECKS (C tests, sanitizers),
- * nothing in a release. DSM_PARANOID  whole-structure checks that cost more than the operation,
- * only with -DDSM_PARANOID_CHECKS.
+ * DSM_ASSERT  programmer errors, in every build: one predictable branch, aborts with file, line and
+ *             expression.
+ * DSM_DEBUG   the same in builds with -DDSM_DEBUG_CHECKS (C tests, sanitizers), nothing in a
+ *             release.
  *
- * None of them may be used on bytes that come from a segment: those are input (I-10) and end in
+ * Neither may be used on bytes that come from a segment: those are input (I-10) and end in
  * DSM_CORRUPT.
  */
 #ifndef DSM_BASE_CHECK_H
@@ -21,12 +21,6 @@ _Noreturn void dsm__assert_failed(const char *file, int line, const char *expres
 #define DSM_DEBUG(expression) DSM_ASSERT(expression)
 #else
 #define DSM_DEBUG(expression) ((void)0)
-#endif
-
-#ifdef DSM_PARANOID_CHECKS
-#define DSM_PARANOID(expression) DSM_ASSERT(expression)
-#else
-#define DSM_PARANOID(expression) ((void)0)
 #endif
 
 #define DSM_LIKELY(expression) __builtin_expect(!!(expression), 1)

@@ -100,9 +100,8 @@ dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_su
   return same ? DSM_OK : DSM_RETRY;
 }
 
-void dsm_snapshot_end(dsm_call *call, uint64_t number, bool clean) {
+void dsm_snapshot_end(dsm_call *call, bool clean) {
   const dsm_space *space = call->space;
-  (void)number;
   dsm_store_seq_cst_u64(snapshot_word(space), 0);
   DSM_CRASH_POINT("snapshot.closed");
   dsm_nodes_catch_up(call);
@@ -124,7 +123,7 @@ void dsm_snapshot_reap(dsm_call *call) {
       !dsm_cas_acq_rel_u64(&snapshot->owner, &owner, dsm_array_self(space)))
     return;
   DSM_CRASH_POINT("snapshot.reaped");
-  dsm_snapshot_end(call, 0, false);
+  dsm_snapshot_end(call, false);
 }
 
 bool dsm_snapshot_invalid(const dsm_space *space, uint64_t number) {

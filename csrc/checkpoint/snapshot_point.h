@@ -38,7 +38,7 @@ dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_su
 /* Lets go of everything. `clean`: every stripe has been scanned, or the snapshot was never opened.
  * If it is not, and a stripe's lock is not had within the wait, saved memory stays for the next
  * begin. */
-void dsm_snapshot_end(dsm_call *call, uint64_t number, bool clean);
+void dsm_snapshot_end(dsm_call *call, bool clean);
 /* Ends the checkpoint of a dead process, if there is one. */
 void dsm_snapshot_reap(dsm_call *call);
 

@@ -172,7 +172,7 @@ static bool move_away(dsm_wakeup_shm *wakeup, uint64_t now_ns) {
 
 static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
   dsm_wakeup_shm *wakeup = wakeup_of(end);
-  for (unsigned round = 0;; round++) {
+  for (;;) {
     for (unsigned i = 0; i < SPIN_LOOKS; i++) {
       if (dsm_mailbox_news(end)) return true;
       dsm_cpu_relax();
@@ -213,8 +213,8 @@ bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_
   uint64_t start = dsm_os_monotonic_ns(), ended;
   if (listener == DSM_LISTENER_FIRST && *spin_ns && spin(end, start + *spin_ns)) return true;
   /* What has lain there for a slice, a first listener who is kept from his post will not take. */
-  if (!doze(end, listener, wait_us, &ended)) return dsm_mailbox_news(end);
-  *spin_ns = patience(*spin_ns, ended > start ? ended - start : 0);
+  if (doze(end, listener, wait_us, &ended))
+    *spin_ns = patience(*spin_ns, ended > start ? ended - start : 0);
   return dsm_mailbox_news(end);
 }
 

@@ -1,8 +1,6 @@
 /* The node table and the mappings that follow it. */
-#define _GNU_SOURCE
 #include "nodes.h"
 
-#include <stdio.h>
 #include <stdlib.h>
 
 #include "../base/crash.h"
@@ -159,9 +157,7 @@ static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
 static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t segment_number,
                                dsm_os_segment *out) {
   char name[DSM_SEGMENT_NAME_BYTES];
-  char cluster[DSM_CLUSTER_NAME_BYTES];
-  snprintf(cluster, sizeof cluster, "%s", call->space->config.name);
-  dsm_segment_name(name, cluster, (int)node);
+  dsm_segment_name(name, call->space->config.name, (int)node);
   dsm_status status = open_named(call, name, node, segment_number, out);
   if (status != DSM_RETRY) return status;
   dsm_fault fault = call->fault;

@@ -24,12 +24,12 @@ dsm_run dsm_run_get(dsm_log *log, unsigned node, uint64_t page) {
   run.kind = (dsm_run_kind)(value >> 28);
   run.pages = value & RUN_PAGES_MASK;
   if (log->status != DSM_OK) return (dsm_run){.kind = DSM_RUN_NONE};
+  /* The length of a tail reaches back, and is the caller's to bound. */
+  if (run.kind == DSM_RUN_TAIL) return run;
   if (run.kind == DSM_RUN_NONE || run.kind > DSM_RUN_TAIL || run.pages == 0 ||
       run.pages > log->call->space->layout.page_count - page) {
-    if (run.kind != DSM_RUN_TAIL) {
-      dsm_log_corrupt(log, "page map entry is no run", node + 1, page, value);
-      return (dsm_run){.kind = DSM_RUN_NONE};
-    }
+    dsm_log_corrupt(log, "page map entry is no run", node + 1, page, value);
+    return (dsm_run){.kind = DSM_RUN_NONE};
   }
   return run;
 }

@@ -23,7 +23,7 @@ cdef extern from "checkpoint/snapshot_point.h" nogil:
     dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) noexcept
     dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_sum) noexcept
     void dsm_preimage_reserve(dsm_call *call) noexcept
-    void dsm_snapshot_end(dsm_call *call, uint64_t number, cbool clean) noexcept
+    void dsm_snapshot_end(dsm_call *call, cbool clean) noexcept
     cbool dsm_snapshot_invalid(const dsm_space *space, uint64_t number) noexcept
 
 
@@ -210,4 +210,4 @@ cdef class Cut:
         call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
             dsm_checkpoint_scan_drop(&self.cluster.space, self.scan)
-            dsm_snapshot_end(&call, self.number, self.done)
+            dsm_snapshot_end(&call, self.done)

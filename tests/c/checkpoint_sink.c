@@ -99,7 +99,7 @@ void cut_step(cut_taker *self, fixture *by) {
 void cut_close(cut_taker *self, fixture *by) {
   fixture_require(!dsm_snapshot_invalid(by->call.space, self->number), "nothing was spoiled");
   dsm_checkpoint_scan_drop(by->call.space, &self->walk);
-  dsm_snapshot_end(&by->call, self->number, self->done);
+  dsm_snapshot_end(&by->call, self->done);
 }
 
 void cut_take(cut_taker *self, fixture *by) {

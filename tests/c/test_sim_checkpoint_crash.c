@@ -148,7 +148,7 @@ static void try_damage(uint32_t replicas) {
         }
         CHECK_EQUAL(status, DSM_CORRUPT);
         dsm_checkpoint_scan_drop(by.call.space, &taken.walk);
-        dsm_snapshot_end(&by.call, taken.number, false);
+        dsm_snapshot_end(&by.call, false);
       }
       *byte ^= 16;
     }
@@ -170,7 +170,7 @@ static void try_full(void) {
   CHECK_EQUAL(fixture_put(&by, 2, 77, 64), DSM_OK);
   CHECK(dsm_snapshot_invalid(by.call.space, taken.number));
   dsm_checkpoint_scan_drop(by.call.space, &taken.walk);
-  dsm_snapshot_end(&by.call, taken.number, false);
+  dsm_snapshot_end(&by.call, false);
   cut_take(&taken, &by);
   item now[CUT_KEYS];
   checkpoint_story_look(&by, now);
