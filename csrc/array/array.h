@@ -31,6 +31,7 @@
 #define DSM_ARRAY_DESCRIPTION_MAX 65535u
 #define DSM_ARRAY_BYTES_MAX (1ull << 46)
 #define DSM_ARRAY_SEGMENT_NAME_BYTES 128
+#define DSM_ARRAY_AWAITED 0x80000000u /* in a tile's lock: somebody sleeps on it */
 
 /* What an array is: fixed when it is made. */
 typedef struct dsm_array_geometry_shm {
@@ -158,6 +159,11 @@ static inline uint64_t dsm_array_tile_salt(const dsm_array *array, uint64_t tile
 
 static inline uint64_t dsm_array_session_salt(const dsm_array *array, uint32_t session) {
   return (array->geometry.segment_number << 32 ^ 0x53455353494F4Eull) + session;
+}
+
+/* Session + 1 of who has the tile, 0 if nobody; beyond DSM_ARRAY_SESSIONS it is damage. */
+static inline uint32_t dsm_array_holder(const dsm_array *array, uint64_t tile) {
+  return dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock) & ~DSM_ARRAY_AWAITED;
 }
 
 /* The stamp of a tile; *ok is false, and the stamp 0, if it does not verify. */

@@ -36,8 +36,6 @@
  * and go on by calling again; dsm_array_cancel gives it up.
  */
 
-#define DSM_ARRAY_AWAITED 0x80000000u /* in a tile's lock: somebody sleeps on it */
-
 typedef enum dsm_array_phase {
   DSM_ARRAY_FREE,
   DSM_ARRAY_CLAIMED,
@@ -96,10 +94,6 @@ dsm_status dsm_array_release_dead(dsm_call *call);
 
 /* Phase of a session's state word; DSM_ARRAY_PHASES if it does not verify. */
 dsm_array_phase dsm_array_phase_read(const dsm_array *array, uint32_t session, uint64_t *state);
-/* Session + 1 of who has the tile, 0 if nobody; beyond DSM_ARRAY_SESSIONS it is damage. */
-static inline uint32_t dsm_array_holder(const dsm_array *array, uint64_t tile) {
-  return dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock) & ~DSM_ARRAY_AWAITED;
-}
 /* Sessions to look at. */
 uint32_t dsm_array_sessions(const dsm_array *array);
 

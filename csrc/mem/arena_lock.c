@@ -14,7 +14,7 @@ dsm_log dsm__arena_log(dsm_call *call, unsigned node) {
  * lock is held, and dropped if that fails. */
 dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
-  dsm_intent_settle(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
+  dsm_intent_complete(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
   dsm_status status = dsm__arena_follow(call, node);
   if (status == DSM_OK) return status;
   dsm_store_release_u32(&lock->quarantined, 1);

@@ -72,6 +72,6 @@ void dsm_intent_give_up(dsm_intent_shm *intent) {
   dsm_store_release_u64(&intent->count, 0);
 }
 
-void dsm_intent_settle(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
+void dsm_intent_complete(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
   if (dsm_intent_replay(call, intent, salt) != DSM_OK) dsm_intent_give_up(intent);
 }

@@ -127,6 +127,6 @@ dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t sa
 /* Drops an intent that does not verify. The lock must be held. */
 void dsm_intent_give_up(dsm_intent_shm *intent);
 /* Before a repair: the intent is carried out or, if that cannot be, given up. */
-void dsm_intent_settle(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
+void dsm_intent_complete(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
 
 #endif

@@ -100,14 +100,15 @@ static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lo
 }
 
 /* A stripe whose repair failed: its intent is finished or, if it does not verify, given up; then
- * what the replicas tell counts. Who leaves lost nodes aside leaves that for when the route names them no more. */
+ * what the replicas tell counts. Who leaves lost nodes aside leaves that for when the route names
+ * them no more. */
 static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost,
                                    dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   DSM_TRY(take_whole(call, lock));
   dsm_status status = read_route(call, stripe, lost, route);
   if (status == DSM_OK) {
-    dsm_intent_settle(call, dsm_space_intent(call->space, stripe), stripe);
+    dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
     if (lost) dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_DAMAGE | DSM_PENDING_EXTENTS);
     DSM_CRASH_POINT("stripe.given up");
     if (!lost) status = dsm_stripe_repair_locked(call, stripe, route);
@@ -133,7 +134,8 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_DAMAGE))))
     return status;
-  if (status == DSM_CORRUPT) dsm_intent_settle(call, dsm_space_intent(call->space, stripe), stripe);
+  if (status == DSM_CORRUPT)
+    dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
   status = dsm_stripe_repair_locked(call, stripe, route);
   /* What cannot be repaired but was marked by a reader only is refused where it is met. */
   return status == DSM_CORRUPT && !must_repair ? DSM_OK : status;

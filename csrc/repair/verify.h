@@ -43,8 +43,8 @@ void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int6
 /* Reports the fault that the check's call carries. */
 bool dsm_verify_fault(dsm_verify *verify);
 
-/* A list of `count` items with room for one more: the same, or a larger one. Without memory it stays
- * as it is, *room too, and the check is starved. */
+/* A list of `count` items with room for one more: the same, or a larger one. Without memory it
+ * stays as it is, *room too, and the check is starved. */
 void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,
                       size_t item_bytes);
 
