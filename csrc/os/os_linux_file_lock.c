@@ -42,6 +42,7 @@ static int reopen(int descriptor) {
 }
 
 int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
+  if (!may_lock(segment)) return -1;
   dsm_os_segment heir = {.handle = reopen(segment->handle)};
   if (heir.handle < 0) return -1;
   if (flock(heir.handle, LOCK_SH) == 0 && dsm_os_file_lock(&heir, number, DSM_OS_SHARED))

@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 import traceback
+from pathlib import Path
 
 import pytest
 from processes import eventually, run
@@ -234,3 +235,18 @@ def test_fork_in_a_thread_while_the_parent_closes(name):
         closer.join()
         assert view == bytes(9000)
         del view
+
+
+def test_a_fork_leaves_a_file_alone_that_got_the_number_of_a_closed_segment(name, tmp_path):
+    """A program that makes itself a daemon closes all descriptors, opens its log, and forks."""
+
+    def become_a_daemon():
+        log = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT)
+        links = {int(link.name): link.resolve() for link in Path("/proc/self/fd").iterdir()}
+        taken = [os.dup2(log, n) for n, path in links.items() if path.parent == Path("/dev/shm")]
+        os.write(log, b"first")
+        in_child(lambda: [os.write(number, b".") for number in taken])
+
+    with dsm.open(name):
+        in_child(become_a_daemon)
+    assert (tmp_path / "log").read_text().rstrip(".") == "first"
