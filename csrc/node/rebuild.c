@@ -119,6 +119,7 @@ static void tell(dsm_call *call, dsm_event_kind kind, dsm_fact fact, uint64_t va
                      .subject = node,
                      .node = (int32_t)node,
                      .found = DSM_FINDING_CHECKSUM,
+                     .status = DSM_STATUS_UNKNOWN,
                      .amount = done->amount,
                      .bytes = done->bytes,
                      .recovery_ns = done->recovery_ns};

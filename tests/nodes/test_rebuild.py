@@ -87,8 +87,10 @@ def test_a_lost_segment_is_replaced_while_everybody_goes_on(how, copies):
         assert not cluster.lost()
         cluster.check(repair=True)
         assert cluster.check().clean
-        kinds = [event.kind for event in events_of(cluster)]
+        events = events_of(cluster)
+        kinds = [event.kind for event in events]
         assert kinds.count("segment_lost") == kinds.count("rebuild_done") == 2
+        assert {event.exitcode for event in events if event.kind == "segment_lost"} == {None}
 
 
 def events_of(cluster: dsm.Cluster) -> list[dsm.NodeEvent]:
