@@ -210,7 +210,7 @@ void dsm_cluster_fork_end(dsm_cluster *cluster) {
     if (heir) dsm_os_segment_inherit(&cluster->space.control, cluster->heir);
     cluster->keeps = heir; /* otherwise the file lock is the parent's */
   } else if (heir) {
-    dsm_os_heir_close(cluster->heir);
+    dsm_os_close(cluster->heir);
   }
   cluster->heir = -1;
 }

@@ -310,8 +310,8 @@ static void run(void *argument) {
 
 static void dispose(dsm_driver *self) {
   dsm_post_close(self->post);
-  dsm_os_wakeup_socket_close(self->socket);
-  dsm_os_poller_close(self->poller);
+  dsm_os_close(self->socket);
+  dsm_os_close(self->poller);
   free(self);
 }
 

@@ -39,8 +39,8 @@ uint64_t dsm_post_forget(dsm_post *post, uint32_t participant) {
   peer *other = &post->peers[participant];
   uint64_t address = other->address;
   dsm_os_poller_remove(post->poller, other->process);
-  dsm_os_process_unwatch(other->process);
-  dsm_os_pipe_close(other->pipe);
+  dsm_os_close(other->process);
+  dsm_os_close(other->pipe);
   *other = (peer){.pipe = -1, .process = -1};
   return address;
 }
@@ -174,7 +174,7 @@ void dsm_post_close(dsm_post *post) {
     post->held = first->next;
     free(first);
   }
-  dsm_os_pipe_close(post->reader);
-  dsm_os_pipe_close(post->writer);
+  dsm_os_close(post->reader);
+  dsm_os_close(post->writer);
   free(post);
 }

@@ -140,7 +140,7 @@ static void dispose(struct dsm_service *self) {
   dsm_background_worker_close(self->worker);
   dsm_watch_close(&self->watch);
   dsm_liveness_close(self->liveness);
-  dsm_os_event_close(self->stopping);
+  dsm_os_close(self->stopping);
   free(self);
 }
 

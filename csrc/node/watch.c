@@ -22,7 +22,7 @@ dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space) {
 
 static void forget(dsm_watch *watch, int *descriptor) {
   dsm_os_poller_remove(watch->poller, *descriptor);
-  dsm_os_process_unwatch(*descriptor);
+  dsm_os_close(*descriptor);
   *descriptor = -1;
 }
 
@@ -33,9 +33,9 @@ static void let_go(dsm_watch *watch, uint32_t participant) {
 
 void dsm_watch_close(dsm_watch *watch) {
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX && watch->poller >= 0; i++) let_go(watch, i);
-  dsm_os_poller_close(watch->poller);
-  dsm_os_wakeup_socket_close(watch->wakeup);
-  dsm_os_event_close(watch->stop);
+  dsm_os_close(watch->poller);
+  dsm_os_close(watch->wakeup);
+  dsm_os_close(watch->stop);
 }
 
 static dsm_os_process process_of(const dsm_participant_shm *slot) {
@@ -51,7 +51,7 @@ static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t pa
   if (entry->descriptor >= 0 && dsm_os_poller_add(watch->poller, entry->descriptor, participant))
     return;
   /* It has ended, or no descriptor is left: then we look for ourselves at each beat. */
-  dsm_os_process_unwatch(entry->descriptor);
+  dsm_os_close(entry->descriptor);
   entry->descriptor = -1;
   entry->over = !dsm_os_process_alive(&process);
 }

@@ -25,6 +25,9 @@
 #include "../base/atomic.h"
 #include "../base/status.h"
 
+/* Closes a descriptor that any call here has given; nothing for -1. */
+void dsm_os_close(int descriptor);
+
 typedef struct dsm_os_process {
   uint32_t pid;
   uint64_t start_ticks; /* clock ticks since boot at which the process started */
@@ -57,7 +60,6 @@ bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number);
  * parent closes it. */
 int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number);
 void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir);
-void dsm_os_heir_close(int heir);
 dsm_status dsm_os_segment_unlink(const char *name);
 /* Gives the segment one more name. DSM_NO_CLUSTER if it has none any more, DSM_EXISTS. */
 dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name);
@@ -145,7 +147,6 @@ int dsm_os_pidfd_open(uint32_t pid);
 /* A descriptor that becomes readable when the process ends; -1 if it has ended or cannot be
  * watched, which dsm_os_process_alive tells. */
 int dsm_os_process_watch(const dsm_os_process *process);
-void dsm_os_process_unwatch(int descriptor);
 /* Asks the kernel to run this thread soon after it wakes, in exchange for short turns: for threads
  * that sleep, look and sleep again. A hint, which older kernels (before Linux 6.12) ignore. */
 void dsm_os_thread_prompt(void);
@@ -153,8 +154,8 @@ void dsm_os_thread_prompt(void);
 uint32_t dsm_os_thread_number(void);
 /* Whether some thread of some process has that number; true if it cannot be told. */
 bool dsm_os_thread_exists(uint32_t number);
-/* A descriptor, closed by dsm_os_process_unwatch, that becomes readable when that thread of the
- * process ends; -1 if there is none, or where the kernel cannot tell (before Linux 6.9). */
+/* A descriptor that becomes readable when that thread of the process ends; -1 if there is none, or
+ * where the kernel cannot tell (before Linux 6.9). */
 int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread);
 
 typedef enum dsm_os_signal {
@@ -190,7 +191,6 @@ int dsm_os_wakeup_socket_open(uint64_t number);
 void dsm_os_wakeup_socket_wake(const uint64_t *numbers, unsigned count);
 /* Takes back the wakes that have come. */
 void dsm_os_wakeup_socket_clear(int wakeup);
-void dsm_os_wakeup_socket_close(int wakeup);
 
 /* A pipe of messages: who made it reads, any process of this user writes. A message arrives whole
  * or not at all, and nobody waits: one that finds no room is lost. Both ends are open here, so that
@@ -202,7 +202,6 @@ int dsm_os_pipe_reach(const dsm_os_process *process, int writer);
 bool dsm_os_pipe_write(int writer, const void *message, size_t bytes);
 /* As many bytes as there are, at most `room`: messages end to end, the last one perhaps in part. */
 size_t dsm_os_pipe_read(int reader, void *bytes, size_t room);
-void dsm_os_pipe_close(int end);
 
 uint64_t dsm_os_monotonic_ns(void);
 /* What the same clock showed at most 10 ms ago, in a fifth of the time. */
@@ -226,12 +225,10 @@ void dsm_os_poller_remove(int poller, int descriptor);
  * many.
  */
 unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t wait_ms);
-void dsm_os_poller_close(int poller);
 
 /* A counter that is readable while it is above zero; used to wake and to stop a service thread. */
 int dsm_os_event_open(void);
 void dsm_os_event_set(int event);
-void dsm_os_event_close(int event);
 
 /* A thread with all signals blocked. */
 typedef struct dsm_os_thread dsm_os_thread;

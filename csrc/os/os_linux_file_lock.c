@@ -56,7 +56,3 @@ void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir) {
   dup3(heir, segment->handle, O_CLOEXEC);
   close(heir);
 }
-
-void dsm_os_heir_close(int heir) {
-  if (heir >= 0) close(heir);
-}

@@ -43,7 +43,3 @@ size_t dsm_os_pipe_read(int reader, void *bytes, size_t room) {
   ssize_t length = read(reader, bytes, room);
   return length > 0 ? (size_t)length : 0;
 }
-
-void dsm_os_pipe_close(int end) {
-  if (end >= 0) close(end);
-}

@@ -150,10 +150,6 @@ int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
   return -1;
 }
 
-void dsm_os_process_unwatch(int descriptor) {
-  if (descriptor >= 0) close(descriptor);
-}
-
 static uint64_t now_ns(clockid_t clock) {
   struct timespec now;
   clock_gettime(clock, &now);

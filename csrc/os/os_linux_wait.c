@@ -134,10 +134,6 @@ unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t 
   return found > 0 ? (unsigned)found : 0;
 }
 
-void dsm_os_poller_close(int poller) {
-  if (poller >= 0) close(poller);
-}
-
 int dsm_os_event_open(void) {
   return eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
 }
@@ -148,8 +144,8 @@ void dsm_os_event_set(int event) {
   (void)written; /* a full counter is already readable */
 }
 
-void dsm_os_event_close(int event) {
-  if (event >= 0) close(event);
+void dsm_os_close(int descriptor) {
+  if (descriptor >= 0) close(descriptor);
 }
 
 struct dsm_os_thread {

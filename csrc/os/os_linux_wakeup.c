@@ -54,7 +54,3 @@ void dsm_os_wakeup_socket_clear(int wakeup) {
   if (wakeup < 0) return;
   while (recv(wakeup, nothing, sizeof nothing, MSG_DONTWAIT) >= 0) continue;
 }
-
-void dsm_os_wakeup_socket_close(int wakeup) {
-  if (wakeup >= 0) close(wakeup);
-}

@@ -13,7 +13,7 @@ cdef extern from "os/os.h" nogil:
         DSM_OS_SIGNAL_CONTINUE
         DSM_OS_SIGNAL_INTERRUPT
     int dsm_os_process_watch(const dsm_os_process *process) noexcept
-    void dsm_os_process_unwatch(int descriptor) noexcept
+    void dsm_os_close(int descriptor) noexcept
     cbool dsm_os_process_signal(const dsm_os_process *process, int descriptor,
                                 dsm_os_signal signal) noexcept
 

@@ -258,7 +258,7 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     if injected and number == DSM_OS_SIGNAL_KILL:
         dsm_report_kill(handle.space, 1 + node, DSM_FINDING_INJECTED)
     cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&process, descriptor, number)
-    dsm_os_process_unwatch(descriptor)
+    dsm_os_close(descriptor)
     if not sent:
         raise NodeLostError(f"node {node}: pid {info.pid} has ended before it got the signal")
     return info.pid

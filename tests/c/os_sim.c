@@ -153,10 +153,6 @@ void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir) {
   (void)heir;
 }
 
-void dsm_os_heir_close(int heir) {
-  (void)heir;
-}
-
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out) {
   sim_segment *segment = find(name);
   if (dsm__sim_fails()) return DSM_OS;

@@ -158,11 +158,10 @@ static int handle_open(sim_handle_kind kind, uint32_t pid) {
   return -1;
 }
 
-static void handle_close(int handle, sim_handle_kind kind) {
-  if (handle < 0) return;
-  sim_handle_kind found = world->handles[handle].kind;
-  DSM_ASSERT(found == kind || (found == SIM_HANDLE_THREAD && kind == SIM_HANDLE_WATCH));
-  world->handles[handle].kind = SIM_HANDLE_FREE;
+void dsm_os_close(int descriptor) {
+  if (descriptor < 0) return;
+  DSM_ASSERT(world->handles[descriptor].kind != SIM_HANDLE_FREE);
+  world->handles[descriptor].kind = SIM_HANDLE_FREE;
 }
 
 int dsm_os_process_watch(const dsm_os_process *process) {
@@ -190,10 +189,6 @@ bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
 int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
   bool found = thread == process->pid && dsm_os_process_alive(process);
   return found ? handle_open(SIM_HANDLE_THREAD, thread) : -1;
-}
-
-void dsm_os_process_unwatch(int descriptor) {
-  handle_close(descriptor, SIM_HANDLE_WATCH);
 }
 
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
@@ -248,10 +243,6 @@ void dsm_os_wakeup_socket_clear(int wakeup) {
   (void)wakeup;
 }
 
-void dsm_os_wakeup_socket_close(int wakeup) {
-  (void)wakeup;
-}
-
 /* Members of agreed regions are driven by real processes alone. */
 bool dsm_os_pipe_open(int *reader, int *writer) {
   *reader = *writer = -1;
@@ -278,10 +269,6 @@ size_t dsm_os_pipe_read(int reader, void *bytes, size_t room) {
   return 0;
 }
 
-void dsm_os_pipe_close(int end) {
-  (void)end;
-}
-
 int dsm_os_event_open(void) {
   return handle_open(SIM_HANDLE_EVENT, world->running);
 }
@@ -289,10 +276,6 @@ int dsm_os_event_open(void) {
 void dsm_os_event_set(int event) {
   DSM_ASSERT(world->handles[event].kind == SIM_HANDLE_EVENT);
   world->handles[event].count++;
-}
-
-void dsm_os_event_close(int event) {
-  handle_close(event, SIM_HANDLE_EVENT);
 }
 
 int dsm_os_poller_open(void) {
@@ -326,10 +309,6 @@ unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t 
   }
   if (!found) world->now_ns += (uint64_t)wait_ms * 1000000u;
   return found;
-}
-
-void dsm_os_poller_close(int poller) {
-  handle_close(poller, SIM_HANDLE_POLLER);
 }
 
 uint64_t dsm_os_monotonic_ns(void) {
