@@ -92,7 +92,7 @@ static int create_nameless(uint64_t bytes) {
 static bool reopen_by_name(const char *name, int *descriptor) {
   int named = shm_open(name, O_RDWR | O_CLOEXEC, 0);
   bool good = named >= 0 && lock_shared(named) == 0;
-  if (good) close(*descriptor);
+  dsm_os_close(good ? *descriptor : named);
   if (good) *descriptor = named;
   return good;
 }
@@ -238,50 +238,47 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
                                     : status;
 }
 
-/* Reads one unsigned number that follows `label` in a small file of the kernel; false if absent. */
-static bool read_number(const char *path, const char *label, uint64_t *out) {
-  char text[4096];
+/* The beginning of a small file of the kernel, ended by a zero; false if there is none. */
+static bool read_text(const char *path, char *text, size_t room) {
   int descriptor = open(path, O_RDONLY | O_CLOEXEC);
   if (descriptor < 0) return false;
-  ssize_t length = read(descriptor, text, sizeof text - 1);
+  ssize_t length = read(descriptor, text, room - 1);
   close(descriptor);
-  if (length <= 0) return false;
-  text[length] = 0;
-  const char *at = label ? strstr(text, label) : text;
+  if (length > 0) text[length] = 0;
+  return length > 0;
+}
+
+/* The unsigned number that follows `label` in such a file; false if absent. */
+static bool read_number(const char *path, const char *label, uint64_t *out) {
+  char text[4096], *end;
+  const char *at = read_text(path, text, sizeof text) ? strstr(text, label) : NULL;
   if (!at) return false;
-  char *end;
-  *out = strtoull(at + (label ? strlen(label) : 0), &end, 10);
-  return end != at + (label ? strlen(label) : 0);
+  at += strlen(label);
+  *out = strtoull(at, &end, 10);
+  return end != at;
 }
 
 /* Room under the memory.max of this process's control group and of its ancestors, which would kill
  * instead of refuse; UINT64_MAX where none is set. */
 static uint64_t cgroup_room(void) {
-  char line[1024] = "", path[1280], number[1400];
-  int descriptor = open("/proc/self/cgroup", O_RDONLY | O_CLOEXEC);
-  if (descriptor < 0) return UINT64_MAX;
-  ssize_t length = read(descriptor, line, sizeof line - 1);
-  close(descriptor);
-  if (length <= 0) return UINT64_MAX;
-  line[length] = 0;
-  char *group = strstr(line, "0::");
+  char line[1024], path[1400];
+  char *group = read_text("/proc/self/cgroup", line, sizeof line) ? strstr(line, "0::") : NULL;
   if (!group) return UINT64_MAX;
   group += 3;
   group[strcspn(group, "\n")] = 0;
   uint64_t room = UINT64_MAX;
   for (;;) {
     uint64_t limit, used;
-    snprintf(path, sizeof path, "/sys/fs/cgroup%s", strcmp(group, "/") == 0 ? "" : group);
-    snprintf(number, sizeof number, "%s/memory.max", path);
-    if (read_number(number, NULL, &limit)) {
-      snprintf(number, sizeof number, "%s/memory.current", path);
-      if (read_number(number, NULL, &used)) {
+    snprintf(path, sizeof path, "/sys/fs/cgroup%s/memory.max", group);
+    if (read_number(path, "", &limit)) {
+      snprintf(path, sizeof path, "/sys/fs/cgroup%s/memory.current", group);
+      if (read_number(path, "", &used)) {
         uint64_t left = limit > used ? limit - used : 0;
         if (left < room) room = left;
       }
     }
     char *slash = strrchr(group, '/');
-    if (!slash || group[0] == 0) return room;
+    if (!slash) return room;
     *slash = 0;
   }
 }
