@@ -1,11 +1,5 @@
 /* Attaching to a cluster, references, leaving. Creation is in creation.c. */
-#define INSIDE (1ull << 32) /* of a cluster's references */
-#define _GNU_SOURCE
 #include "cluster.h"
-
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 
 #include "../array/array_directory.h"
 #include "../base/crash.h"
@@ -19,6 +13,7 @@
 #include "service.h"
 #include "spawner.h"
 
+#define INSIDE (1ull << 32) /* of a cluster's references */
 #define FOLLOW_LOOKS 60
 #define FOLLOW_PAUSE_US 50000u
 #define ATTACH_WAIT_MS 2000u
@@ -33,15 +28,6 @@ void dsm_cluster_unlink(const char *name) {
   }
   dsm_segment_name(segment, name, -1);
   dsm_os_segment_unlink(segment);
-}
-
-static void unmap(dsm_cluster *cluster) {
-  dsm_nodes_close(&cluster->space);
-  dsm_os_segment_close(&cluster->space.control);
-  dsm_os_fork_flag_close(cluster->fork_flag);
-  dsm_spawner_take(cluster);
-  dsm_spawner_free(cluster->spawner);
-  free(cluster);
 }
 
 static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
@@ -69,13 +55,7 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   if (config.pid_namespace != dsm_os_pid_namespace())
     return dsm_fail(call, DSM_USAGE, "pid namespace", -1, -1, dsm_os_pid_namespace(),
                     config.pid_namespace);
-  space->config = config;
-  space->hash_seed = config.hash_seed;
-  space->stripe_count = config.stripe_count;
-  space->stripe_shift = 64 - (uint32_t)__builtin_ctz(config.stripe_count);
-  space->replicas = config.replicas;
-  memcpy(cluster->name, config.name, sizeof cluster->name);
-  cluster->name[sizeof cluster->name - 1] = 0;
+  dsm__cluster_configure(cluster, &config);
   return DSM_OK;
 }
 
@@ -167,10 +147,8 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
 dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm_fault *fault) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   *fault = (dsm_fault){.node = -1, .stripe = -1};
-  dsm_cluster *cluster = calloc(1, sizeof *cluster);
+  dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
-  cluster->space.participant = DSM_NOBODY;
-  cluster->heir = -1;
   dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
   dsm_segment_name(segment, name, -1);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
@@ -182,10 +160,9 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
     dsm_fail(&call, status, "size of the control segment", -1, -1, cluster->space.control.bytes, 0);
   if (status != DSM_OK) {
     *fault = call.fault;
-    unmap(cluster);
+    dsm__cluster_free(cluster);
     return status;
   }
-  dsm_store_relaxed_u64(&cluster->references, 1);
   *out = cluster;
   return DSM_OK;
 }
@@ -278,9 +255,8 @@ dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
   bool deserted, removed = false;
   dsm_segment_name(segment, name, -1);
   DSM_TRY(dsm_os_segment_alone(segment, &deserted));
-  dsm_cluster *cluster = calloc(1, sizeof *cluster);
+  dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
-  cluster->space.participant = DSM_NOBODY;
   dsm_call call = dsm_call_make(&cluster->space, UNLINK_WAIT_MS);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
   if (status == DSM_OK) {
@@ -289,7 +265,7 @@ dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
     dsm_os_segment_sweep(segment, &removed);
     status = removed ? DSM_OK : DSM_EXISTS;
   }
-  unmap(cluster);
+  dsm__cluster_free(cluster);
   return status;
 }
 
@@ -347,7 +323,8 @@ static void drop(dsm_cluster *cluster, uint64_t references) {
     dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
     dsm_registry_leave(&call);
   }
-  unmap(cluster);
+  dsm_spawner_close(cluster);
+  dsm__cluster_free(cluster);
 }
 
 void dsm_cluster_unref(dsm_cluster *cluster) {

@@ -1,5 +1,8 @@
-/* Ending a cluster: its state, the names of its segments. */
+/* A handle's beginning and end; ending a cluster: its state, the names of its segments. */
 #include "cluster_state.h"
+
+#include <stdlib.h>
+#include <string.h>
 
 #include "../array/array_directory.h"
 #include "../base/crash.h"
@@ -7,6 +10,32 @@
 #include "registry.h"
 
 #define UNLINK_WAIT_MS 200u
+
+dsm_cluster *dsm__cluster_new(void) {
+  dsm_cluster *cluster = calloc(1, sizeof *cluster);
+  if (!cluster) return NULL;
+  cluster->space.participant = DSM_NOBODY;
+  cluster->heir = -1;
+  dsm_store_relaxed_u64(&cluster->references, 1);
+  return cluster;
+}
+
+void dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config) {
+  dsm_space *space = &cluster->space;
+  space->config = *config;
+  space->hash_seed = config->hash_seed;
+  space->stripe_count = config->stripe_count;
+  space->stripe_shift = 64 - (uint32_t)__builtin_ctz(config->stripe_count);
+  space->replicas = config->replicas;
+  memcpy(cluster->name, config->name, sizeof cluster->name - 1);
+}
+
+void dsm__cluster_free(dsm_cluster *cluster) {
+  dsm_nodes_close(&cluster->space);
+  dsm_os_segment_close(&cluster->space.control);
+  dsm_os_fork_flag_close(cluster->fork_flag);
+  free(cluster);
+}
 
 void dsm_cluster_unlink_own(dsm_cluster *cluster) {
   char segment[DSM_SEGMENT_NAME_BYTES];

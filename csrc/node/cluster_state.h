@@ -24,6 +24,13 @@ typedef struct dsm_cluster {
   int heir;   /* while we fork: what the child is to have of that; -1 */
   dsm_header_guard guard;
 } dsm_cluster;
+/* A handle with one reference that maps nothing yet; NULL without memory. */
+dsm_cluster *dsm__cluster_new(void);
+/* Takes over a configuration whose layout has been computed. */
+void dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config);
+/* Unmaps and frees. */
+void dsm__cluster_free(dsm_cluster *cluster);
+
 /* Removes the names of the cluster's segments, as often and from as many processes as may be: a
  * name that means another segment by now, since the cluster was ended and started anew, is kept. */
 void dsm_cluster_unlink_own(dsm_cluster *cluster);

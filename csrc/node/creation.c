@@ -1,6 +1,5 @@
 /* Making a cluster: segments, locks, routes, arenas; the magic last. */
 #define _GNU_SOURCE
-#include <stdlib.h>
 #include <string.h>
 
 #include "../array/array_directory.h"
@@ -21,10 +20,14 @@
 #define SUSPECT_MS 1000u
 #define TIMEOUT_MS 3000u
 
-static dsm_status store_full(dsm_call *call, dsm_status status, int node, uint64_t bytes) {
+static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) {
   return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for the cluster's tables", node, -1, bytes, 0)
+             ? dsm_fail(call, status, "no room for the cluster's tables", -1, -1, bytes, 0)
              : status;
+}
+
+static dsm_status back(dsm_call *call, uint64_t offset, uint64_t bytes) {
+  return store_full(call, dsm_os_segment_back(&call->space->control, offset, bytes), bytes);
 }
 
 static dsm_status init_locks(const dsm_space *space) {
@@ -40,32 +43,21 @@ static dsm_status init_locks(const dsm_space *space) {
 
 /* What is needed to look, to save, to delete and to stop, also when nothing is left (I-9). */
 static dsm_status reserve(dsm_call *call) {
-  const dsm_space *space = call->space;
-  const dsm_layout *layout = &space->layout;
-  struct {
-    uint64_t offset, bytes;
-  } areas[] = {
-      {layout->pins, (uint64_t)DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK * 8},
-      {layout->snapshot, sizeof(dsm_snapshot_shm)},
-      {layout->snapshot_stripes, (uint64_t)space->stripe_count * sizeof(dsm_snapshot_stripe_shm)},
-      {layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8}};
-  for (unsigned i = 0; i < sizeof areas / sizeof *areas; i++)
-    DSM_TRY(store_full(call, dsm_os_segment_back(&space->control, areas[i].offset, areas[i].bytes),
-                       -1, areas[i].bytes));
-  dsm_status status = dsm_commit_slot_reserve(call);
-  return status == DSM_STORE_FULL ? store_full(call, status, -1, sizeof(dsm_decision_shm)) : status;
+  const dsm_layout *layout = &call->space->layout;
+  uint64_t stripes = call->space->stripe_count;
+  DSM_TRY(back(call, layout->pins, (uint64_t)DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK * 8));
+  DSM_TRY(back(call, layout->snapshot, sizeof(dsm_snapshot_shm)));
+  DSM_TRY(back(call, layout->snapshot_stripes, stripes * sizeof(dsm_snapshot_stripe_shm)));
+  DSM_TRY(back(call, layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8));
+  return store_full(call, dsm_commit_slot_reserve(call), sizeof(dsm_decision_shm));
 }
 
 static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
                                  const dsm_options *options) {
   dsm_space *space = call->space;
   dsm_control_shm *control = dsm_space_control(space);
-  DSM_TRY(store_full(call, dsm_os_segment_back(&space->control, 0, space->layout.region_counts), -1,
-                     space->layout.region_counts));
-  uint64_t mailbox_bytes = offsetof(dsm_mailboxes_shm, boxes);
-  DSM_TRY(store_full(call,
-                     dsm_os_segment_back(&space->control, space->layout.mailboxes, mailbox_bytes),
-                     -1, mailbox_bytes));
+  DSM_TRY(back(call, 0, space->layout.region_counts));
+  DSM_TRY(back(call, space->layout.mailboxes, offsetof(dsm_mailboxes_shm, boxes)));
   control->layout_version = DSM_LAYOUT_VERSION;
   control->word_bytes = sizeof(void *);
   control->config = *config;
@@ -100,24 +92,21 @@ static dsm_status sweep_nodes(dsm_call *call, const char *cluster) {
   return DSM_OK;
 }
 
-static dsm_status create(dsm_call *call, const dsm_config_shm *config, const dsm_options *options) {
+static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_shm *config,
+                         const dsm_options *options) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = call->space;
   dsm_status status = dsm_layout_compute(config, &space->layout);
   if (status != DSM_OK)
     return dsm_fail(call, status, "sizes of the cluster", -1, -1, config->node_segment_bytes,
                     config->stripe_count);
-  space->config = *config;
-  space->hash_seed = config->hash_seed;
-  space->stripe_count = config->stripe_count;
-  space->stripe_shift = 64 - (uint32_t)__builtin_ctz(config->stripe_count);
+  dsm__cluster_configure(cluster, config);
   space->node_count = config->node_count;
-  space->replicas = config->replicas;
   dsm_segment_name(name, config->name, -1);
   status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_MAKING_MAGIC, true,
                                  &space->control);
   if (status == DSM_EXISTS) return DSM_RETRY; /* somebody was faster, and is at it */
-  DSM_TRY(store_full(call, status, -1, DSM_PAGE_BYTES));
+  DSM_TRY(store_full(call, status, DSM_PAGE_BYTES));
   DSM_CRASH_POINT("create.control");
   DSM_TRY(sweep_nodes(call, config->name));
   DSM_TRY(create_control(call, config, options));
@@ -169,18 +158,13 @@ static void destroy(dsm_cluster *cluster, const char *name) {
     dsm_segment_name(segment, name, node);
     if (made->base) dsm_os_segment_unlink_own(segment, made);
   }
-  dsm_nodes_close(space);
-  dsm_os_segment_close(&space->control);
-  dsm_os_fork_flag_close(cluster->fork_flag);
-  free(cluster);
+  dsm__cluster_free(cluster);
 }
 
 dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm_fault *fault) {
   *fault = (dsm_fault){.node = -1, .stripe = -1};
-  dsm_cluster *cluster = calloc(1, sizeof *cluster);
+  dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
-  cluster->space.participant = DSM_NOBODY;
-  cluster->heir = -1;
   dsm_call call = dsm_call_make(&cluster->space, 0);
   dsm_config_shm config;
   configure(&config, options);
@@ -188,15 +172,13 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
   if (status == DSM_EXISTS) dsm_fail(&call, status, "presence lock is held", -1, -1, 0, 0);
   if (status == DSM_OK || status == DSM_NO_CLUSTER) {
     cluster->fork_flag = dsm_os_fork_flag_open();
-    status = cluster->fork_flag ? create(&call, &config, options) : DSM_OS;
+    status = cluster->fork_flag ? create(&call, cluster, &config, options) : DSM_OS;
   }
   if (status != DSM_OK) {
     *fault = call.fault;
     destroy(cluster, config.name);
     return status;
   }
-  memcpy(cluster->name, config.name, sizeof cluster->name);
-  dsm_store_relaxed_u64(&cluster->references, 1);
   if (!options->hash_seed) dsm_cluster_reveal(cluster);
   *out = cluster;
   return DSM_OK;

@@ -41,17 +41,16 @@ static char **copy_list(const char *const *list, unsigned room, unsigned *count)
   for (*count = 0; list[*count]; ++*count) continue;
   char **copy = calloc(*count + room + 1, sizeof *copy);
   for (unsigned i = 0; copy && i < *count; i++) {
-    copy[i] = malloc(strlen(list[i]) + 1);
+    copy[i] = strdup(list[i]);
     if (!copy[i]) {
       free_list(copy);
       return NULL;
     }
-    memcpy(copy[i], list[i], strlen(list[i]) + 1);
   }
   return copy;
 }
 
-void dsm_spawner_free(struct dsm_spawner *spawner) {
+static void dispose(struct dsm_spawner *spawner) {
   if (!spawner) return;
   free_list(spawner->command);
   free_list(spawner->environment);
@@ -66,21 +65,27 @@ dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
   self->command = copy_list(command, 2, &self->words);
   self->environment = copy_list(environment, 0, &unused);
   if (!self->command || !self->environment) {
-    dsm_spawner_free(self);
+    dispose(self);
     return DSM_OS;
   }
   uint64_t former = dsm_exchange_acq_rel_u64(&cluster->next_spawner, (uintptr_t)self);
-  dsm_spawner_free((struct dsm_spawner *)(uintptr_t)former);
+  dispose((struct dsm_spawner *)(uintptr_t)former);
   return DSM_OK;
 }
 
-void dsm_spawner_take(dsm_cluster *cluster) {
+/* What was set last holds from here on. */
+static void take_next(dsm_cluster *cluster) {
   if (!dsm_load_relaxed_u64(&cluster->next_spawner)) return;
   uint64_t next = dsm_exchange_acq_rel_u64(&cluster->next_spawner, 0);
   struct dsm_spawner *self = (struct dsm_spawner *)(uintptr_t)next;
   if (cluster->spawner) memcpy(self->nodes, cluster->spawner->nodes, sizeof self->nodes);
-  dsm_spawner_free(cluster->spawner);
+  dispose(cluster->spawner);
   cluster->spawner = self;
+}
+
+void dsm_spawner_close(dsm_cluster *cluster) {
+  take_next(cluster);
+  dispose(cluster->spawner);
 }
 
 static bool joined(const dsm_space *space, uint32_t node, const successor *next) {
@@ -140,7 +145,7 @@ static bool wanted(dsm_call *call, uint32_t node) {
 }
 
 void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns) {
-  dsm_spawner_take(cluster);
+  take_next(cluster);
   struct dsm_spawner *self = cluster->spawner;
   if (!self) return;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
@@ -166,7 +171,7 @@ bool dsm_spawner_due(const dsm_space *space) {
 }
 
 dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) {
-  dsm_spawner_take(cluster);
+  take_next(cluster);
   struct dsm_spawner *self = cluster->spawner;
   const dsm_space *space = call->space;
   char texts[2][16];

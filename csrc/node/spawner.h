@@ -23,9 +23,8 @@
 /* Copies both lists, which end with NULL. A node is started by the command, its number and "-1". */
 dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
                            const char *const *environment);
-/* What was set last holds from here on. For who starts nodes, and at the end. */
-void dsm_spawner_take(dsm_cluster *cluster);
-void dsm_spawner_free(struct dsm_spawner *spawner);
+/* Frees what was set. */
+void dsm_spawner_close(dsm_cluster *cluster);
 
 /* Starts who is missing and reaps who has ended. Nothing without dsm_spawner_set. */
 void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns);
