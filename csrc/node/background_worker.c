@@ -49,10 +49,9 @@ static bool over(const dsm_background_worker *self) {
 
 /* Whether the slot still stands for a process that has ended. */
 static bool unreaped(const dsm_space *space, uint32_t participant) {
-  dsm_participant_info info;
-  if (!dsm_participant_read(space, participant, &info)) return false;
-  dsm_os_process process = {.pid = info.pid, .start_ticks = info.start_ticks};
-  return info.kind != DSM_PARTICIPANT_DEAD && !dsm_os_process_alive(&process);
+  uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
+  return kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD &&
+         dsm_registry_ended(space, participant);
 }
 
 static void reap(dsm_background_worker *self, uint32_t participant) {

@@ -75,26 +75,12 @@ static void take_up(dsm_call *call) {
     if (dsm_space_present(space, node)) dsm_takeover(call, node);
 }
 
-/* True if the owner or a node lives, one of whom is the coordinator. */
-static bool is_kept(const dsm_space *space) {
-  for (uint32_t i = 0; i <= DSM_NODES_MAX; i++) {
-    const dsm_participant_shm *slot = dsm_space_participant(space, i);
-    dsm_os_process process = {.pid = dsm_load_relaxed_u32(&slot->pid),
-                              .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
-    uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-    if ((kind == DSM_PARTICIPANT_OWNER || kind == DSM_PARTICIPANT_NODE) &&
-        dsm_os_process_alive(&process))
-      return true;
-  }
-  return false;
-}
-
 /* A segment that lost its name is being replaced, if there is a coordinator: the table will name
  * another.
  */
 static dsm_status follow_patiently(dsm_call *call) {
   dsm_status status = dsm_nodes_follow(call);
-  for (int looks = 0; status == DSM_RETRY && looks < FOLLOW_LOOKS && is_kept(call->space);
+  for (int looks = 0; status == DSM_RETRY && looks < FOLLOW_LOOKS && !dsm_spawner_due(call->space);
        looks++) {
     dsm_os_pause(FOLLOW_PAUSE_US);
     status = dsm_nodes_follow(call);
@@ -124,7 +110,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
     return dsm_fail(call, DSM_NO_CLUSTER, "its owner was killed", -1, -1, 0, 0);
   }
   if (state != DSM_STATE_RUNNING && state != DSM_STATE_STARTING) {
-    if (!is_kept(call->space))
+    if (dsm_spawner_due(call->space))
       return dsm_fail(call, DSM_CORRUPT, "state of the cluster", -1, -1, state, DSM_STATE_RUNNING);
     dsm_header_guard_state(&cluster->guard, call->space);
   }
@@ -139,7 +125,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   }
   DSM_TRY(status);
   call->space->participant = participant;
-  if (alone && !is_kept(call->space)) take_up(call);
+  if (alone && dsm_spawner_due(call->space)) take_up(call);
   if (node == DSM_CLIENT) dsm_lifetime_begin(cluster);
   return DSM_OK;
 }
@@ -239,7 +225,7 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   }
   DSM_TRY(status); /* our own trouble, which says nothing of it */
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
-  bool used = !exclusive || is_kept(space);
+  bool used = !exclusive || !dsm_spawner_due(space);
   if (runs && which != DSM_CLEAR_ANY &&
       (used || (which == DSM_CLEAR_EXPIRED && !dsm_lifetime_expired(cluster))))
     return DSM_EXISTS;

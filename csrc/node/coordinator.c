@@ -2,6 +2,7 @@
 #include "coordinator.h"
 
 #include "../base/crash.h"
+#include "registry.h"
 #include "report.h"
 
 bool dsm_node_coordinator_absent(const dsm_space *space, uint32_t node) {
@@ -58,8 +59,7 @@ void dsm_node_coordinator_hear(dsm_call *call) {
 }
 
 static bool traced(const dsm_participant_shm *slot) {
-  dsm_os_process process = {.pid = dsm_load_relaxed_u32(&slot->pid),
-                            .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+  dsm_os_process process = dsm_participant_process(slot);
   return dsm_os_process_state(&process) == 't';
 }
 

@@ -4,6 +4,7 @@
 #include "../base/crash.h"
 #include "../mem/headers.h"
 #include "../mem/nodes.h"
+#include "registry.h"
 
 #define EPOCH_LEAP_MAX (1ull << 20) /* no heartbeat sees so many changes of the node table */
 #define SLOT_WAIT_MS 1u
@@ -74,8 +75,7 @@ static bool ours(const dsm_header_guard *self, const dsm_participant_shm *slot) 
 
 /* By a living process, after us: then the slot is no longer ours to write. */
 static bool taken(const dsm_header_guard *self, const dsm_participant_shm *slot) {
-  dsm_os_process other = {.pid = dsm_load_relaxed_u32(&slot->pid),
-                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+  dsm_os_process other = dsm_participant_process(slot);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
   return kind >= DSM_PARTICIPANT_OWNER && kind <= DSM_PARTICIPANT_FORKING &&
          dsm_load_relaxed_u32(&slot->incarnation) != self->incarnation &&

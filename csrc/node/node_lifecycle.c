@@ -13,6 +13,7 @@
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "event.h"
+#include "registry.h"
 #include "report.h"
 #include "../object/stripe_lock.h"
 
@@ -292,11 +293,8 @@ static void give_memory_back(dsm_call *call, unsigned node) {
 }
 
 static bool has_process(const dsm_space *space, unsigned node) {
-  const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
-  uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  dsm_os_process process = {.pid = dsm_load_relaxed_u32(&slot->pid),
-                            .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
-  return kind == DSM_PARTICIPANT_NODE && dsm_os_process_alive(&process);
+  uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, 1 + node)->kind);
+  return kind == DSM_PARTICIPANT_NODE && !dsm_registry_ended(space, 1 + node);
 }
 
 static dsm_status remove_locked(dsm_call *call, unsigned node) {

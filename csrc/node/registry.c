@@ -15,11 +15,6 @@
 #include "report.h"
 #include "../object/stripe_lock.h"
 
-static dsm_os_process identity(const dsm_participant_shm *slot) {
-  return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
-                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
-}
-
 static dsm_status fill(dsm_space *space, uint32_t participant, dsm_participant_kind kind,
                        int node) {
   dsm_participant_shm *slot = dsm_space_participant(space, participant);
@@ -78,7 +73,7 @@ static dsm_status find_slot(dsm_call *call, uint32_t *participant) {
 static dsm_status take_over(dsm_call *call, uint32_t participant, int node) {
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  dsm_os_process process = identity(slot);
+  dsm_os_process process = dsm_participant_process(slot);
   if (kind == DSM_PARTICIPANT_FREE) return DSM_OK;
   if (kind != DSM_PARTICIPANT_DEAD && dsm_os_process_alive(&process))
     return dsm_fail(call, DSM_USAGE, "node has a living process", node, -1, process.pid, 0);
@@ -170,7 +165,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
   *retired = false;
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-  dsm_os_process process = identity(slot);
+  dsm_os_process process = dsm_participant_process(slot);
   if (kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_DEAD ||
       dsm_os_process_alive(&process))
     return DSM_OK;
@@ -212,7 +207,7 @@ void dsm_registry_rests(const dsm_space *space, unsigned thread) {
 }
 
 bool dsm_registry_ended(const dsm_space *space, uint32_t participant) {
-  dsm_os_process process = identity(dsm_space_participant(space, participant));
+  dsm_os_process process = dsm_participant_process(dsm_space_participant(space, participant));
   return !dsm_os_process_alive(&process);
 }
 

@@ -24,6 +24,12 @@ dsm_status dsm_registry_leave(dsm_call *call);
  * others may learn from it; and, before it ends in good order: not any more. */
 void dsm_registry_lives(const dsm_space *space, unsigned thread);
 void dsm_registry_rests(const dsm_space *space, unsigned thread);
+/* The process that the slot names. */
+static inline dsm_os_process dsm_participant_process(const dsm_participant_shm *slot) {
+  return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
+                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+}
+
 /* Whether the process that the slot names has ended, to its last thread. */
 bool dsm_registry_ended(const dsm_space *space, uint32_t participant);
 /* If the participant's process is dead: repairs the stripes and arenas that it held, drops its

@@ -38,14 +38,9 @@ void dsm_watch_close(dsm_watch *watch) {
   dsm_os_close(watch->stop);
 }
 
-static dsm_os_process process_of(const dsm_participant_shm *slot) {
-  return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
-                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
-}
-
 static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t participant) {
   dsm_watched *entry = &watch->participants[participant];
-  dsm_os_process process = process_of(slot);
+  dsm_os_process process = dsm_participant_process(slot);
   entry->process = process;
   entry->descriptor = dsm_os_process_watch(&process);
   if (entry->descriptor >= 0 && dsm_os_poller_add(watch->poller, entry->descriptor, participant))
@@ -63,7 +58,7 @@ static void meet_threads(dsm_watch *watch, const dsm_participant_shm *slot, uint
   for (unsigned i = 0; i < 2; i++) {
     uint32_t number = dsm_load_acquire_u32(&slot->threads[i]);
     if (number == entry->numbers[i]) continue;
-    dsm_os_process process = process_of(slot);
+    dsm_os_process process = dsm_participant_process(slot);
     forget(watch, &entry->threads[i]);
     entry->numbers[i] = number;
     entry->threads[i] = number ? dsm_os_thread_watch(&process, number) : -1;
