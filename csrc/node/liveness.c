@@ -12,6 +12,7 @@
 typedef struct peer {
   dsm_detector detector;
   uint64_t beat_ns; /* latest that the detector was told */
+  bool known;       /* false until first seen, and with settings that the detector refuses */
 } peer;
 
 struct dsm_liveness {
@@ -19,7 +20,7 @@ struct dsm_liveness {
   dsm_detector_options options;
   uint64_t patience_ns; /* silence that nobody needs to judge */
   uint32_t calm[PEERS]; /* incarnation that was alive at the latest judgement; 0: none */
-  peer *known[PEERS];   /* made when first seen */
+  peer peers[PEERS];
 };
 
 static uint32_t beats_of(uint32_t silence_ms, uint32_t heartbeat_ms) {
@@ -45,40 +46,23 @@ dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns) {
 }
 
 void dsm_liveness_close(dsm_liveness *liveness) {
-  if (!liveness) return;
-  for (uint32_t i = 0; i < PEERS; i++) free(liveness->known[i]);
   free(liveness);
 }
 
-/* False for settings that the detector refuses: then nobody is judged. */
-static bool begin(const dsm_liveness *self, peer *out, uint32_t incarnation, uint64_t now_us) {
-  out->beat_ns = 0;
-  return dsm_detector_init(&out->detector, incarnation, &self->options, now_us) == DSM_OK;
-}
-
-/* The peer of a slot that has one to beat; NULL if there is none, or no memory to judge it. A node
- * owes its first beat from its joining on, which is one: it may hang before its thread has begun.
- * An owner starts its thread when all nodes are there. */
+/* The peer of a slot that has one to beat; NULL if there is none. A node owes its first beat from
+ * its joining on, which is one: it may hang before its thread has begun. An owner starts its thread
+ * when all nodes are there. */
 static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32_t participant,
                      uint64_t now_us) {
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
   if (kind != DSM_PARTICIPANT_OWNER && kind != DSM_PARTICIPANT_NODE) return NULL;
   if (kind == DSM_PARTICIPANT_OWNER && dsm_load_acquire_u32(&slot->beating) != 1) return NULL;
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-  peer *found = self->known[participant];
-  if (found && found->detector.incarnation == incarnation) return found;
-  if (!found) found = self->known[participant] = malloc(sizeof *found);
-  if (!found || begin(self, found, incarnation, now_us)) return found;
-  free(found);
-  self->known[participant] = NULL;
-  return NULL;
-}
-
-static void judge(dsm_detector *detector, const dsm_local_health *health, bool beaten,
-                  uint64_t beat_us, uint64_t stall_us, uint64_t now_us) {
-  if (beaten) dsm_detector_beat(detector, detector->incarnation, beat_us);
-  if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
-  dsm_detector_check(detector, health, now_us);
+  peer *found = &self->peers[participant];
+  if (found->known && found->detector.incarnation == incarnation) return found;
+  found->beat_ns = 0;
+  found->known = dsm_detector_init(&found->detector, incarnation, &self->options, now_us) == DSM_OK;
+  return found->known ? found : NULL;
 }
 
 /* The usual case, which touches one line of the slot and one word of ours: it was well, and has
@@ -103,17 +87,19 @@ void dsm_liveness_look(dsm_liveness *liveness, const dsm_space *space, uint64_t 
     if (!found) continue;
     /* A beat that is stored just now is seen at the next look: nobody is that close to dying. */
     uint64_t beat_ns = dsm_load_relaxed_u64(&slot->beat_ns);
-    bool beaten = beat_ns != found->beat_ns;
+    dsm_detector *detector = &found->detector;
+    if (beat_ns != found->beat_ns)
+      dsm_detector_beat(detector, detector->incarnation, beat_ns / 1000u);
     found->beat_ns = beat_ns;
-    judge(&found->detector, health, beaten, beat_ns / 1000u, stall_us, now_us);
-    if (found->detector.state == DSM_PEER_ALIVE)
-      liveness->calm[i] = (uint32_t)found->detector.incarnation;
+    if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
+    dsm_detector_check(detector, health, now_us);
+    if (detector->state == DSM_PEER_ALIVE) liveness->calm[i] = (uint32_t)detector->incarnation;
   }
 }
 
 dsm_peer_state dsm_liveness_verdict(const dsm_liveness *liveness, uint32_t participant,
                                     uint32_t incarnation) {
-  const peer *found = participant < PEERS ? liveness->known[participant] : NULL;
-  if (!found || found->detector.incarnation != incarnation) return DSM_PEER_ALIVE;
+  const peer *found = participant < PEERS ? &liveness->peers[participant] : NULL;
+  if (!found || !found->known || found->detector.incarnation != incarnation) return DSM_PEER_ALIVE;
   return found->detector.state;
 }
