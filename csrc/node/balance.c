@@ -142,17 +142,6 @@ static dsm_status plan(dsm_call *call, uint64_t epoch) {
   return DSM_OK;
 }
 
-/* Nodes whose segments are not to be used. */
-static uint64_t lost_nodes(dsm_call *call) {
-  uint64_t lost = 0;
-  for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
-    dsm_node_entry entry;
-    if (dsm_nodes_read(call, node, &entry) == DSM_OK && entry.state == DSM_NODE_LOST)
-      lost |= 1ull << node;
-  }
-  return lost;
-}
-
 static bool read_target(const dsm_space *space, uint32_t stripe, dsm_route *out) {
   return dsm_route_decode(dsm_load_acquire_u64(dsm_space_target(space, stripe)), stripe, out);
 }
@@ -215,23 +204,6 @@ static void begin_walk(dsm_balancer *self, uint64_t epoch) {
   self->epoch = epoch;
 }
 
-/* Takes the stripe in hand. Where a node of its route is lost, those that are left serve first, at
- * once; the walk after this one makes the copies good. */
-static void take_up(dsm_call *call, dsm_balancer *self, uint32_t stripe, const dsm_route *target) {
-  uint64_t lost = lost_nodes(call);
-  dsm_route now, kept = {.count = 0};
-  uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
-  if (lost && dsm_route_decode(word, stripe, &now)) {
-    for (uint32_t i = 0; i < now.count; i++)
-      if (!(lost >> now.nodes[i] & 1)) kept.nodes[kept.count++] = now.nodes[i];
-    if (kept.count == now.count) kept.count = 0;
-  }
-  if (kept.count) self->unfinished++;
-  const dsm_route *wanted = kept.count ? &kept : target;
-  dsm_move_begin(&self->move, stripe, wanted->nodes, wanted->count, lost);
-  self->moving = true;
-}
-
 /* Goes on with the stripe in hand. */
 static uint32_t move_on(dsm_call *call, dsm_balancer *self) {
   dsm_balance_shm *journal = dsm_space_balance(call->space);
@@ -275,7 +247,8 @@ static uint32_t walk(dsm_call *call, dsm_balancer *self) {
   for (; self->next < call->space->stripe_count; self->next++) {
     dsm_route target;
     if (!wants_work(call, self->next, &target)) continue;
-    take_up(call, self, self->next++, &target);
+    dsm_move_begin(&self->move, self->next++, target.nodes, target.count, 0);
+    self->moving = true;
     return move_on(call, self);
   }
   return end_walk(call, self);
