@@ -34,13 +34,14 @@ static uint32_t list_length(const dsm_placement_list *list) {
   return count;
 }
 
+static bool read_route(const dsm_space *space, uint32_t stripe, dsm_route *out) {
+  return dsm_route_decode(dsm_load_acquire_u64(dsm_space_route(space, stripe)), stripe, out);
+}
+
 static void read_lists(const dsm_space *space, dsm_placement_list *lists) {
-  memset(lists, DSM_PLACEMENT_NOBODY, space->stripe_count * sizeof *lists);
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
     dsm_route route;
-    uint64_t word = dsm_load_acquire_u64(dsm_space_route(space, stripe));
-    if (dsm_route_decode(word, stripe, &route))
-      memcpy(lists[stripe].nodes, route.nodes, route.count);
+    if (read_route(space, stripe, &route)) memcpy(lists[stripe].nodes, route.nodes, route.count);
   }
 }
 
@@ -60,8 +61,7 @@ static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, 
   for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++) {
     uint32_t count = list_length(&lists[stripe]);
     dsm_route now = {.count = 0};
-    uint64_t word = dsm_load_relaxed_u64(dsm_space_route(space, stripe));
-    bool known = !fresh && dsm_route_decode(word, stripe, &now);
+    bool known = !fresh && read_route(space, stripe, &now);
     for (uint32_t i = 0; i < count; i++)
       *copies += known && !dsm_route_names(&now, lists[stripe].nodes[i]);
     dsm_store_relaxed_u64(dsm_space_target(space, stripe),
@@ -168,9 +168,8 @@ static bool wants_work(dsm_call *call, uint32_t stripe, dsm_route *target) {
     dsm_store_release_u64(&dsm_space_balance(call->space)->planned, 0);
     return false;
   }
-  uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
-  if (!dsm_route_decode(word, stripe, &now)) return true;
-  return !same_nodes(&now, target) || untidy(call, stripe);
+  return !read_route(call->space, stripe, &now) || !same_nodes(&now, target) ||
+         untidy(call, stripe);
 }
 
 static void note_blocked(dsm_call *call, dsm_balancer *self, uint32_t stripe, dsm_status status) {
@@ -215,15 +214,11 @@ static uint32_t move_on(dsm_call *call, dsm_balancer *self) {
   dsm_fetch_add_relaxed_u64(&journal->moved_bytes, bytes);
   dsm_fetch_add_relaxed_u64(&journal->moved_objects, objects);
   if (self->move.published && !before) dsm_fetch_add_relaxed_u64(&journal->moved_stripes, 1);
-  if (status != DSM_OK) {
-    self->moving = false;
-    if (status == DSM_RETRY)
-      self->unfinished++;
-    else
-      note_blocked(call, self, self->move.stripe, status);
-  } else if (done) {
-    self->moving = false;
-  }
+  self->moving = status == DSM_OK && !done;
+  if (status == DSM_RETRY)
+    self->unfinished++;
+  else if (status != DSM_OK)
+    note_blocked(call, self, self->move.stripe, status);
   return pace(call->space, self, bytes, objects);
 }
 
@@ -324,8 +319,7 @@ void dsm_balance_read(const dsm_space *space, dsm_balance_report *out) {
   bool planned = dsm_load_acquire_u64(&journal->planned) == epoch;
   for (uint32_t stripe = 0; stripe < space->stripe_count && !out->done; stripe++) {
     dsm_route now, target;
-    uint64_t word = dsm_load_acquire_u64(dsm_space_route(space, stripe));
-    out->stripes_left += !planned || !dsm_route_decode(word, stripe, &now) ||
+    out->stripes_left += !planned || !read_route(space, stripe, &now) ||
                          !read_target(space, stripe, &target) || !same_nodes(&now, &target);
   }
 }

@@ -46,7 +46,6 @@ typedef enum dsm_event_kind {
   DSM_EVENT_FILLED = 21, /* `amount` lost objects of `stripes` stripes came from a checkpoint */
   DSM_EVENT_ARRAY_REPAIRED = 23, /* `amount` copies of arrays were made anew */
   DSM_EVENT_ARRAY_LOST = 24,     /* no copy is left of `amount` arrays */
-  DSM_EVENT_KIND_END
 } dsm_event_kind;
 
 /* What makes a record unique, beside its subject. Values grow: an incarnation, a segment number, an

@@ -3,10 +3,9 @@
  *   damage that was met and left   repaired as soon as the stripe is free (repair/repair.h)
  *   its own node, if it has one    scrubbed, at most so many bytes a second (object/scrub.h); at
  *                                  once, and faster, if it was taken over (takeover.h)
- *   in the coordinator alone            looks for lost segments and rebuilds them (rebuild.h), and
- *   for
+ *   in the coordinator alone       looks for lost segments and rebuilds them (rebuild.h), and for
  *                                  copies of arrays (array_watch.h)
- *   what was repaired or lost        told as events
+ *   what was repaired or lost      told as events
  *
  * A thread of its own, since a rebuild takes as long as it takes, and neither heartbeats nor the
  * reaping of the dead wait for it. Idle, it looks ten times a second at a few words.

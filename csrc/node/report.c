@@ -197,25 +197,21 @@ void dsm_report_repairs(dsm_call *call, int node) {
   tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->told_lost);
 }
 
-static dsm_event of_checkpoint(int node, dsm_event_kind kind, uint32_t stripes) {
-  return (dsm_event){.kind = kind,
-                     .node = node,
-                     .found = DSM_FINDING_CHECKSUM,
-                     .status = DSM_STATUS_UNKNOWN,
-                     .stripes = stripes};
-}
-
 dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                              uint64_t checkpoint, uint64_t checkpoint_ns) {
   dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);
-  dsm_event event = of_checkpoint(node, DSM_EVENT_FILLED, stripes);
+  dsm_event event = {.kind = DSM_EVENT_FILLED,
+                     .node = node,
+                     .found = DSM_FINDING_CHECKSUM,
+                     .status = DSM_STATUS_UNKNOWN,
+                     .stripes = stripes,
+                     .bytes = bytes,
+                     .checkpoint = checkpoint,
+                     .checkpoint_ns = checkpoint_ns};
   uint32_t before = dsm_load_relaxed_u32(&recovery->told_filled);
   uint32_t now = (uint32_t)dsm_load_relaxed_u64(&recovery->objects_filled);
   dsm_report_repairs(call, node); /* the loss comes before what followed it */
   event.amount = now - before;
-  event.bytes = bytes;
-  event.checkpoint = checkpoint;
-  event.checkpoint_ns = checkpoint_ns;
   if (now == before || !dsm_cas_acq_rel_u32(&recovery->told_filled, &before, now)) return DSM_OK;
   dsm_status status = dsm_event_post(call, &event);
   if (status != DSM_OK)

@@ -6,10 +6,9 @@
  * where who joins wakes (watch.h), at most until the next beat.
  *
  *   beat                a store into our slot
- *   a process ended     recorded (report.h); the rest is for the second thread
- *   (background_worker.h) somebody is silent  judged (liveness.h); the coordinator acts on it
- *   (coordinator.h) a node is missing   the coordinator of an ownerless cluster starts it
- *   (spawner.h); an owner's
+ *   a process ended     recorded (report.h); the rest is for background_worker.h
+ *   somebody is silent  judged (liveness.h); the coordinator acts on it (coordinator.h)
+ *   a node is missing   the coordinator of an ownerless cluster starts it (spawner.h); an owner's
  *                       scheduler does so itself, since tasks depend on it
  */
 #ifndef DSM_NODE_SERVICE_H

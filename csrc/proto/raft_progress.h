@@ -2,9 +2,8 @@
  *
  * Three modes (named by etcd's implementation, the idea is flow control on top of section 5.3):
  *   PROBE      where the logs agree is not known: one APPEND per heartbeat interval
- *   REPLICATE  they agree up to match: entries are pipelined, at most inflight_max APPENDs
- * unanswered SNAPSHOT   the follower needs what is compacted: nothing is sent until the snapshot is
- * answered
+ *   REPLICATE  they agree up to match: pipelined, at most inflight_max APPENDs unanswered
+ *   SNAPSHOT   the follower needs what is compacted: nothing is sent until the snapshot is answered
  *
  * Invariant: match < next; in SNAPSHOT mode next is one past the snapshot.
  */
