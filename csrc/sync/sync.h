@@ -116,4 +116,13 @@ static inline dsm_status dsm_sync_damaged(dsm_call *call, const dsm_sync *sync, 
   return dsm_fail(call, DSM_CORRUPT, what, -1, -1, sync->index, sync->kind);
 }
 
+/* A sealed word of the record or of its heap; DSM_CORRUPT tells `what` does not verify. */
+static inline dsm_status dsm_sync_read(dsm_call *call, const dsm_sync *sync,
+                                       const dsm_atomic_u64 *word, const char *what,
+                                       uint64_t *value) {
+  bool ok;
+  *value = dsm_sync_get(call->space, word, &ok);
+  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, sync, what);
+}
+
 #endif

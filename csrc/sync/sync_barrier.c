@@ -40,9 +40,7 @@ void dsm__sync_barrier_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_word(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *word,
                             uint64_t *value) {
-  bool ok;
-  *value = dsm_sync_get(call->space, word, &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, "word of a barrier");
+  return dsm_sync_read(call, sync, word, "word of a barrier", value);
 }
 
 /* The generation ends: passed, or broken and reset. */

@@ -36,9 +36,7 @@ void dsm__sync_condition_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_word(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *word,
                             uint64_t *value) {
-  bool ok;
-  *value = dsm_sync_get(call->space, word, &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, "entry of a condition");
+  return dsm_sync_read(call, sync, word, "entry of a condition", value);
 }
 
 static void change_state(dsm_call *call, const dsm_sync *sync, uint32_t entry, uint64_t value,

@@ -10,9 +10,7 @@ void dsm__sync_event_init(const dsm_space *space, const dsm_sync *sync) {
 }
 
 dsm_status dsm_sync_event_read(dsm_call *call, const dsm_sync *sync, uint64_t *word) {
-  bool ok;
-  *word = dsm_sync_get(call->space, &sync->record->words[0], &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, "word of an event");
+  return dsm_sync_read(call, sync, &sync->record->words[0], "word of an event", word);
 }
 
 dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, bool flag) {

@@ -55,9 +55,7 @@ static inline dsm_sync_slot_shm *dsm__queue_place_slot(const dsm_space *space, u
 
 static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
                                          const dsm_atomic_u64 *word, uint64_t *value) {
-  bool ok;
-  *value = dsm_sync_get(call->space, word, &ok);
-  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, sync, "word of a queue");
+  return dsm_sync_read(call, sync, word, "word of a queue", value);
 }
 
 void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,

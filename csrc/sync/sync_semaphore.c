@@ -23,15 +23,12 @@ void dsm__sync_semaphore_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_cell(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                             uint64_t *cell) {
-  bool ok;
-  *cell = dsm_sync_get(call->space, cell_of(sync, participant), &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, "permits of a process");
+  return dsm_sync_read(call, sync, cell_of(sync, participant), "permits of a process", cell);
 }
 
 dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
-  bool ok;
-  uint64_t total = dsm_sync_get(call->space, &sync->record->words[TOTAL], &ok), held = 0, cell;
-  if (!ok) return dsm_sync_damaged(call, sync, "total of a semaphore");
+  uint64_t total, held = 0, cell;
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[TOTAL], "total of a semaphore", &total));
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
     DSM_TRY(read_cell(call, sync, i, &cell));
     held += cell & COUNT_MASK;
@@ -54,12 +51,11 @@ static dsm_status own_cell(dsm_call *call, const dsm_sync *sync, uint64_t *cell)
 }
 
 static dsm_status try_locked(dsm_call *call, const dsm_sync *sync, uint32_t *left) {
-  bool ok;
-  uint64_t cell;
+  uint64_t cell, available;
   dsm_space *space = call->space;
   DSM_TRY(own_cell(call, sync, &cell));
-  uint64_t available = dsm_sync_get(space, &sync->record->words[AVAILABLE], &ok);
-  if (!ok) return dsm_sync_damaged(call, sync, "available permits");
+  DSM_TRY(
+      dsm_sync_read(call, sync, &sync->record->words[AVAILABLE], "available permits", &available));
   if (available == 0) return DSM_RETRY;
   dsm_sync_set(space, cell_of(sync, space->participant), cell + 1);
   DSM_CRASH_POINT("sync.semaphore.held");
@@ -77,13 +73,11 @@ dsm_status dsm_sync_semaphore_try(dsm_call *call, const dsm_sync *sync, uint32_t
 
 /* Added ones first: killed in between, the process's death returns what it still holds. */
 static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t permits) {
-  bool ok;
-  uint64_t cell;
+  uint64_t cell, total, available;
   dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
   DSM_TRY(own_cell(call, sync, &cell));
-  uint64_t total = dsm_sync_get(space, &record->words[TOTAL], &ok);
-  if (!ok) return dsm_sync_damaged(call, sync, "total of a semaphore");
+  DSM_TRY(dsm_sync_read(call, sync, &record->words[TOTAL], "total of a semaphore", &total));
   uint64_t held = cell & COUNT_MASK, returned = permits < held ? permits : held;
   uint64_t added = permits - returned;
   if (added && sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED])
@@ -94,8 +88,7 @@ static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t 
   DSM_CRASH_POINT("sync.semaphore.added");
   if (returned) dsm_sync_set(space, cell_of(sync, space->participant), cell - returned);
   DSM_CRASH_POINT("sync.semaphore.returned");
-  uint64_t available = dsm_sync_get(space, &record->words[AVAILABLE], &ok);
-  if (!ok) return dsm_sync_damaged(call, sync, "available permits");
+  DSM_TRY(dsm_sync_read(call, sync, &record->words[AVAILABLE], "available permits", &available));
   dsm_sync_set(space, &record->words[AVAILABLE], available + permits);
   return DSM_OK;
 }
@@ -109,9 +102,11 @@ dsm_status dsm_sync_semaphore_release(dsm_call *call, const dsm_sync *sync, uint
 }
 
 dsm_status dsm_sync_semaphore_value(dsm_call *call, const dsm_sync *sync, uint32_t *value) {
-  bool ok;
-  *value = (uint32_t)dsm_sync_get(call->space, &sync->record->words[AVAILABLE], &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, "available permits");
+  uint64_t available;
+  DSM_TRY(
+      dsm_sync_read(call, sync, &sync->record->words[AVAILABLE], "available permits", &available));
+  *value = (uint32_t)available;
+  return DSM_OK;
 }
 
 static bool dead_cell(uint64_t cell, uint32_t incarnation) {
