@@ -15,34 +15,8 @@ bool dsm__raft_leader_owns_commit(const dsm_raft *raft) {
   return dsm__raft_log_term(&raft->log, raft->commit, &term) && term == raft->term;
 }
 
-void dsm__raft_become_leader(dsm_raft *raft) {
-  dsm_raft_entry empty = {.kind = DSM_RAFT_EMPTY};
-  if (!dsm__raft_log_fits(&raft->log, &empty, 1, 0)) {
-    /* Without its empty entry it could commit nothing; another node may have compacted more. */
-    dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
-    return;
-  }
-  dsm__raft_reset_role(raft, raft->term);
-  raft->role = DSM_RAFT_LEADER;
-  raft->leader = raft->config.node;
-  raft->round = 0;
-  for (uint32_t i = 0; i < DSM_RAFT_NODES_MAX; i++) {
-    raft->round_confirmed[i] = 0;
-    dsm__raft_progress_reset(&raft->progress[i], 0, raft->log.last + 1);
-  }
-  /* Its vote for itself was durable before it counted, and its log is as it was then. */
-  dsm__raft_progress *own = &raft->progress[raft->config.node];
-  dsm__raft_progress_reset(own, raft->log.last, raft->log.last + 1);
-  own->recently_active = true;
-  raft->heartbeat_at = raft->now + raft->config.heartbeat_us;
-  raft->quorum_check_at = raft->now + raft->config.election_timeout_us;
-  raft->promised_until = raft->quorum_check_at;
-  dsm__raft_leader_append(raft, &empty, 1);
-  dsm__raft_leader_broadcast_append(raft);
-}
-
-bool dsm__raft_leader_append(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count) {
-  if (!dsm__raft_log_fits(&raft->log, entries, count, 0)) return false;
+/* The caller has seen that they fit. */
+static void append_own(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) {
     entries[i].index = raft->log.last + 1;
     entries[i].term = raft->term;
@@ -51,7 +25,6 @@ bool dsm__raft_leader_append(dsm_raft *raft, dsm_raft_entry *entries, uint32_t c
     if (raft->persist_first == 0) raft->persist_first = raft->log.last;
   }
   raft->self_acknowledge = raft->log.last;
-  return true;
 }
 
 static uint32_t entries_to_send(const dsm_raft *raft, const dsm__raft_progress *p) {
@@ -68,7 +41,7 @@ static uint32_t entries_to_send(const dsm_raft *raft, const dsm__raft_progress *
   return count;
 }
 
-bool dsm__raft_leader_send_append(dsm_raft *raft, uint8_t node, bool even_if_empty) {
+static bool send_append(dsm_raft *raft, uint8_t node, bool even_if_empty) {
   dsm__raft_progress *p = &raft->progress[node];
   if (dsm__raft_progress_is_paused(p)) return false;
   uint64_t previous = p->next - 1;
@@ -93,9 +66,35 @@ bool dsm__raft_leader_send_append(dsm_raft *raft, uint8_t node, bool even_if_emp
   return true;
 }
 
-void dsm__raft_leader_broadcast_append(dsm_raft *raft) {
+static void broadcast_append(dsm_raft *raft) {
   for (uint64_t rest = peers(raft); rest != 0; rest &= rest - 1)
-    dsm__raft_leader_send_append(raft, (uint8_t)__builtin_ctzll(rest), false);
+    send_append(raft, (uint8_t)__builtin_ctzll(rest), false);
+}
+
+void dsm__raft_become_leader(dsm_raft *raft) {
+  dsm_raft_entry empty = {.kind = DSM_RAFT_EMPTY};
+  if (!dsm__raft_log_fits(&raft->log, &empty, 1, 0)) {
+    /* Without its empty entry it could commit nothing; another node may have compacted more. */
+    dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
+    return;
+  }
+  dsm__raft_reset_role(raft, raft->term);
+  raft->role = DSM_RAFT_LEADER;
+  raft->leader = raft->config.node;
+  raft->round = 0;
+  for (uint32_t i = 0; i < DSM_RAFT_NODES_MAX; i++) {
+    raft->round_confirmed[i] = 0;
+    dsm__raft_progress_reset(&raft->progress[i], 0, raft->log.last + 1);
+  }
+  /* Its vote for itself was durable before it counted, and its log is as it was then. */
+  dsm__raft_progress *own = &raft->progress[raft->config.node];
+  dsm__raft_progress_reset(own, raft->log.last, raft->log.last + 1);
+  own->recently_active = true;
+  raft->heartbeat_at = raft->now + raft->config.heartbeat_us;
+  raft->quorum_check_at = raft->now + raft->config.election_timeout_us;
+  raft->promised_until = raft->quorum_check_at;
+  append_own(raft, &empty, 1);
+  broadcast_append(raft);
 }
 
 void dsm__raft_leader_broadcast_heartbeat(dsm_raft *raft) {
@@ -126,12 +125,12 @@ static bool may_commit(const dsm_raft *raft, uint64_t *index) {
   return dsm__raft_log_term(&raft->log, *index, &term) && term == raft->term;
 }
 
-void dsm__raft_leader_maybe_commit(dsm_raft *raft) {
+static void maybe_commit(dsm_raft *raft) {
   bool first = !dsm__raft_leader_owns_commit(raft);
   uint64_t index;
   if (!may_commit(raft, &index)) return;
   dsm__raft_commit_to(raft, index);
-  dsm__raft_leader_broadcast_append(raft);
+  broadcast_append(raft);
   if (first) dsm__raft_read_first_commit(raft);
 }
 
@@ -150,8 +149,7 @@ static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
     uint64_t term;
     hint = dsm__raft_log_agreement(&raft->log, from, m->log_term, &term);
   }
-  if (dsm__raft_progress_refused(p, m->index, hint))
-    dsm__raft_leader_send_append(raft, m->source, true);
+  if (dsm__raft_progress_refused(p, m->index, hint)) send_append(raft, m->source, true);
 }
 
 static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
@@ -161,10 +159,10 @@ static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
   if (!dsm__raft_progress_matched(p, m->index, raft->config.inflight_max) && !known) return;
   bool snapshot_done = p->mode == DSM_RAFT_SENDING_SNAPSHOT && p->match + 1 >= raft->log.first;
   if (p->mode == DSM_RAFT_PROBE || snapshot_done) dsm__raft_progress_replicate(p);
-  dsm__raft_leader_maybe_commit(raft);
+  maybe_commit(raft);
   if (m->source == raft->config.node) return;
   /* The window may have opened for more than one message. */
-  while (dsm__raft_leader_send_append(raft, m->source, false)) {
+  while (send_append(raft, m->source, false)) {
   }
   hand_over_if_ready(raft, m->source);
 }
@@ -178,8 +176,7 @@ static void take_heartbeat_reply(dsm_raft *raft, const dsm_raft_message *m) {
   } else {
     p->paused = false;
   }
-  if (p->match < raft->log.last || p->mode == DSM_RAFT_PROBE)
-    dsm__raft_leader_send_append(raft, m->source, true);
+  if (p->match < raft->log.last || p->mode == DSM_RAFT_PROBE) send_append(raft, m->source, true);
   if (m->context > raft->round || m->context <= raft->round_confirmed[m->source]) return;
   raft->round_confirmed[m->source] = m->context;
   dsm__raft_read_round_confirmed(raft);
@@ -233,8 +230,8 @@ dsm_status dsm_raft_propose(dsm_raft *raft, dsm_raft_entry *entries, uint32_t co
     if (entries[i].kind >= DSM_RAFT_ENTRY_KINDS) return DSM_USAGE;
   if (!dsm__raft_log_fits(&raft->log, entries, count, DSM__RAFT_SLOTS_RESERVED))
     return DSM_STORE_FULL;
-  dsm__raft_leader_append(raft, entries, count);
-  dsm__raft_leader_broadcast_append(raft);
+  append_own(raft, entries, count);
+  broadcast_append(raft);
   return DSM_OK;
 }
 
@@ -248,6 +245,6 @@ dsm_status dsm_raft_transfer(dsm_raft *raft, uint8_t target, uint64_t now) {
   if (raft->progress[target].match == raft->log.last)
     hand_over_if_ready(raft, target);
   else
-    dsm__raft_leader_send_append(raft, target, false);
+    send_append(raft, target, false);
   return DSM_OK;
 }

@@ -107,11 +107,7 @@ void dsm__raft_candidate_step(dsm_raft *raft, const dsm_raft_message *message);
 void dsm__raft_become_leader(dsm_raft *raft);
 void dsm__raft_leader_step(dsm_raft *raft, const dsm_raft_message *message);
 void dsm__raft_leader_tick(dsm_raft *raft);
-bool dsm__raft_leader_append(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count);
-void dsm__raft_leader_broadcast_append(dsm_raft *raft);
 void dsm__raft_leader_broadcast_heartbeat(dsm_raft *raft);
-bool dsm__raft_leader_send_append(dsm_raft *raft, uint8_t node, bool even_if_empty);
-void dsm__raft_leader_maybe_commit(dsm_raft *raft);
 bool dsm__raft_leader_owns_commit(const dsm_raft *raft);
 
 /* raft_read.c */
