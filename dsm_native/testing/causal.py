@@ -16,17 +16,17 @@ times must be tried with each delete, within a budget. Pure functions.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dsm_native.testing.happens_before import HappensBefore, sort_topologically
+from dsm_native.testing.happens_before import HappensBefore, Writes, sort_topologically
 from dsm_native.testing.history import Operation, Plain, Session, history
 from dsm_native.testing.reads_from import (
     INITIAL,
     Resting,
     at_rest,
     candidates_of_reads,
+    certain_sources,
     without_unread_open_puts,
 )
 from dsm_native.testing.shrink import reduce_by
@@ -118,7 +118,7 @@ def _refute(
         reason = f"{_named(items[unexplained])} finds the key absent, and no delete can be why"
         same_key = {n for n, item in enumerate(items) if item.key == items[unexplained].key}
         return _Refutation(reason, same_key)
-    certain = {number: found[0] for number, found in candidates.items() if len(found) == 1}
+    certain = certain_sources(candidates)
     refutation = _arbitrate(items, rest, certain)
     open_reads = [number for number, found in candidates.items() if len(found) > 1]
     if refutation is not None or not open_reads:
@@ -142,7 +142,7 @@ def _narrow(
             writes.setdefault(item.key, []).append(number)
     certain_count = -1
     while True:
-        certain = {number: found[0] for number, found in candidates.items() if len(found) == 1}
+        certain = certain_sources(candidates)
         if len(certain) in (certain_count, len(candidates)):
             return None
         certain_count = len(certain)
@@ -248,9 +248,8 @@ class _Arbitration:
     items: Sequence[Operation]
     sources: Mapping[int, int]
     past: HappensBefore
-    conflicts: dict[tuple[int, int], int] = field(
-        default_factory=dict
-    )  # CF edge: a read showing it
+    # CF edge: a read showing it
+    conflicts: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def refute(self) -> _Refutation | None:
         if self.past.cycle:
@@ -266,21 +265,15 @@ class _Arbitration:
         return self._explain(cycle) if cycle else None
 
     def _find_conflicts(self) -> _Refutation | None:
-        writes: dict[Plain, dict[int, tuple[list[int], list[int]]]] = {}
         happened = set(self.sources.values())
-        for number, item in enumerate(self.items):
-            if item.kind != "get" and not (item.is_open and number not in happened):
-                by_lane = writes.setdefault(item.key, {})
-                places, numbers = by_lane.setdefault(self.past.lane[number], ([], []))
-                places.append(self.past.place[number])
-                numbers.append(number)
+        numbers = [
+            number
+            for number, item in enumerate(self.items)
+            if item.kind != "get" and (not item.is_open or number in happened)
+        ]
+        writes = Writes(self.items, self.past, numbers)
         for read, source in self.sources.items():
-            clock = self.past.clocks[read]
-            for lane, (places, numbers) in writes.get(self.items[read].key, {}).items():
-                position = bisect_left(places, clock[lane])
-                if position == 0:
-                    continue
-                write = numbers[position - 1]
+            for write in writes.latest_before(read):
                 if source == INITIAL:
                     return self._explain_initial(read, write)
                 if write != source:

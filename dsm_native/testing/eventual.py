@@ -23,6 +23,7 @@ from dsm_native.testing.reads_from import (
     Resting,
     at_rest,
     candidates_of_reads,
+    certain_sources,
     without_unread_open_puts,
 )
 from dsm_native.testing.verdict import UndecidedError, Verdict, Violation
@@ -79,8 +80,7 @@ def _judge_reads(items: list[Operation], initial: Mapping[Plain, Plain]) -> Viol
             read = items[number]
             reason = f"{read.describe()} of session {read.session} returns a value out of thin air"
             return Violation(reason, (read,))
-    certain = {number: found[0] for number, found in candidates.items() if len(found) == 1}
-    cycle = HappensBefore(items, certain).cycle
+    cycle = HappensBefore(items, certain_sources(candidates)).cycle
     if not cycle:
         return None
     reason = "values out of thin air: each of these operations happened only because of the others"
@@ -146,9 +146,7 @@ def _possible_histories(
 
 def _survivors(items: list[Operation], initial: Mapping[Plain, Plain]) -> list[Operation]:
     """The writes of one key that no other write supersedes."""
-    candidates = candidates_of_reads(items, initial)
-    certain = {number: found[0] for number, found in candidates.items() if len(found) == 1}
-    past = HappensBefore(items, certain)
+    past = HappensBefore(items, certain_sources(candidates_of_reads(items, initial)))
     latest = [0] * (max(past.lane, default=0) + 1)
     writes = [number for number, item in enumerate(items) if item.may_write]
     for number in writes:

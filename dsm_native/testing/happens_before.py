@@ -8,9 +8,10 @@ Operations are named by their index in the list given; the list is not changed.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 
-from dsm_native.testing.history import Operation, Session
+from dsm_native.testing.history import Operation, Plain, Session
 from dsm_native.testing.reads_from import INITIAL
 
 
@@ -91,6 +92,31 @@ class HappensBefore:
                 path |= {following, here}
             here = following
         return path
+
+
+class Writes:
+    """The writes among ``items``, given in ascending order, by key and session."""
+
+    def __init__(
+        self, items: Sequence[Operation], order: HappensBefore, writes: Iterable[int]
+    ) -> None:
+        self._items, self._order = items, order
+        self._lanes: dict[Plain, dict[int, list[int]]] = {}
+        for number in writes:
+            lanes = self._lanes.setdefault(items[number].key, {})
+            lanes.setdefault(order.lane[number], []).append(number)
+
+    def latest_before(self, number: int) -> list[int]:
+        """Of each session the latest other write of the operation's key that is before it."""
+        clock, place_of = self._order.clocks[number], self._order.place.__getitem__
+        found = []
+        for lane, writes in self._lanes.get(self._items[number].key, {}).items():
+            position = bisect_left(writes, clock[lane], key=place_of)
+            if position and writes[position - 1] == number:
+                position -= 1
+            if position:
+                found.append(writes[position - 1])
+        return found
 
 
 def sort_topologically(before: Sequence[Sequence[int]]) -> tuple[list[int], list[int]]:

@@ -26,7 +26,6 @@ Plain: TypeAlias = Any  # None, bool, int, float, str, bytes, or a tuple of thes
 Session: TypeAlias = str | int
 
 KINDS = ("get", "put", "delete", "add", "cas", "put_if_version")
-WRITING_KINDS = frozenset(KINDS) - {"get"}
 
 
 class HistoryError(DSMError, ValueError):
@@ -73,7 +72,7 @@ class Operation(NamedTuple):
 
     @property
     def may_write(self) -> bool:
-        return self.kind in WRITING_KINDS and not self.is_failed_condition
+        return self.kind != "get" and not self.is_failed_condition
 
     def precedes(self, other: Operation) -> bool:
         """Real-time order: this operation returned before the other one was invoked."""
@@ -89,9 +88,6 @@ class Operation(NamedTuple):
         outcome = self.value if self.kind == "get" else self.result
         shown = "" if self.is_open or (outcome is None and self.kind != "get") else f"={outcome!r}"
         return f"{self.kind}({', '.join(arguments)}){shown}"
-
-
-History: TypeAlias = Sequence[Operation]
 
 
 def _operation(row: Sequence[Plain] | Mapping[str, Plain]) -> Operation:

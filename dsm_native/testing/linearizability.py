@@ -22,7 +22,7 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from operator import and_
 
@@ -63,8 +63,7 @@ def check_linearizable(
         violation = _judge_key(items, start.get(key), effort_max)
         if violation is not None:
             known = {key: start[key]} if key in start else {}
-            found = Violation(violation.reason, violation.operations, violation.optional, known)
-            return Verdict("strong", len(checked), found)
+            return Verdict("strong", len(checked), replace(violation, initial=known))
     return Verdict("strong", len(checked))
 
 

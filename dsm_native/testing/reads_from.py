@@ -78,6 +78,11 @@ def candidates_of_reads(
     return candidates
 
 
+def certain_sources(candidates: Mapping[int, list[int]]) -> dict[int, int]:
+    """The write of each read that has one candidate only."""
+    return {number: found[0] for number, found in candidates.items() if len(found) == 1}
+
+
 def _deletes_for(read: int, items: Sequence[Operation], deletes: list[int]) -> list[int]:
     """Deletes that a read of absence may return: first the latest that had ended, in real time."""
     get = items[read]

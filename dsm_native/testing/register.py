@@ -88,6 +88,13 @@ class Register:
         value = self.values[token]
         return value if isinstance(value, int | float) else 0
 
+    def asked_of_one(self, step: Step) -> int | None:
+        """The token that a completed step must find, if only one write can have left it."""
+        if step.operation.is_open or step.accepts is None or len(step.accepts) != 1:
+            return None
+        (token,) = step.accepts
+        return token if token in self.unique else None
+
     def after(self, step: Step, token: int) -> int:
         """The token that ``step`` leaves when it finds ``token``, or REFUSED."""
         if token == step.refuses or (step.accepts is not None and token not in step.accepts):

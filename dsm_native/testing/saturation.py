@@ -10,16 +10,12 @@ section 4) for a total order. One pass costs operations times sessions. Pure fun
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
-from dsm_native.testing.happens_before import HappensBefore
+from dsm_native.testing.happens_before import HappensBefore, Writes
 from dsm_native.testing.history import Operation, Plain
 from dsm_native.testing.reads_from import INITIAL
 from dsm_native.testing.register import KEEP, Register, Step
-
-_Lanes: TypeAlias = dict[int, tuple[list[int], list[int]]]  # lane: places and indices of writes
 
 
 def saturate(
@@ -31,16 +27,20 @@ def saturate(
     """
     sources = _sources(items, steps, registers)
     happened = set(sources.values())
-    writes: dict[Plain, list[int]] = {}
-    for number, step in steps.items():
-        if step.writes != KEEP and (not items[number].is_open or number in happened):
-            writes.setdefault(items[number].key, []).append(number)
+    writes = [
+        number
+        for number, step in sorted(steps.items())
+        if step.writes != KEEP and (not items[number].is_open or number in happened)
+    ]
+    of_key: dict[Plain, list[int]] = {}
+    for number in writes:
+        of_key.setdefault(items[number].key, []).append(number)
     askers: dict[int, list[int]] = {}
     extra: set[tuple[int, int]] = set()
     for read, source in sources.items():
         askers.setdefault(source, []).append(read)
         if source == INITIAL:
-            extra |= {(read, write) for write in writes.get(items[read].key, ()) if write != read}
+            extra |= {(read, write) for write in of_key.get(items[read].key, ()) if write != read}
     while True:
         order = HappensBefore(items, sources, extra=extra)
         if order.cycle:
@@ -62,11 +62,8 @@ def _sources(
     }
     sources = {}
     for number, step in steps.items():
-        register = registers[items[number].key]
-        if items[number].is_open or step.accepts is None or len(step.accepts) != 1:
-            continue
-        (token,) = step.accepts
-        if token not in register.unique:
+        token = registers[items[number].key].asked_of_one(step)
+        if token is None:
             continue
         source = writer.get((items[number].key, token), INITIAL)
         if source != number:
@@ -78,36 +75,15 @@ def _consequences(
     items: Sequence[Operation],
     order: HappensBefore,
     sources: Mapping[int, int],
-    writes: Mapping[Plain, list[int]],
+    writes: list[int],
     askers: Mapping[int, list[int]],
 ) -> set[tuple[int, int]]:
-    lanes_of: dict[Plain, _Lanes] = {}
-    for key, numbers in writes.items():
-        lanes: _Lanes = {}
-        for number in sorted(numbers, key=lambda n: order.place[n]):
-            places, indices = lanes.setdefault(order.lane[number], ([], []))
-            places.append(order.place[number])
-            indices.append(number)
-        lanes_of[key] = lanes
-
-    def latest_before(number: int) -> list[int]:
-        """Of each session the latest other write of the key that must come before."""
-        clock = order.clocks[number]
-        found = []
-        for lane, (places, indices) in lanes_of.get(items[number].key, {}).items():
-            position = bisect_left(places, clock[lane])
-            if position and indices[position - 1] == number:
-                position -= 1
-            if position:
-                found.append(indices[position - 1])
-        return found
-
+    latest_before = Writes(items, order, writes).latest_before
     found = set()
     for read, source in sources.items():
         if source != INITIAL:
             found |= {(write, source) for write in latest_before(read) if write != source}
-    for numbers in writes.values():
-        for later in numbers:
-            for earlier in latest_before(later):
-                found |= {(read, later) for read in askers.get(earlier, ()) if read != later}
+    for later in writes:
+        for earlier in latest_before(later):
+            found |= {(read, later) for read in askers.get(earlier, ()) if read != later}
     return {edge for edge in found if not order.holds(*edge)}

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsm_native.testing.happens_before import HappensBefore
-from dsm_native.testing.history import Operation, Plain, Session, history
+from dsm_native.testing.history import Operation, Plain, history
 from dsm_native.testing.register import (
     KEEP,
     REFUSED,
@@ -154,15 +154,10 @@ class _Search:
     completed_left: int = 0
 
     def __post_init__(self) -> None:
-        numbers: dict[Session, int] = {}
-        for number, item in enumerate(self.items):
-            lane = numbers.setdefault(item.session, len(numbers))
-            if lane == len(self.lanes):
-                self.lanes.append([])
-            if number not in self.steps:
-                continue
-            self.lanes[lane].append(number)
-            self.completed_left += not item.is_open
+        self.lanes = [[] for _ in set(self.order.lane)]
+        for number in sorted(self.steps):
+            self.lanes[self.order.lane[number]].append(number)
+            self.completed_left += not self.items[number].is_open
         self.at = [0] * len(self.lanes)
         self.tokens = {key: register.initial for key, register in self.registers.items()}
         for number, step in self.steps.items():
@@ -178,10 +173,8 @@ class _Search:
     def _asks(self, number: int, step: Step) -> list[tuple[Plain, int]]:
         """The key and token that can only be left once this step is done, if any."""
         key = self.items[number].key
-        if self.items[number].is_open or step.accepts is None or len(step.accepts) != 1:
-            return []
-        (token,) = step.accepts
-        return [(key, token)] if token in self.registers[key].unique else []
+        token = self.registers[key].asked_of_one(step)
+        return [] if token is None else [(key, token)]
 
     def finds_order(self) -> bool:
         """Depth-first over the sessions' positions, with an explicit stack."""
