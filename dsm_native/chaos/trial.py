@@ -230,7 +230,7 @@ class _Trial:
         for level in levels.LEVELS:
             try:
                 operations, wrong = levels.judge(self.cluster, self.folder, level)
-            except (DSMError, UndecidedError) as error:
+            except DSMError as error:
                 operations, wrong = 0, f"{type(error).__name__}: {error}"
             self.report.operations += operations
             if wrong:

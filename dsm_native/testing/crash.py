@@ -8,7 +8,8 @@ boundary: before, between or after any two messages, writes or applications of o
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
+from dataclasses import dataclass, field
 from typing import Any
 
 from dsm_native.testing.protocol import Outputs, Protocol, Write
@@ -40,33 +41,21 @@ class Clock:
         self.rate_ppm = rate_ppm
 
 
+@dataclass(slots=True, eq=False)
 class Machine:
     """A node's place in the simulation. `protocol` is None while it is down."""
 
-    __slots__ = (
-        "boundary",
-        "boundary_writes",
-        "clock",
-        "disk",
-        "disk_delay_us",
-        "incarnation",
-        "node",
-        "protocol",
-        "queue",
-    )
-
-    def __init__(self, node: int, clock: Clock, disk_delay_us: int) -> None:
-        self.node = node
-        self.clock = clock
-        self.disk: dict[Hashable, Any] = {}
-        self.disk_delay_us = disk_delay_us
-        self.queue: deque[Outputs] = deque()
-        self.incarnation = 0
-        self.protocol: Protocol | None = None
-        self.boundary: float | None = None
-        """Set when a crash is due: the next outputs are cut at this fraction of their length."""
-        self.boundary_writes = False
-        """Whether the crash waits for outputs that write."""
+    node: int
+    clock: Clock
+    disk_delay_us: int
+    disk: dict[Hashable, Any] = field(default_factory=dict)
+    queue: deque[Outputs] = field(default_factory=deque)
+    incarnation: int = 0
+    protocol: Protocol | None = None
+    boundary: float | None = None
+    """Set when a crash is due: the next outputs are cut at this fraction of their length."""
+    boundary_writes: bool = False
+    """Whether the crash waits for outputs that write."""
 
     def write(self, writes: tuple[Write, ...]) -> None:
         """Makes writes durable."""
@@ -97,17 +86,3 @@ def first_actions(outputs: Outputs, fraction: float) -> Outputs:
         parts.append(part[:room])
         room -= len(parts[-1])
     return Outputs(*parts)
-
-
-def carry_out(
-    outputs: Outputs,
-    machine: Machine,
-    send: Callable[[Any], None],
-    applied: Callable[[int, tuple[Any, ...]], None],
-) -> None:
-    """The part of the outputs that waits for the disk, once the disk is done."""
-    machine.write(outputs.persist)
-    for message in outputs.send_after_persist:
-        send(message)
-    if outputs.apply:
-        applied(machine.node, outputs.apply)

@@ -37,10 +37,6 @@ from dsm_native.testing.history import (
 _SUFFIX = ".session.jsonl"
 
 
-def _now_ns() -> int:
-    return time.clock_gettime_ns(time.CLOCK_MONOTONIC)
-
-
 class Outcome:
     """What an operation under ``Recorder.recording`` gave; its user fills it in.
 
@@ -127,13 +123,10 @@ class Recorder:
         self.invoke(kind, key, value, expected)
         try:
             yield outcome
-        except BaseException:
+        finally:
             if outcome.is_refused:
                 self.refused()
-            raise
-        if outcome.is_refused:
-            self.refused()
-        else:
+        if not outcome.is_refused:
             self.returned(outcome.value, outcome.result)
 
     def close(self) -> None:
@@ -156,7 +149,7 @@ class Recorder:
 
     def _tick(self) -> int:
         """Now, and strictly later than the last answer: a session's times never tie."""
-        self._last_ns = max(_now_ns(), self._last_ns + 1)
+        self._last_ns = max(time.monotonic_ns(), self._last_ns + 1)
         return self._last_ns
 
     def _write(self, record: dict[str, Plain]) -> None:
@@ -220,8 +213,7 @@ def _split_at_open(operations: list[Operation]) -> list[Operation]:
     part = 1
     renamed = []
     for operation in operations:
-        suffix = f"~{part}" if part > 1 else ""
-        name = f"{operation.session}{suffix}" if suffix else operation.session
+        name = f"{operation.session}~{part}" if part > 1 else operation.session
         renamed.append(operation._replace(session=name))
         part += operation.is_open
     return renamed

@@ -19,7 +19,7 @@ from random import Random
 from types import MappingProxyType
 from typing import Any
 
-from dsm_native.testing.crash import Clock, Machine, carry_out, first_actions
+from dsm_native.testing.crash import Clock, Machine, first_actions
 from dsm_native.testing.faults import Fault
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.network import Conditions, Network
@@ -214,14 +214,14 @@ class Simulation:
                 moment = self.now + machine.disk_delay_us
                 self._plan_at(moment, _DISK, machine, machine.incarnation)
         elif outputs[1] or outputs[2] or outputs[3]:
-            carry_out(outputs, machine, self._send, self._applied)
+            self._carry_out(machine, outputs)
 
     def _disk_done(self, machine: Machine, incarnation: int) -> None:
         if machine.protocol is None or machine.incarnation != incarnation:
             return
-        carry_out(machine.queue.popleft(), machine, self._send, self._applied)
+        self._carry_out(machine, machine.queue.popleft())
         while machine.queue and not machine.queue[0][1]:
-            carry_out(machine.queue.popleft(), machine, self._send, self._applied)
+            self._carry_out(machine, machine.queue.popleft())
         if machine.queue:
             self._plan_at(self.now + machine.disk_delay_us, _DISK, machine, incarnation)
         if self._local:
@@ -241,9 +241,14 @@ class Simulation:
             self._order += 1
             heapq.heappush(self._agenda, (arrival, self._order, _DELIVER, message, None))
 
-    def _applied(self, node: int, items: tuple[Any, ...]) -> None:
-        if self.trace is not None:
-            self.trace.append(f"{self.now} {node} applied {', '.join(map(repr, items))}")
+    def _carry_out(self, machine: Machine, outputs: Outputs) -> None:
+        """The part of the outputs that waits for the disk, once the disk is done."""
+        machine.write(outputs.persist)
+        for message in outputs.send_after_persist:
+            self._send(message)
+        if outputs.apply and self.trace is not None:
+            applied = ", ".join(map(repr, outputs.apply))
+            self.trace.append(f"{self.now} {machine.node} applied {applied}")
 
     def _crash(self, machine: Machine, outputs: Outputs) -> None:
         fraction = machine.boundary or 0.0
@@ -252,8 +257,8 @@ class Simulation:
             self._send(message)
         if len(cut.persist) == len(outputs[1]) and (cut.send_after_persist or cut.apply):
             while machine.queue:
-                carry_out(machine.queue.popleft(), machine, self._send, self._applied)
-            carry_out(cut._replace(send_now=()), machine, self._send, self._applied)
+                self._carry_out(machine, machine.queue.popleft())
+            self._carry_out(machine, cut._replace(send_now=()))
         elif machine.queue:
             machine.queue.append(cut)
         else:
