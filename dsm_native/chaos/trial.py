@@ -219,7 +219,7 @@ class _Trial:
                 self.report.violations.append(str(verdict))
         except UndecidedError as error:
             self.report.violations.append(f"the history could not be judged: {error}")
-        except DSMError as error:
+        except (DSMError, keys.TornError) as error:
             self.report.violations.append(f"at the end: {type(error).__name__}: {error}")
         if "links" in self.plan.kinds:
             self._judge_levels()

@@ -21,6 +21,7 @@ import dsm_native as dsm
 from dsm_native import chaos
 from dsm_native.chaos import injuries, keys, levels, load, trial
 from dsm_native.cli import main
+from dsm_native.testing import Recorder
 
 SECONDS = float(os.environ.get("DSM_CHAOS_SECONDS", "30"))
 ROUNDS = os.environ.get("DSM_CHAOS_ROUNDS")
@@ -96,6 +97,14 @@ def test_a_client_that_fails_is_noticed(monkeypatch):
     monkeypatch.setitem(injuries.INJURIES, "kill", fail)
     report = chaos.run(chaos.Plan(kinds=("kill",), seconds=0.5, rounds=1, seed=SEED))
     assert not report.good
+
+
+def test_a_torn_value_that_is_left_at_the_end_is_in_the_report(cluster, tmp_path):
+    with Recorder(tmp_path, "client") as recorder, recorder.recording("put", "key 0", 1):
+        levels.own_region(cluster, load.REGION).put("key 0", bytes(8) + b"another.")
+    judged = trial._Trial(chaos.Plan(), cluster, tmp_path, print)
+    judged._judge(hurt_at=0)
+    assert "mixes two writes" in judged.report.violations[0]
 
 
 def test_the_command_tells_by_its_exit_status(capsys, monkeypatch):
