@@ -38,6 +38,7 @@ class Load:
         sizes = "small" if "corrupt" in plan.kinds else "large"
         self._arguments = [cluster, str(folder), str(plan.keys), sizes]
         self._next_seed = 1
+        self._told: list[str] = []  # of each client that has ended: what went wrong, or ""
         self._running: list[subprocess.Popen[str]] = []
         for _ in range(plan.clients):
             self._running.append(self._start())
@@ -65,7 +66,7 @@ class Load:
         """Kills a client and starts its successor."""
         client = self._running.pop(draw.randrange(len(self._running)))
         client.kill()
-        self._close(client)
+        self._told.append(self._close(client))  # it may have ended by itself before
         self._running.append(self._start())
         return client.pid
 
@@ -81,9 +82,9 @@ class Load:
 
     def end(self) -> list[str]:
         """Lets all clients end; what went wrong with them."""
-        told = [self._close(client) for client in self._running]
+        self._told += [self._close(client) for client in self._running]
         self._running = []
-        return [text for text in told if text]
+        return [text for text in self._told if text]
 
 
 def run(plan: Plan, tell: Callable[[str], None] = print) -> Report:

@@ -107,6 +107,16 @@ def test_a_torn_value_that_is_left_at_the_end_is_in_the_report(cluster, tmp_path
     assert "mixes two writes" in judged.report.violations[0]
 
 
+def test_a_client_that_has_ended_by_itself_is_noticed_though_it_is_killed(cluster, tmp_path):
+    load.set_up(cluster)
+    clients = trial.Load(cluster.name, tmp_path, chaos.Plan(clients=1))
+    (client,) = clients._running
+    client.terminate()
+    client.wait()
+    clients.kill(random.Random(0))
+    assert f"client {client.pid} ended: " in clients.end()
+
+
 def test_the_command_tells_by_its_exit_status(capsys, monkeypatch):
     arguments = ["chaos", "--kill", "--seconds", "1", "--seed", "7"]
     assert main(arguments) == 0
