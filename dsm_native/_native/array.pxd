@@ -26,8 +26,6 @@ cdef extern from "array/array.h" nogil:
         uint32_t dimensions
         uint32_t description_bytes
         uint64_t shape[64]
-    ctypedef struct dsm_array_header_shm:
-        uint32_t raw
     ctypedef struct dsm_array:
         dsm_array_geometry_shm geometry
         uint64_t number

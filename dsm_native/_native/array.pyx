@@ -16,7 +16,6 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lost_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.members cimport dsm__config
 from dsm_native._native.waiting cimport Patience, lock_error
 
 import os
@@ -269,7 +268,7 @@ cdef class ArrayBlock:
         self.writes = writes
         self.pid = os.getpid()
         self.block = dsm_array_block_make(&map.array, low, high)
-        self.key = (self.pid, get_ident(), dsm__config(&map.cluster.space).cluster_id,
+        self.key = (self.pid, get_ident(), map.cluster.space.config.cluster_id,
                     map.segment_number)
         if self.key in opened:
             self.map = None

@@ -21,11 +21,7 @@ cdef extern from "base/atomic_ordered.h" nogil:
     ctypedef uint32_t dsm_atomic_u32
     ctypedef uint64_t dsm_atomic_u64
     ctypedef enum dsm_order:
-        DSM_ORDER_RELAXED
-        DSM_ORDER_ACQUIRE
-        DSM_ORDER_RELEASE
-        DSM_ORDER_ACQ_REL
-        DSM_ORDER_SEQ_CST
+        pass  # numbered as ORDERS
     cbool dsm_order_loads(dsm_order order) noexcept
     cbool dsm_order_stores(dsm_order order) noexcept
     uint64_t dsm_load_u64(const dsm_atomic_u64 *word, dsm_order order) noexcept

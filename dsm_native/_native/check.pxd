@@ -8,14 +8,6 @@ cdef enum:
     FAULTS_KEPT = 256
 
 
-cdef extern from *:
-    """
-    #include "mem/space.h"
-    static inline bool dsm__repaired(const dsm_fault *fault) { return fault->repaired; }
-    """
-    bint dsm__repaired(const dsm_fault *fault) noexcept nogil
-
-
 cdef struct Faults:
     uint32_t count
     uint32_t repairs
@@ -25,7 +17,7 @@ cdef struct Faults:
 
 cdef inline void keep_fault(void *context, const dsm_fault *told) noexcept nogil:
     cdef Faults *faults = <Faults *>context
-    if dsm__repaired(told):
+    if told.repaired:
         if faults.repairs < FAULTS_KEPT:
             faults.repaired[faults.repairs] = told[0]
             faults.repairs += 1

@@ -31,22 +31,6 @@ cdef extern from "array/array_directory.h" nogil:
     uint64_t dsm_array_directory_sum(const dsm_space *space) noexcept
 
 
-cdef extern from "mem/space.h" nogil:
-    ctypedef struct dsm_config_shm:
-        uint64_t cluster_id
-        uint64_t hash_seed
-
-
-cdef extern from *:
-    """
-    #include "mem/space.h"
-    static inline const dsm_config_shm *dsm__config(const dsm_space *space) {
-      return &space->config;
-    }
-    """
-    const dsm_config_shm *dsm__config(const dsm_space *space) noexcept nogil
-
-
 cdef extern from "checkpoint/scan.h" nogil:
     ctypedef struct dsm_checkpoint_scan:
         uint32_t stripe
@@ -178,8 +162,7 @@ cdef class Cut:
     @property
     def identity(self):
         """(number of the cluster, seed of its hashes)"""
-        cdef const dsm_config_shm *config = dsm__config(&self.cluster.space)
-        return config.cluster_id, config.hash_seed
+        return self.cluster.space.config.cluster_id, self.cluster.space.config.hash_seed
 
     def check(self):
         """StoreFullError if something that was replaced could not be kept."""

@@ -40,7 +40,6 @@ cdef extern from "base/limits.h" nogil:
         DSM_PARTICIPANTS_MAX
         DSM_REGIONS_MAX
         DSM_CLUSTER_NAME_BYTES
-        DSM_REGION_NAME_BYTES
         DSM_ARENA_PAGE_BYTES
         DSM_LOCK_SLICE_MS
 
@@ -62,8 +61,35 @@ cdef extern from "os/os.h" nogil:
     void dsm_os_pause(uint32_t wait_us) noexcept
 
 
+cdef extern from "mem/layout.h" nogil:
+    ctypedef struct dsm_detection_shm:
+        uint32_t heartbeat_ms
+        uint32_t suspect_ms
+        uint32_t timeout_ms
+        uint32_t recovery
+        uint32_t faults
+    ctypedef struct dsm_config_shm:
+        uint64_t cluster_id
+        uint64_t node_segment_bytes
+        uint32_t node_count
+        uint32_t stripe_count
+        uint32_t replicas
+        uint32_t scrub_kib_per_s
+        uint64_t hash_seed
+        dsm_detection_shm detection
+    ctypedef struct dsm_layout:
+        uint64_t node_checksums_owed
+        uint64_t node_routes
+        uint64_t stripe_copies
+        uint64_t pages
+        uint64_t data
+        uint64_t node_bytes
+
+
 cdef extern from "mem/space.h" nogil:
     ctypedef struct dsm_space:
+        dsm_config_shm config
+        dsm_layout layout
         uint64_t hash_seed
         uint32_t stripe_count
         uint32_t stripe_shift
@@ -77,6 +103,7 @@ cdef extern from "mem/space.h" nogil:
         uint64_t left
         uint64_t right
         dsm_os_process process
+        cbool repaired
     ctypedef struct dsm_call:
         dsm_space *space
         uint32_t wait_ms
@@ -124,7 +151,6 @@ cdef extern from "object/read.h" nogil:
         dsm_header header
         unsigned node
         uint32_t stripe
-        uint32_t pin
     dsm_status dsm_read_begin(dsm_call *call, const dsm_key *key, dsm_read *out) noexcept
     dsm_status dsm_read_again(dsm_call *call, const dsm_key *key, dsm_read *read) noexcept
     dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *version) noexcept
@@ -160,6 +186,8 @@ cdef extern from "object/fast_read.h" nogil:
         const uint8_t *value
         uint32_t value_bytes
         uint64_t version
+        uint64_t shape, offset
+        int node
     uint8_t dsm_fast_read_codec(const dsm_fast_read *fast_read) noexcept
     void dsm_fast_read_head(const dsm_space *space, const dsm_key *key, dsm_fast_read *out) noexcept
     void dsm_fast_read_table(const dsm_space *space, const dsm_key *key,
@@ -214,15 +242,6 @@ cdef extern from "mem/arena.h" nogil:
                                     dsm_arena_usage *out) noexcept
 
 
-cdef extern from "mem/layout.h" nogil:
-    ctypedef struct dsm_detection_shm:
-        uint32_t heartbeat_ms
-        uint32_t suspect_ms
-        uint32_t timeout_ms
-        uint32_t recovery
-        uint32_t faults
-
-
 cdef extern from "mem/nodes.h" nogil:
     dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t count,
                                  uint8_t **out) noexcept
@@ -256,10 +275,6 @@ cdef extern from "node/cluster.h" nogil:
     void dsm_cluster_leave(dsm_cluster *cluster) noexcept
     void dsm_cluster_fork_end(dsm_cluster *cluster) noexcept
     void dsm_cluster_reveal(dsm_cluster *cluster) noexcept
-    ctypedef enum dsm_cluster_state:
-        DSM_STATE_STARTING
-        DSM_STATE_RUNNING
-        DSM_STATE_STOPPING
     dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out,
                                   dsm_fault *fault) noexcept
     dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out,

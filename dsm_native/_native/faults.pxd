@@ -1,4 +1,4 @@
-from dsm_native._native.core cimport dsm_call, dsm_fault, dsm_status
+from dsm_native._native.core cimport dsm_fault, dsm_status
 
 # The exception that tells a failed status to the user; `subject` is the key or name concerned.
 cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited)

@@ -1,5 +1,4 @@
 # From a status and its fault to a typed exception whose message names both sides of the relation.
-from dsm_native._native.check cimport dsm__repaired
 from dsm_native._native.core cimport (
     DSM_ABORTED, DSM_BROKEN, DSM_CLOSED, DSM_CORRUPT, DSM_EXISTS, DSM_FORKED, DSM_KEY_TOO_LONG,
     DSM_LAYOUT, DSM_LOCK_TIMEOUT, DSM_NO_CLUSTER, DSM_NO_REPLICAS,
@@ -42,7 +41,7 @@ cdef str where(const dsm_fault *fault):
 cdef str fault_text(const dsm_fault *fault):
     # What is wrong; of a repair, what was put right.
     what = fault.what.decode() if fault.what != NULL else "unknown relation"
-    if dsm__repaired(fault):
+    if fault.repaired:
         return f"{what} ({where(fault)})"
     return f"{what} ({where(fault)}: {fault.left:#x} against {fault.right:#x})"
 

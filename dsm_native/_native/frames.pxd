@@ -22,8 +22,7 @@ cdef extern from "checkpoint/frame.h" nogil:
         uint8_t key_kind
         uint8_t codec
     ctypedef struct dsm_mark:
-        uint64_t version
-        uint64_t key_hash
+        pass
     ctypedef struct dsm_frames:
         uint8_t *bytes
         uint64_t capacity

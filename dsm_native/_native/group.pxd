@@ -1,7 +1,7 @@
 # Mirrors of csrc/replica/, which is the reference.
 from dsm_native._native.core cimport (
-    dsm_call, dsm_key, dsm_part, dsm_region_settings, dsm_space, dsm_status, dsm_value, int64_t,
-    uint8_t, uint16_t, uint32_t, uint64_t,
+    dsm_call, dsm_key, dsm_part, dsm_space, dsm_status, dsm_value, uint8_t, uint16_t, uint32_t,
+    uint64_t,
 )
 from libcpp cimport bool as cbool
 
@@ -10,7 +10,6 @@ cdef extern from "base/limits.h" nogil:
     enum:
         DSM_SEATS_MAX
         DSM_FIRST_COPY
-        DSM_CHOOSER_BYTES
 
 cdef extern from "base/status.h" nogil:
     enum:
@@ -25,16 +24,11 @@ cdef extern from "stripe/object.h" nogil:
 cdef extern from "replica/group.h" nogil:
     enum:
         DSM_LEVEL_SEQUENTIAL
-    enum:
-        DSM_LEVEL_CAUSAL
-        DSM_LEVEL_EVENTUAL
     const uint64_t DSM_MEMBER_SILENT
     ctypedef struct dsm_member_shm:
-        uint64_t ordered
         uint64_t view
         uint64_t driver
     ctypedef struct dsm_seat_shm:
-        uint32_t closed
         uint64_t traced
         uint64_t led_by
         uint32_t epoch
@@ -87,7 +81,6 @@ cdef extern from "replica/oplog.h" nogil:
         dsm_part *parts
         uint64_t position
         uint8_t operation
-        uint8_t home
         uint8_t flags
         uint8_t log
 
@@ -139,7 +132,6 @@ cdef extern from "replica/prepared.h" nogil:
         uint8_t key_kind
         uint8_t codec
         uint8_t operation
-        uint8_t unused
         uint64_t value_bytes
     uint32_t dsm_sync_party_self(const dsm_space *space) noexcept
 
@@ -147,7 +139,6 @@ cdef extern from "replica/seat.h" nogil:
     uint64_t dsm_seat_begun(const dsm_seat *seat, unsigned log) noexcept
     dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned seat,
                                  unsigned log, uint64_t *position) noexcept
-    cbool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) noexcept
 
 cdef extern from "replica/join.h" nogil:
     dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) noexcept

@@ -1,9 +1,7 @@
 # Mirrors of csrc/node/event.h, report.h and spawner.h.
 from libc.stdint cimport int32_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
-from dsm_native._native.core cimport (
-    dsm_call, dsm_cluster, dsm_detection_shm, dsm_os_process, dsm_space, dsm_status,
-)
+from dsm_native._native.core cimport dsm_call, dsm_cluster, dsm_os_process, dsm_space, dsm_status
 
 
 cdef extern from "os/os.h" nogil:
@@ -16,37 +14,6 @@ cdef extern from "os/os.h" nogil:
     void dsm_os_close(int descriptor) noexcept
     cbool dsm_os_process_signal(const dsm_os_process *process, int descriptor,
                                 dsm_os_signal signal) noexcept
-
-
-cdef extern from "mem/layout.h" nogil:
-    ctypedef struct dsm_layout:
-        uint64_t node_checksums_owed
-        uint64_t node_routes
-        uint64_t stripe_copies
-        uint64_t pages
-        uint64_t data
-        uint64_t node_bytes
-
-
-cdef extern from *:
-    """
-    #include "mem/space.h"
-    static inline const dsm_detection_shm *dsm__watching(const dsm_space *space) {
-      return &space->config.detection;
-    }
-    static inline const dsm_layout *dsm__layout(const dsm_space *space) { return &space->layout; }
-    static inline const dsm_config_shm *dsm__config(const dsm_space *space) {
-      return &space->config;
-    }
-    """
-    ctypedef struct dsm_config_shm:
-        uint64_t cluster_id
-        uint64_t node_segment_bytes
-        uint32_t node_count
-        uint32_t stripe_count
-        uint32_t replicas
-        uint32_t scrub_kib_per_s
-    const dsm_config_shm *dsm__config(const dsm_space *space) noexcept nogil
 
 
 cdef extern from *:
@@ -63,8 +30,6 @@ cdef extern from *:
     dsm_status dsm__guard(const dsm_space *space, const char *const *command,
                           const char *const *environment) noexcept nogil
     int DSM_OS_LOCK_DESCRIPTOR
-    const dsm_detection_shm *dsm__watching(const dsm_space *space) noexcept nogil
-    const dsm_layout *dsm__layout(const dsm_space *space) noexcept nogil
 
 
 cdef extern from "node/event.h" nogil:

@@ -5,7 +5,6 @@ from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
 
-EVENT_FIELDS: tuple[str, ...]
 LOCK_DESCRIPTOR: int
 ABANDONED_S: float
 

@@ -7,8 +7,9 @@ from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_EXISTS, DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_PARTICIPANT_DEAD,
     DSM_PARTICIPANT_NODE, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
-    dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_key, dsm_os_process,
-    dsm_participant_info, dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
+    dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_config_shm, dsm_detection_shm,
+    dsm_fast_read, dsm_fast_read_find, dsm_key, dsm_layout, dsm_os_process, dsm_participant_info,
+    dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from libc.stdlib cimport calloc, free
@@ -27,10 +28,6 @@ cdef extern from "os/os.h" nogil:
 cdef extern from "object/fast_read.h" nogil:
     ctypedef struct dsm_object_shm:
         pass
-    ctypedef struct dsm_place "dsm_fast_read":
-        uint64_t shape, offset
-        int node
-    bint dsm_fast_read_find(const dsm_space *space, const dsm_key *key, dsm_place *out) noexcept
 
 
 cdef extern from "node/registry.h" nogil:
@@ -88,7 +85,7 @@ cdef class Reader:
             dsm_cluster_unref(cluster)
 
     def take(self):
-        """The next event as a tuple (see EVENT_FIELDS); an int: so many are gone; None: not yet."""
+        """The next event as a tuple of its fields; an int: so many are gone; None: not yet."""
         cdef dsm_event event
         cdef dsm_event_outcome outcome
         cdef uint64_t oldest
@@ -135,11 +132,6 @@ cdef class Reader:
         return not self.over and bool(running)
 
 
-EVENT_FIELDS = ("sequence", "realtime_ns", "monotonic_ns", "kind", "node", "incarnation", "pid",
-                "found", "exitcode", "amount", "bytes", "detection_ns", "recovery_ns", "stripes",
-                "checkpoint", "checkpoint_ns")
-
-
 def _release_all():
     for reader in list(readers):
         reader.release()
@@ -163,7 +155,7 @@ def suspected(Handle handle, uint32_t node, uint32_t incarnation):
 def watching(Handle handle):
     """What the cluster was made with: the numbers of dsm_detection_shm, in order."""
     handle_ready(handle)
-    cdef const dsm_detection_shm *chosen = dsm__watching(handle.space)
+    cdef const dsm_detection_shm *chosen = &handle.space.config.detection
     return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.recovery,
             chosen.faults)
 
@@ -171,7 +163,7 @@ def watching(Handle handle):
 def sizes(Handle handle):
     """What the cluster was made with, beside `watching`: linger in ms, scrub… in KiB."""
     handle_ready(handle)
-    cdef const dsm_config_shm *config = dsm__config(handle.space)
+    cdef const dsm_config_shm *config = &handle.space.config
     return {"nodes": config.node_count, "replication_factor": config.replicas,
             "stripes": config.stripe_count, "segment_bytes": config.node_segment_bytes,
             "scrub_bytes_per_s": config.scrub_kib_per_s, "identity": config.cluster_id,
@@ -181,7 +173,7 @@ def sizes(Handle handle):
 def areas(Handle handle):
     """Where the areas of a node's segment begin: name to byte offset, in order, "end" last."""
     handle_ready(handle)
-    cdef const dsm_layout *layout = dsm__layout(handle.space)
+    cdef const dsm_layout *layout = &handle.space.layout
     return {"header": 0, "unsettled": layout.node_checksums_owed, "routes": layout.node_routes,
             "subs": layout.stripe_copies, "pages": layout.pages, "data": layout.data,
             "end": layout.node_bytes}
@@ -194,7 +186,7 @@ def place_of(Handle handle, uint16_t region, key):
     """
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
-    cdef dsm_place place
+    cdef dsm_fast_read place
     handle_ready(handle)
     _keep = encode_key(key, scratch, handle.space, region, &encoded)
     dsm_fast_read_find(handle.space, &encoded, &place)  # a large value's place is told, too

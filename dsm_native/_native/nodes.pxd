@@ -19,7 +19,6 @@ cdef extern from "mem/nodes.h" nogil:
         uint32_t weight
         uint32_t segment_number
     dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) noexcept
-    cbool dsm_nodes_catch_up(dsm_call *call) noexcept
 
 
 cdef extern from "node/node_lifecycle.h" nogil:

@@ -3,8 +3,8 @@
 #
 # All functions take a Handle and block for at most the registry lock.
 from dsm_native._native.core cimport (
-    DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_call, dsm_call_make, dsm_os_process_state, dsm_status,
-    dsm_status_name, uint32_t,
+    DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_call, dsm_call_make, dsm_nodes_catch_up,
+    dsm_os_process_state, dsm_status, dsm_status_name, uint32_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
