@@ -4,9 +4,7 @@
 # The pin keeps the run from being reused and the reference keeps the mapping, so the bytes stay as
 # they are after overwrite, delete, close() and the death of the node that holds them. Dropping the
 # last exporter (memoryview or ndarray) drops this object, and with it both.
-from cpython.buffer cimport (
-    PyBUF_FORMAT, PyBUF_ND, PyBUF_STRIDES, PyBUF_WRITABLE, PyBuffer_FillInfo,
-)
+from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_FillInfo
 from dsm_native._native.core cimport (
     DSM_OK, dsm_cluster, dsm_cluster_forked, dsm_cluster_unref, dsm_cluster_ref, dsm_nodes_private,
     dsm_os_private_close, dsm_read, dsm_read_unpin, dsm_read_value, uint8_t,
@@ -24,8 +22,7 @@ cdef class PinnedBuffer:
         cdef PinnedBuffer self = PinnedBuffer.__new__(PinnedBuffer)
         self.read = read[0]
         self.cluster = cluster
-        self.shape[0] = <Py_ssize_t>read.header.value_bytes
-        self.strides[0] = 1
+        self.length = <Py_ssize_t>read.header.value_bytes
         dsm_cluster_ref(cluster)
         return self
 
@@ -38,23 +35,8 @@ cdef class PinnedBuffer:
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         if flags & PyBUF_WRITABLE:
             raise BufferError("views of objects are read-only; put() replaces the object")
-        buffer.buf = <void *>dsm_read_value(&self.cluster.space, &self.read)
-        buffer.obj = self
-        buffer.len = self.shape[0]
-        buffer.itemsize = 1
-        buffer.readonly = 1
-        buffer.ndim = 1
-        buffer.format = NULL
-        buffer.shape = NULL
-        buffer.strides = NULL
-        if flags & PyBUF_FORMAT:
-            buffer.format = b"B"
-        if flags & PyBUF_ND:
-            buffer.shape = self.shape
-        if flags & PyBUF_STRIDES == PyBUF_STRIDES:
-            buffer.strides = self.strides
-        buffer.suboffsets = NULL
-        buffer.internal = NULL
+        PyBuffer_FillInfo(buffer, self, <void *>dsm_read_value(&self.cluster.space, &self.read),
+                          self.length, 1, flags)
 
     def __releasebuffer__(self, Py_buffer *buffer):
         pass
@@ -68,10 +50,10 @@ cdef class PrivateBuffer:
 
     def __dealloc__(self):
         if self.start != NULL:
-            dsm_os_private_close(self.start, self.pinned.shape[0])
+            dsm_os_private_close(self.start, self.pinned.length)
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
-        PyBuffer_FillInfo(buffer, self, self.start, self.pinned.shape[0], 0, flags)
+        PyBuffer_FillInfo(buffer, self, self.start, self.pinned.length, 0, flags)
 
 
 def private(view):
@@ -84,6 +66,6 @@ def private(view):
         own = PrivateBuffer.__new__(PrivateBuffer)
         own.pinned = pinned
         if dsm_nodes_private(&pinned.cluster.space, dsm_read_value(&pinned.cluster.space,
-                             &pinned.read), pinned.shape[0], &own.start) == DSM_OK:
+                             &pinned.read), pinned.length, &own.start) == DSM_OK:
             return memoryview(own)
     return memoryview(bytearray(view))
