@@ -14,9 +14,9 @@ from dsm_native._native.core cimport (
     dsm_call, dsm_call_make, dsm_cluster_unref, dsm_cluster_ref, dsm_fault, dsm_status, uint32_t,
     uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, lost_error
+from dsm_native._native.faults cimport fault_error, lock_error, lost_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience, lock_error
+from dsm_native._native.waiting cimport Patience
 
 import os
 from threading import get_ident

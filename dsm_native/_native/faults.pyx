@@ -74,25 +74,40 @@ cdef str limit_met(uint64_t asked, bint of_segment):
     else:
         limit = (f"the size of /dev/shm, {shm.f_blocks * shm.f_frsize:,} bytes (in a container: "
                  f"--shm-size)")
-    return f"/dev/shm has {free:,} bytes free; the limit is {limit}. Nothing was changed"
+    return f"/dev/shm has {free:,} bytes free; the limit is {limit}"
 
 
-cdef str full_text(const dsm_fault *fault, object subject):
+cdef tuple full_text(const dsm_fault *fault, object subject):
+    # (what has no room, what to do about it)
     what = fault.what.decode() if fault.what != NULL else "no room"
     if fault.stripe >= 0:
         return (f"{what}: {fault.left:,} keys and {subject!r} against {fault.right:,} "
-                f"({where(fault)}). Nothing was changed; make the cluster with more stripes")
+                f"({where(fault)})", "make the cluster with more stripes")
     limit = limit_met(fault.left, "segment" in what or what == "the store is full")
     if fault.node < 0 and fault.right:
         return (f"{what}: {subject!r} takes {fault.left:,} bytes, of which at most {fault.right:,} "
-                f"are possible. {limit}; divide it, or raise that limit")
+                f"are possible. {limit}", "divide it, or raise that limit")
     if fault.node < 0 and ("array" in what or "image" in what):
-        return (f"{what}: {subject!r} asked for {fault.left:,} bytes for each copy. {limit}; make "
-                f"it smaller, delete others, or raise that limit")
+        return (f"{what}: {subject!r} asked for {fault.left:,} bytes for each copy. {limit}",
+                "make it smaller, delete others, or raise that limit")
     whom = f"node {fault.node}" if fault.node >= 0 else "the control segment"
     used = f"it has {fault.right:,} bytes in use, and " if fault.right else ""
-    return (f"{what}: {whom} asked for {fault.left:,} bytes for {subject!r}; {used}{limit}; delete "
-            f"objects, or raise that limit")
+    return (f"{what}: {whom} asked for {fault.left:,} bytes for {subject!r}; {used}{limit}",
+            "delete objects, or raise that limit")
+
+
+cdef object full_error(const dsm_fault *fault, object subject, bint changed):
+    text, advice = full_text(fault, subject)
+    outcome = advice.capitalize() if changed else f"Nothing was changed; {advice}"
+    return exceptions.StoreFullError(f"{text}. {outcome}")
+
+
+cdef object lock_error(const dsm_fault *fault, object subject, double waited):
+    if fault.what == NULL:
+        return fault_error(DSM_LOCK_TIMEOUT, fault, subject, waited)
+    return exceptions.LockTimeoutError(
+        f"{subject!r}: {fault.what.decode()} (tile or entry {fault.left}), and was not granted "
+        f"within {waited:.3g} s; by {holder_text(fault)}. Nothing was changed")
 
 
 cdef object damage_error(dsm_status status, const dsm_fault *fault, object subject):
@@ -128,7 +143,8 @@ cdef str system_text(int number):
     return text
 
 
-cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited):
+cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited,
+                        bint changed=False):
     cdef int number = errno
     if status == DSM_NOT_FOUND:
         return exceptions.KeyNotFoundError(subject)
@@ -146,7 +162,7 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
             f"was version {fault.right} (0: no object). Nothing was changed",
             key=subject, expected=fault.left, version=fault.right)
     if status == DSM_STORE_FULL:
-        return exceptions.StoreFullError(full_text(fault, subject))
+        return full_error(fault, subject, changed)
     if status == DSM_KEY_TOO_LONG:
         return exceptions.KeyTooLongError(
             f"key takes {fault.left:,} bytes encoded; at most {fault.right:,} are possible")

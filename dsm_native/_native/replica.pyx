@@ -117,8 +117,7 @@ cdef class ReplicaCore(ReplicaReader):
             return ReplicaBehindError(
                 f"{key!r}: the change is in the log of region {self.name!r}, and will be seen, but "
                 f"the copy at node {nodes[self.seat]} cannot take it now: "
-                + str(fault_error(status, &call.fault, key, limit)).replace(
-                    "Nothing was changed; d", "D"),
+                f"{fault_error(status, &call.fault, key, limit, True)}",
                 seat=self.seat, node=nodes[self.seat], records=self.lags()[self.seat][0])
         if status != DSM_UNREACHABLE:
             return fault_error(status, &call.fault, key, limit)

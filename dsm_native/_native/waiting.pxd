@@ -13,5 +13,3 @@ cdef class Patience:
     cdef uint32_t slice_ms(self) noexcept
     cdef int again(self, dsm_status status, const dsm_fault *fault, object subject) except -1
     cdef int go_on(self, dsm_status status, const dsm_fault *fault, object subject) except -1
-
-cdef object lock_error(const dsm_fault *fault, object subject, double waited)

@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive, dsm_os_process_state,
     dsm_read_version, dsm_space, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, lock_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
     dsm_sync, dsm_sync_at, dsm_sync_count, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_holder,
@@ -19,7 +19,6 @@ from dsm_native._native.sync cimport (
 
 import os
 
-from dsm_native.exceptions import LockTimeoutError
 
 cdef tuple known_self = (0, 0)
 
@@ -71,16 +70,6 @@ cdef class Patience:
             raise lock_error(fault, subject, self.limit)
         handle_ready(self.handle)
         return 0
-
-
-cdef object lock_error(const dsm_fault *fault, object subject, double waited):
-    error = fault_error(DSM_LOCK_TIMEOUT, fault, subject, waited)
-    if fault.what == NULL:
-        return error
-    holder = str(error).partition("it is held by ")[2].partition(". Nothing")[0]
-    return LockTimeoutError(
-        f"{subject!r}: {fault.what.decode()} (tile or entry {fault.left}), and was not granted "
-        f"within {waited:.3g} s; by {holder}. Nothing was changed")
 
 
 def version_of(region, key):
