@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.page_diff import page_diff_copy
+from dsm_native._native.check import differing_pages
 
 SHAPE = (1024, 1024)  # 8 MiB of f8, 32 tiles
 ROW = slice(100, 101)
@@ -61,7 +61,7 @@ def test_page_diff(benchmark):
 
     def change():
         right[::51_200] += np.uint64(1)
-        return (left, right), {}
+        return (left, right), {"copy": True}
 
-    assert benchmark.pedantic(page_diff_copy, setup=change, rounds=50) > 0
+    assert benchmark.pedantic(differing_pages, setup=change, rounds=50) > 0
     assert (left == right).all()

@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 
-from dsm_native._native.segments import clear, segment_alone, segment_sweep, user_number
+from dsm_native._native.members import clear, segment_alone, segment_sweep, user_number
 
 FOLDER = "/dev/shm"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.]{0,62}")

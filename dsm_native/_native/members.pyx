@@ -5,12 +5,15 @@
 # cluster was dropped ends by itself; in a forked child it reads nothing more.
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
-    DSM_EXISTS, DSM_LOCK_SLICE_MS, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_PARTICIPANT_DEAD,
-    DSM_PARTICIPANT_NODE, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
-    dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_config_shm, dsm_detection_shm,
-    dsm_fast_read, dsm_fast_read_find, dsm_key, dsm_layout, dsm_os_process, dsm_participant_info,
+    DSM_CLEAR_ANY, DSM_CLEAR_EXPIRED, DSM_CLEAR_UNUSED, DSM_EXISTS, DSM_LOCK_SLICE_MS,
+    DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_OS, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_NODE,
+    dsm_call, dsm_call_make, dsm_clearing, dsm_cluster, dsm_cluster_clear, dsm_cluster_enter,
+    dsm_cluster_exit, dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_config_shm,
+    dsm_detection_shm, dsm_fast_read, dsm_fast_read_find, dsm_fault, dsm_key, dsm_layout,
+    dsm_os_process, dsm_os_segment_alone, dsm_os_segment_sweep, dsm_os_user, dsm_participant_info,
     dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
 )
+from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
@@ -323,3 +326,49 @@ def begin_nodes(Handle handle):
     if status != DSM_OK and status != DSM_EXISTS:
         raise SystemCallError(f"cluster {handle.name!r}: no node process could be started")
     return status == DSM_OK
+
+
+# ---- what lies in /dev/shm, by name --------------------------------------------------------------
+# The rules are in csrc/node/lifetime.h; dsm_native/stale_segments.py says which segments are whose.
+
+def clear(str name, bint used=False, bint expired=False):
+    """Ends what has that name and removes it, if nobody is there; whether it did.
+
+    used: also under the hands of others; expired: only once its time is over.
+    """
+    cdef dsm_fault fault
+    cdef dsm_status status
+    cdef dsm_clearing which = DSM_CLEAR_UNUSED
+    if used or expired:
+        which = DSM_CLEAR_ANY if used else DSM_CLEAR_EXPIRED
+    encoded = name.encode()
+    cdef const char *text = encoded
+    with nogil:
+        status = dsm_cluster_clear(text, which)
+    if status == DSM_OS:
+        raise fault_error(status, &fault, name, 0)
+    return status == DSM_OK
+
+
+def segment_alone(str segment):
+    """Whether nobody holds the presence lock of a segment ("/dsm-…"); None if it is gone.
+    SystemCallError if it cannot be told."""
+    cdef cbool alone = False
+    encoded = os.fsencode(segment)
+    cdef dsm_fault fault
+    cdef dsm_status status = dsm_os_segment_alone(encoded, &alone)
+    if status == DSM_OS:
+        raise fault_error(status, &fault, segment, 0)
+    return bool(alone) if status == DSM_OK else None
+
+
+def segment_sweep(str segment):
+    """Removes a segment that nobody holds; returns whether it did."""
+    cdef cbool removed = False
+    encoded = os.fsencode(segment)
+    dsm_os_segment_sweep(encoded, &removed)
+    return bool(removed)
+
+
+def user_number():
+    return dsm_os_user()

@@ -8,7 +8,7 @@ from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
     dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_forked,
-    dsm_os_monotonic_ns, dsm_space,
+    dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_state, dsm_space,
 )
 from dsm_native._native.faults cimport fault_error, fault_text
 from dsm_native._native.handle cimport handle_ready
@@ -329,3 +329,46 @@ def check_named(Handle handle, bint repair):
         elif status != DSM_OK and status != DSM_NOT_FOUND:
             raise fault_error(status, &call.fault, whom, handle.lock_timeout)
     return problems, repairs
+
+
+def named_objects(Handle handle):
+    """What is shared by name, by its index: (kind, name, state), as of about now.
+
+    The state of a lock: (pid, letter of its state) of its holder, or None. That of a queue: (items
+    waiting, items not done, maxsize, whether it acknowledges); None if somebody is inside it just
+    now. Of others None. Blocks for nobody.
+    """
+    cdef dsm_call call
+    cdef dsm_sync sync
+    cdef dsm_sync_queue_counts counts
+    cdef uint32_t count = 0, index
+    found = {}
+    handle_ready(handle)
+    call = dsm_call_make(handle.space, 0)
+    status = dsm_sync_count(&call, &count)
+    if status != DSM_OK:
+        raise fault_error(status, &call.fault, "", 0)
+    for index in range(count):
+        if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind > DSM_SYNC_QUEUE:
+            continue  # damage is for check() to tell; the other kinds are never waited for
+        state = None
+        if sync.kind == DSM_SYNC_LOCK:
+            state = holder_of(handle, &sync)
+        elif sync.kind == DSM_SYNC_QUEUE:
+            if dsm_sync_queue_count(&call, &sync, &counts) == DSM_OK:
+                state = (counts.waiting, counts.unfinished, sync.settings[0],
+                         bool(sync.settings[1]))
+        name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
+        found[index] = (KINDS[sync.kind], name, state)
+    return found
+
+
+cdef object holder_of(Handle handle, dsm_sync *sync):
+    cdef dsm_sync_holder holder
+    cdef dsm_os_process process
+    dsm_sync_lock_holder(handle.space, sync, &holder)
+    if not holder.party:
+        return None
+    process.pid = holder.pid
+    process.start_ticks = holder.start_ticks
+    return holder.pid, chr(dsm_os_process_state(&process))

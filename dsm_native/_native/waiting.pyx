@@ -12,10 +12,6 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lock_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.sync cimport (
-    dsm_sync, dsm_sync_at, dsm_sync_count, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_holder,
-    DSM_SYNC_QUEUE, dsm_sync_queue_count, dsm_sync_queue_counts,
-)
 
 import os
 
@@ -204,49 +200,3 @@ def process_state(uint32_t pid, uint64_t start_ticks):
     process.pid = pid
     process.start_ticks = start_ticks
     return chr(dsm_os_process_state(&process))
-
-
-cdef tuple KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue")
-
-
-def named_objects(Handle handle):
-    """What is shared by name, by its index: (kind, name, state), as of about now.
-
-    The state of a lock: (pid, letter of its state) of its holder, or None. That of a queue: (items
-    waiting, items not done, maxsize, whether it acknowledges); None if somebody is inside it just
-    now. Of others None. Blocks for nobody.
-    """
-    cdef dsm_call call
-    cdef dsm_sync sync
-    cdef dsm_sync_queue_counts counts
-    cdef uint32_t count = 0, index
-    found = {}
-    handle_ready(handle)
-    call = dsm_call_make(handle.space, 0)
-    status = dsm_sync_count(&call, &count)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, "", 0)
-    for index in range(count):
-        if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind >= <uint32_t>len(KINDS):
-            continue  # damage is for check() to tell; the other kinds are never waited for
-        state = None
-        if sync.kind == DSM_SYNC_LOCK:
-            state = holder_of(handle, &sync)
-        elif sync.kind == DSM_SYNC_QUEUE:
-            if dsm_sync_queue_count(&call, &sync, &counts) == DSM_OK:
-                state = (counts.waiting, counts.unfinished, sync.settings[0],
-                         bool(sync.settings[1]))
-        name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
-        found[index] = (KINDS[sync.kind], name, state)
-    return found
-
-
-cdef object holder_of(Handle handle, dsm_sync *sync):
-    cdef dsm_sync_holder holder
-    cdef dsm_os_process process
-    dsm_sync_lock_holder(handle.space, sync, &holder)
-    if not holder.party:
-        return None
-    process.pid = holder.pid
-    process.start_ticks = holder.start_ticks
-    return holder.pid, chr(dsm_os_process_state(&process))

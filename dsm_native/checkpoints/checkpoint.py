@@ -18,11 +18,11 @@ from functools import partial
 from operator import index
 from typing import Any
 
+from dsm_native._native.check import lost_stripes
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.groups import clock_now, open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
-from dsm_native._native.recovery import lost_stripes
 from dsm_native._native.replica import ReplicaCore
 from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsm_native._native.check import lost_stripes
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_filled
-from dsm_native._native.recovery import lost_stripes
 from dsm_native.checkpoints.chain import numbers_of
 from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.exceptions import DSMError

@@ -17,7 +17,7 @@ from collections.abc import Callable
 import psutil
 
 from dsm_native._native.handle import VISITOR, Handle
-from dsm_native._native.segments import clear
+from dsm_native._native.members import clear
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.exceptions import DSMError, NodeLostError

@@ -18,10 +18,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached, stale_segments
+from dsm_native._native.check import counters
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.members import sizes as made_with
 from dsm_native._native.nodes import node_table, set_pace
-from dsm_native._native.recovery import counters
 from dsm_native.cache.contents import cache_sizes
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance

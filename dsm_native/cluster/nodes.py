@@ -10,11 +10,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._native.check import scrubbed
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import Mailbox
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
-from dsm_native._native.recovery import scrubbed
 from dsm_native.exceptions import UsageError
 from dsm_native.health.detection import Detection, unpacked
 from dsm_native.health.failures import Failure, NodeEvent, failures_of, recorded

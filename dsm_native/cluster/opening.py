@@ -17,8 +17,7 @@ from typing import Any, cast
 
 from dsm_native import attached, stale_segments
 from dsm_native._native.handle import FOREVER_MS, Handle
-from dsm_native._native.members import sizes, watching
-from dsm_native._native.segments import clear
+from dsm_native._native.members import clear, sizes, watching
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.opening import open_cache
 from dsm_native.checkpoints.timer import CheckpointTimer

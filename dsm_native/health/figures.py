@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import asdict, is_dataclass
 from typing import Any
 
-from dsm_native._native.waiting import named_objects
+from dsm_native._native.sync import named_objects
 from dsm_native.objects.key_lock import held_locks
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import Lag

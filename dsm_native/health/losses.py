@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dsm_native._native.array_directory import array_is_lost, array_names, give_up_array
+from dsm_native._native.check import accept_losses, counters, unknown_losses
 from dsm_native._native.handle import Handle
-from dsm_native._native.recovery import accept_losses, counters, unknown_losses
 from dsm_native.exceptions import KeyNotFoundError, NoReplicasAvailableError
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion

@@ -25,9 +25,9 @@ from dsm_native._native.members import (
     set_spawner,
     sizes,
     start_guard,
+    user_number,
 )
 from dsm_native._native.nodes import node_table
-from dsm_native._native.segments import user_number
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
@@ -129,7 +129,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     linger = sizes(handle)["linger"] / 1000
     if linger > LINGER_MAX_S:
         return
-    remove = f"from dsm_native._native.segments import clear; clear({handle.name!r})"
+    remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
         *(interpreter(), "-I", "-S", program, str(LOCK_DESCRIPTOR), str(linger), str(patience)),
