@@ -33,10 +33,6 @@ cdef dict opened = {}
 cdef class ArrayMap:
     """An array under one segment number, mapped. A buffer of all its bytes, writable."""
 
-    def __cinit__(self):
-        self.cluster = NULL
-        self.mapped = False
-
     def __dealloc__(self):
         if self.mapped:
             dsm_array_close(&self.array)
@@ -157,19 +153,18 @@ cdef class ArrayMap:
         """An open block over bytes [low, high), or None if the name means other segments now."""
         cdef Patience patience = Patience(self.handle, timeout)
         cdef ArrayBlock self_block = ArrayBlock.__new__(ArrayBlock)
-        cdef dsm_call call
+        cdef dsm_call *call = &patience.raw
         cdef dsm_status status
-        handle_ready(self.handle)
         self_block.prepare(self, low, high, writes)
         self_block.block.accepts_torn = accepts_torn
         self_block.block.holds = holds
         while True:
-            call = dsm_call_make(&self.cluster.space, patience.slice_ms())
+            call.wait_ms = patience.slice_ms()
             with nogil:
                 if writes:
-                    status = dsm_array_write_begin(&call, &self.array, &self_block.block)
+                    status = dsm_array_write_begin(call, &self.array, &self_block.block)
                 else:
-                    status = dsm_array_read_begin(&call, &self.array, &self_block.block)
+                    status = dsm_array_read_begin(call, &self.array, &self_block.block)
             if status == DSM_OK:
                 return self_block
             if status != DSM_LOCK_TIMEOUT:
@@ -177,7 +172,7 @@ cdef class ArrayMap:
                 self.copied(status, &call.fault)
                 return None
             try:
-                patience.go_on(status, &call.fault, self.name)
+                patience.again(status, &call.fault, self.name)
             except BaseException:
                 self_block.cancel()
                 raise

@@ -14,7 +14,7 @@ from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NO_REPLICAS, DSM_NOT_FOUND, DSM_OK,
     DSM_RETRY, dsm_call, dsm_call_make, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, lost_error
+from dsm_native._native.faults cimport fault_error, lost_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Patience
 
@@ -24,24 +24,25 @@ from dsm_native.exceptions import (
     CorruptError, LockTimeoutError, NoReplicasAvailableError, StoreFullError, UsageError,
 )
 
+cdef double PAUSE_S = 0.001  # while another process is making the array
+
 
 def find_array(Handle handle, str name, timeout=None):
     """The mapping of the array of that name, or None. Copies that are lost are made anew; one whose
     file is open elsewhere is used as it is while that cannot be done."""
     cdef ArrayMap found
     cdef Patience patience = Patience(handle, timeout)
-    cdef dsm_call call
+    cdef dsm_call *call = &patience.raw
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
     cdef bint usable
     while True:
         found = ArrayMap.make(handle, name)
-        call = dsm_call_make(&found.cluster.space, DSM_LOCK_SLICE_MS)
-        status = look_up(found, &call, &entry, &segment_number)
+        status = look_up(name, call, &entry, &segment_number)
         if status == DSM_OK:
             with nogil:
-                status = dsm_array_open(&call, entry, segment_number, &found.array)
+                status = dsm_array_open(call, entry, segment_number, &found.array)
             found.mapped = status == DSM_OK
         if status == DSM_OK and found.sound:
             return found
@@ -49,20 +50,16 @@ def find_array(Handle handle, str name, timeout=None):
             return None
         if status in (DSM_OK, DSM_CORRUPT, DSM_NO_REPLICAS) and segment_number:
             usable = status == DSM_OK
-            status = repair(found, &call, entry, segment_number)
+            status = repair(call, entry, segment_number)
             if status != DSM_OK and usable:
                 return found
             if status == DSM_NO_REPLICAS:
                 raise lost_error(name)
-        if status not in (DSM_OK, DSM_RETRY, DSM_LOCK_TIMEOUT):
-            raise fault_error(status, &call.fault, name, 0)
-        if status != DSM_OK:
-            patience.go_on(DSM_LOCK_TIMEOUT, &call.fault, name)
-            pause(status)
+        if not patience.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
+            sleep(0 if status == DSM_RETRY else PAUSE_S)
 
 
-cdef dsm_status repair(ArrayMap map, dsm_call *call, uint32_t entry,
-                       uint64_t segment_number) except *:
+cdef dsm_status repair(dsm_call *call, uint32_t entry, uint64_t segment_number) except *:
     cdef dsm_array_repaired done
     cdef dsm_status status
     with nogil:
@@ -70,10 +67,10 @@ cdef dsm_status repair(ArrayMap map, dsm_call *call, uint32_t entry,
     return status
 
 
-cdef dsm_status look_up(ArrayMap map, dsm_call *call, uint32_t *entry,
+cdef dsm_status look_up(str name, dsm_call *call, uint32_t *entry,
                         uint64_t *segment_number) except *:
-    # What the map's name means now.
-    encoded = map.name.encode()
+    # What the name means now.
+    encoded = name.encode()
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
     with nogil:
@@ -97,8 +94,8 @@ def give_up_array(Handle handle, str name):
     cdef dsm_call call = dsm_call_make(&seen.cluster.space, DSM_LOCK_SLICE_MS)
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0, unused = 0
-    cdef dsm_status status = look_up(seen, &call, &entry, &segment_number)
-    if status != DSM_OK or repair(seen, &call, entry, segment_number) != DSM_NO_REPLICAS:
+    cdef dsm_status status = look_up(name, &call, &entry, &segment_number)
+    if status != DSM_OK or repair(&call, entry, segment_number) != DSM_NO_REPLICAS:
         return False
     with nogil:
         status = dsm_array_reserve(&call, entry, segment_number, &unused)
@@ -109,12 +106,6 @@ def give_up_array(Handle handle, str name):
     finally:
         complete_entry(seen, entry)
     return True
-
-
-cdef int pause(dsm_status status) except -1:
-    # Another process is making the array: look again a little later.
-    sleep(0.001 if status == DSM_LOCK_TIMEOUT else 0)
-    return 0
 
 
 cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
@@ -149,8 +140,7 @@ cdef object create_segments(ArrayMap made, uint32_t entry, uint64_t segment_numb
     cdef const char *text = description
     with nogil:
         status = dsm_array_create(&call, &geometry, text, &made.array)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, made.name, 0)
+    raise_for(status, &call, made.name)
     made.mapped = True
     made.array.entry = entry
 
@@ -171,25 +161,19 @@ cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
 
 
 cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) except -1:
-    cdef dsm_call call
-    cdef dsm_status status = DSM_LOCK_TIMEOUT
-    cdef Patience patience = Patience(map.handle, None)
+    cdef Patience patience = Patience(map.handle)
+    cdef dsm_status status
     while True:
-        call = dsm_call_make(&map.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_publish(&call, entry, segment_number)
-        if status == DSM_OK:
+            status = dsm_array_publish(&patience.raw, entry, segment_number)
+        if patience.done(status, map.name):
             return 0
-        if status != DSM_LOCK_TIMEOUT:
-            raise fault_error(status, &call.fault, map.name, 0)
-        patience.go_on(status, &call.fault, map.name)
 
 
 def create_array(Handle handle, str name, asked, timeout=None):
     """The mapping of a new array, zeroed; None if the name exists by now."""
     cdef ArrayMap made = ArrayMap.make(handle, name)
     cdef Patience patience = Patience(handle, timeout)
-    cdef dsm_call call
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
@@ -197,17 +181,13 @@ def create_array(Handle handle, str name, asked, timeout=None):
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
     while True:
-        call = dsm_call_make(&made.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_reserve_new(&call, text, length, &entry, &segment_number)
-        if status == DSM_OK:
-            break
+            status = dsm_array_reserve_new(&patience.raw, text, length, &entry, &segment_number)
         if status == DSM_RETRY:
             return None
-        if status != DSM_LOCK_TIMEOUT:
-            raise fault_error(status, &call.fault, name, 0)
-        patience.go_on(status, &call.fault, name)
-        pause(status)
+        if patience.done(status, name):
+            break
+        sleep(PAUSE_S)
     try:
         create_segments(made, entry, segment_number, asked)
         publish_entry(made, entry, segment_number)
@@ -222,22 +202,17 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
     are waited for and kept away until it is done."""
     cdef ArrayMap made = ArrayMap.make(old.handle, old.name)
     cdef Patience patience = Patience(old.handle, timeout)
-    cdef dsm_call call
     cdef dsm_status status
     cdef uint64_t segment_number = 0, current = old.array.number
     cdef uint32_t entry = old.array.entry
     while True:
-        call = dsm_call_make(&old.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_array_reserve(&call, entry, current, &segment_number)
-        if status == DSM_OK:
-            break
+            status = dsm_array_reserve(&patience.raw, entry, current, &segment_number)
         if status == DSM_RETRY:
             return False
-        if status != DSM_LOCK_TIMEOUT:
-            raise fault_error(status, &call.fault, old.name, 0)
-        patience.go_on(status, &call.fault, old.name)
-        pause(status)
+        if patience.done(status, old.name):
+            break
+        sleep(PAUSE_S)
     block = None
     try:
         block = old.begin(0, old.data_bytes, True, timeout, holds=True)

@@ -1,7 +1,6 @@
 # Damage: finding it (csrc/object/check.h, csrc/array/array_check.h), what was repaired, what is
 # lost.
 from cpython.exc cimport PyErr_CheckSignals
-from libc.stdlib cimport free, malloc
 from libc.string cimport memset
 from dsm_native._native.array cimport (
     ArrayMap, dsm_array_check, dsm_array_look, dsm_array_repair, dsm_array_repaired,
@@ -10,12 +9,12 @@ from dsm_native._native.array cimport (
 from dsm_native._native.array_directory cimport look_up
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_NO_REPLICAS, DSM_OK,
-    DSM_RETRY, dsm_call, dsm_call_make, dsm_check, dsm_check_report, dsm_cluster, dsm_cluster_enter,
-    dsm_cluster_exit, dsm_fault, dsm_space, dsm_status, uint32_t, uint64_t,
+    DSM_RETRY, dsm_call, dsm_call_make, dsm_check, dsm_check_report, dsm_fault, dsm_space,
+    dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, fault_text, lost_error
+from dsm_native._native.faults cimport fault_error, fault_text, lost_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport Call, Patience
 
 from time import sleep
 
@@ -78,20 +77,15 @@ cdef void keep_fault(void *context, const dsm_fault *told) noexcept nogil:
 def check_segments(Handle handle, bint repair):
     """Checks all: (stripes, objects, value bytes, problems, repaired, texts, texts of repairs,
     broken arenas)."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef Call call = Call(handle)
     cdef dsm_check_report report
-    cdef dsm_cluster *cluster = handle.cluster
     cdef dsm_status status
     cdef Faults faults
     cdef uint32_t i
     faults.count = faults.repairs = 0
-    dsm_cluster_enter(cluster)
     with nogil:
-        status = dsm_check(&call, repair, keep_fault, &faults, &report)
-        dsm_cluster_exit(cluster)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
+        status = dsm_check(&call.raw, repair, keep_fault, &faults, &report)
+    call.check(status, handle.name)
     texts = [fault_text(&faults.kept[i]) for i in range(faults.count)]
     repairs = [fault_text(&faults.repaired[i]) for i in range(faults.repairs)]
     return (report.stripes, report.objects, report.value_bytes, report.problems,
@@ -103,24 +97,17 @@ def check_mapping(ArrayMap seen, bint repair):
     cdef dsm_call call = dsm_call_make(&seen.cluster.space, 0)
     cdef dsm_check_report report
     cdef dsm_status status
-    cdef Faults *faults = <Faults *>malloc(sizeof(Faults))
+    cdef Faults faults
     cdef uint32_t i
-    if faults == NULL:
-        raise MemoryError
     faults.count = faults.repairs = 0
     memset(&report, 0, sizeof(report))
-    try:
-        with nogil:
-            status = dsm_array_check(&call, &seen.array, repair, keep_fault, faults, &report)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, seen.name, 0)
-        return (report.problems, report.repaired,
-                [f"array {seen.name!r}: {fault_text(&faults.kept[i])}"
-                 for i in range(faults.count)],
-                [f"array {seen.name!r}: {fault_text(&faults.repaired[i])}"
-                 for i in range(faults.repairs)])
-    finally:
-        free(faults)
+    with nogil:
+        status = dsm_array_check(&call, &seen.array, repair, keep_fault, &faults, &report)
+    raise_for(status, &call, seen.name)
+    whom = f"array {seen.name!r}: "
+    return (report.problems, report.repaired,
+            [whom + fault_text(&faults.kept[i]) for i in range(faults.count)],
+            [whom + fault_text(&faults.repaired[i]) for i in range(faults.repairs)])
 
 
 def look_at_array(Handle handle, str name):
@@ -130,7 +117,7 @@ def look_at_array(Handle handle, str name):
     cdef dsm_call call = dsm_call_make(&found.cluster.space, DSM_LOCK_SLICE_MS)
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
-    cdef dsm_status status = look_up(found, &call, &entry, &segment_number)
+    cdef dsm_status status = look_up(name, &call, &entry, &segment_number)
     if status == DSM_OK:
         with nogil:
             status = dsm_array_look(&call, entry, segment_number, &found.array)
@@ -145,29 +132,22 @@ def look_at_array(Handle handle, str name):
 def repair_array(Handle handle, str name):
     """Makes anew what the array has lost; how many copies, or words of tiles. It waits for open
     blocks: LockTimeoutError. NoReplicasAvailableError, StoreFullError."""
-    cdef ArrayMap seen
-    cdef Patience patience = Patience(handle, None)
+    cdef Patience patience = Patience(handle)
     cdef dsm_array_repaired done
-    cdef dsm_call call
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
     while True:
-        seen = ArrayMap.make(handle, name)
-        call = dsm_call_make(&seen.cluster.space, DSM_LOCK_SLICE_MS)
-        status = look_up(seen, &call, &entry, &segment_number)
+        status = look_up(name, &patience.raw, &entry, &segment_number)
         if status == DSM_OK:
             with nogil:
-                status = dsm_array_repair(&call, entry, segment_number, &done)
-        if status == DSM_OK:
-            return done.copies
+                status = dsm_array_repair(&patience.raw, entry, segment_number, &done)
         if status == DSM_NOT_FOUND:
             return 0
         if status == DSM_NO_REPLICAS:
             raise lost_error(name)
-        if status not in (DSM_RETRY, DSM_LOCK_TIMEOUT):
-            raise fault_error(status, &call.fault, name, 0)
-        patience.go_on(DSM_LOCK_TIMEOUT, &call.fault, name)
+        if patience.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
+            return done.copies
         sleep(0.001)
 
 
@@ -213,21 +193,16 @@ def lost_stripes(Handle handle):
     """
     cdef uint32_t stripe
     cdef uint64_t named = 0
-    cdef dsm_call call
-    cdef dsm_cluster *cluster
+    cdef Call call
     cdef dsm_status status
     found = []
     if counters(handle)["objects_lost"] == 0:
         return found
     for stripe in range(handle.space.stripe_count):
-        handle_ready(handle)
-        call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-        cluster = handle.cluster
-        dsm_cluster_enter(cluster)
+        call = Call(handle, DSM_LOCK_SLICE_MS)
         with nogil:
-            status = dsm_losses_named(&call, stripe, &named)
-            dsm_cluster_exit(cluster)
-        if status != DSM_OK or named or dsm_losses_count(handle.space, stripe):
+            status = dsm_losses_named(&call.raw, stripe, &named)
+        if status != DSM_OK or named or dsm_losses_count(call.raw.space, stripe):
             found.append(stripe)
         PyErr_CheckSignals()
     return found
@@ -235,21 +210,13 @@ def lost_stripes(Handle handle):
 
 def accept_losses(Handle handle, uint32_t stripe):
     """From now on an absent key of the stripe is an absent key. Blocks for its lock."""
-    cdef dsm_call call
-    cdef dsm_cluster *cluster
+    cdef Patience patience = Patience(handle)
     cdef dsm_status status
-    cdef Patience patience = Patience(handle, None)
-    handle_ready(handle)
     while True:
-        call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-        cluster = handle.cluster
-        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_losses_accept(&call, stripe)
-            dsm_cluster_exit(cluster)
-        if status == DSM_OK:
+            status = dsm_losses_accept(&patience.raw, stripe)
+        if patience.done(status, handle.name):
             return
-        patience.again(status, &call.fault, handle.name)
 
 
 def differing_pages(target, source, bint copy):

@@ -3,11 +3,9 @@
 # Everything per object happens in C and without the GIL; Python moves whole buffers.
 from cpython.bytes cimport PyBytes_AS_STRING
 from dsm_native._native.core cimport (
-    DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_unref, dsm_cluster_forked, dsm_cluster_ref, dsm_space, dsm_status, uint32_t,
-    uint64_t,
+    DSM_LOCK_SLICE_MS, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_unref,
+    dsm_cluster_forked, dsm_cluster_ref, dsm_space, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
 from dsm_native._native.frames cimport FrameBuffer, dsm_frames
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Patience
@@ -80,19 +78,16 @@ cdef class Cut:
     def begin(self, timeout=None):
         """Becomes the one who takes a checkpoint; waits for another one's end."""
         cdef Patience patience = Patience(self.handle, timeout)
-        cdef dsm_call call
+        cdef dsm_call *call = &patience.raw
         cdef dsm_status status
         while True:
-            call = dsm_call_make(&self.cluster.space, patience.slice_ms())
+            call.wait_ms = patience.slice_ms()
             with nogil:
-                status = dsm_snapshot_begin(&call, &self.number)
-            if status == DSM_OK:
-                self.taken = True
-                return
-            if status != DSM_LOCK_TIMEOUT:
-                raise fault_error(status, &call.fault, "checkpoint", patience.limit)
+                status = dsm_snapshot_begin(call, &self.number)
             try:
-                patience.go_on(status, &call.fault, "checkpoint")
+                if patience.done(status, "checkpoint"):
+                    self.taken = True
+                    return
             except LockTimeoutError:
                 if call.fault.stripe >= 0:
                     raise
@@ -113,8 +108,7 @@ cdef class Cut:
 
         before: generations of the checkpoint before, as bytes, or None.
         """
-        cdef Patience patience = Patience(self.handle, None)
-        cdef dsm_call call
+        cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
         cdef uint64_t *gens_before = NULL
         if before is not None:
@@ -123,16 +117,12 @@ cdef class Cut:
             self.before = bytes(before)
             gens_before = <uint64_t *>PyBytes_AS_STRING(self.before)
         while True:
-            call = dsm_call_make(&self.cluster.space, patience.slice_ms())
             with nogil:
-                status = dsm_snapshot_open(&call, self.number, arrays_sum)
+                status = dsm_snapshot_open(&patience.raw, self.number, arrays_sum)
             if status == DSM_RETRY:
                 return False
-            if status == DSM_OK:
+            if patience.done(status, "checkpoint"):
                 break
-            if status != DSM_LOCK_TIMEOUT:
-                raise fault_error(status, &call.fault, "checkpoint", patience.limit)
-            patience.go_on(status, &call.fault, "checkpoint")
         # Regions of before the snapshot point are all known after it.
         dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
                                  self.gens)
@@ -140,21 +130,15 @@ cdef class Cut:
 
     def fill(self, FrameBuffer buffer):
         """Adds frames to the buffer; whether all stripes are done."""
-        cdef Patience patience = Patience(self.handle, None)
-        cdef dsm_call call
+        cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
         cdef cbool done = False
         while True:
-            handle_ready(self.handle)
-            call = dsm_call_make(&self.cluster.space, patience.slice_ms())
             with nogil:
-                dsm_preimage_reserve(&call)
-                status = dsm_checkpoint_scan_fill(&call, self.scan, &buffer.frames, &done)
-            if status == DSM_OK:
+                dsm_preimage_reserve(&patience.raw)
+                status = dsm_checkpoint_scan_fill(&patience.raw, self.scan, &buffer.frames, &done)
+            if patience.done(status, "checkpoint"):
                 break
-            if status != DSM_LOCK_TIMEOUT:
-                raise fault_error(status, &call.fault, "checkpoint", patience.limit)
-            patience.go_on(status, &call.fault, "checkpoint")
         self.check()
         self.done = done
         return done

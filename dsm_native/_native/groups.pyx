@@ -3,13 +3,14 @@ from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_region_open, dsm_region_settings, dsm_space, dsm_status,
     uint8_t, uint16_t, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport raise_for
 from dsm_native._native.group cimport (
     DSM_FIRST_COPY, DSM_LINK_DELAY_US_MAX, DSM_SEATS_MAX, dsm_clock_now, dsm_clock_reach, dsm_group,
     dsm_group_open, dsm_join_all, dsm_link, dsm_link_get, dsm_link_heal, dsm_link_set,
     dsm_links_clean,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Call
 from libc.string cimport memcpy, memset
 
 from dsm_native.exceptions import UsageError
@@ -28,8 +29,7 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
                int conflict, str chooser, int protocol=0, uint8_t learners=0):
     """Opens or makes a region, with a copy at each of these nodes if it is replicated: (index,
     replicas, allow_pickle, level, copies, learners, chooser, protocol), as it is."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef Call call = Call(handle)
     cdef dsm_region_settings settings, actual
     cdef uint32_t region = 0
     cdef dsm_status status
@@ -53,9 +53,8 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
     settings.chooser_bytes = <uint8_t>len(chosen)
     memcpy(settings.chooser, <const char *>chosen, len(chosen))
     with nogil:
-        status = dsm_region_open(&call, text, length, &settings, False, &region, &actual)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, name, handle.lock_timeout)
+        status = dsm_region_open(&call.raw, text, length, &settings, False, &region, &actual)
+    call.check(status, name)
     return (region, actual.replicas, bool(actual.allow_pickle), actual.level, actual.seat_count,
             actual.learners, actual.chooser[:actual.chooser_bytes].decode(), actual.protocol)
 
@@ -65,17 +64,15 @@ def remake_copies(Handle handle, uint32_t region, uint64_t clock):
 
     clock: later stamps are greater than this one.
     """
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef Call call = Call(handle)
     cdef dsm_group group
     cdef dsm_status status
     dsm_clock_reach(handle.space, clock)
     with nogil:
-        status = dsm_group_open(&call, <uint16_t>region, &group)
+        status = dsm_group_open(&call.raw, <uint16_t>region, &group)
         if status == DSM_OK:
-            status = dsm_join_all(&call, &group)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, "copies of a region", handle.lock_timeout)
+            status = dsm_join_all(&call.raw, &group)
+    call.check(status, "copies of a region")
 
 
 def clock_now(Handle handle):
@@ -103,13 +100,10 @@ def link_of(Handle handle, unsigned sender, unsigned receiver):
 def set_link(Handle handle, unsigned sender, unsigned receiver, settings):
     """The reverse of link_of."""
     cdef dsm_link link
-    cdef dsm_status status
     link.delay_us, link.jitter_us, link.kib_per_s, link.loss, link.repeat, link.cut = settings
     handle_ready(handle)
     cdef dsm_call call = dsm_call_make(handle.space, 0)
-    status = dsm_link_set(&call, sender, receiver, &link)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, "links", 0)
+    raise_for(dsm_link_set(&call, sender, receiver, &link), &call, "links")
 
 
 def heal_links(Handle handle):

@@ -4,17 +4,17 @@
 # All methods run under the GIL but for waits; a handle may be used by any number of threads.
 from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CLUSTER_NAME_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY,
-    DSM_OK, DSM_PARTICIPANTS_MAX, DSM_RETRY, DSM_VISITOR, DSM_PARTICIPANT_DEAD,
-    DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX,
-    dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make,
-    dsm_cluster, dsm_cluster_attach, dsm_cluster_create, dsm_cluster_detach, dsm_cluster_fork_join,
-    dsm_cluster_fork_end, dsm_cluster_fork_prepare, dsm_cluster_forked, dsm_cluster_leave,
-    dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
-    dsm_cluster_stopping, dsm_cluster_unlink_own, DSM_NODES_MAX, dsm_fault, dsm_node_objects,
-    dsm_nodes_catch_up, dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process,
-    dsm_space_present, dsm_os_process_alive, dsm_os_process_state, dsm_participant_info,
-    dsm_participant_read, dsm_region_name, dsm_region_open, dsm_region_settings, dsm_service_start,
-    dsm_status, dsm_sync_hold, uint32_t, uint64_t,
+    DSM_NODES_MAX, DSM_OK, DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING,
+    DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX, DSM_RETRY, DSM_VISITOR,
+    dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
+    dsm_cluster_create, dsm_cluster_detach, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_fork_end, dsm_cluster_fork_join, dsm_cluster_fork_prepare, dsm_cluster_forked,
+    dsm_cluster_leave, dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
+    dsm_cluster_stopping, dsm_cluster_unlink_own, dsm_fault, dsm_node_objects, dsm_nodes_catch_up,
+    dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive,
+    dsm_os_process_state, dsm_participant_info, dsm_participant_read, dsm_region_name,
+    dsm_region_open, dsm_region_settings, dsm_service_start, dsm_space_present, dsm_status,
+    dsm_sync_hold, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.members cimport dsm_lifetime_bequeath
@@ -65,7 +65,6 @@ cdef class Handle:
     """A process's attachment to one cluster. Use `dsm_native.Cluster` and `attach` instead."""
 
     def __cinit__(self):
-        self.cluster = NULL
         self.fork_slot, self.regions = DSM_NOBODY, {}
         self.lock_timeout, self.named, self.dropped, self.kept = 10.0, {}, [], {}
 
@@ -297,8 +296,11 @@ cdef class Handle:
         settings.first = self.region_numbers().get(name, len(self.regions))
         settings.replicas = replicas
         settings.allow_pickle = allow_pickle
+        cdef dsm_cluster *cluster = self.cluster
+        dsm_cluster_enter(cluster)
         with nogil:
             status = dsm_region_open(&call, text, length, &settings, match, &region, &actual)
+            dsm_cluster_exit(cluster)
         if status != DSM_OK:
             raise fault_error(status, &call.fault, name, self.lock_timeout)
         return region, actual.replicas, bool(actual.allow_pickle)

@@ -3,7 +3,7 @@ from dsm_native._native.core cimport (
     cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process, dsm_os_process_state, dsm_status,
     uint32_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
     Attempt, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
@@ -281,7 +281,5 @@ cdef class SemaphoreCore(SyncCore):
         cdef uint32_t value = 0
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_sync_semaphore_value(&call, &self.sync, &value)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, 0)
+        raise_for(dsm_sync_semaphore_value(&call, &self.sync, &value), &call, self.name)
         return value

@@ -15,6 +15,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Call
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
 
@@ -203,19 +204,17 @@ def place_of(Handle handle, uint16_t region, key):
 
 def report_exit(Handle handle, uint32_t node, uint32_t pid, int status):
     """By the parent: how a node's process ended; minus the signal, or the exit status."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
-        dsm_report_exit(&call, node, pid, status)
+        dsm_report_exit(&call.raw, node, pid, status)
 
 
 def report_filled(Handle handle, int node, uint32_t stripes, uint64_t value_bytes,
                   uint64_t checkpoint, uint64_t checkpoint_ns):
     """What has come from that checkpoint since it was last told, of so many stripes."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
-        dsm_report_filled(&call, node, stripes, value_bytes, checkpoint, checkpoint_ns)
+        dsm_report_filled(&call.raw, node, stripes, value_bytes, checkpoint, checkpoint_ns)
 
 
 def report_kill(Handle handle, uint32_t node):
@@ -275,13 +274,13 @@ ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 def start_guard(Handle handle, command, environment):
     """Starts the cluster's guard (dsm_native/nodes/guard.py) as nobody's child, if it has none."""
-    handle_ready(handle)
+    cdef Call call = Call(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL
     try:
         settings = list_of(environment)
         with nogil:
-            dsm__guard(handle.space, words, settings)
+            dsm__guard(call.raw.space, words, settings)
     finally:
         free(words)
         free(settings)
@@ -314,11 +313,10 @@ def begin_nodes(Handle handle):
 
     SystemCallError; NodeLostError if none may be started.
     """
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     cdef dsm_status status
     with nogil:
-        status = dsm_spawner_begin(&call, handle.cluster)
+        status = dsm_spawner_begin(&call.raw, call.entered)
     if status == DSM_NOT_FOUND:
         raise NodeLostError(
             f"cluster {handle.name!r} has no node that may be started: all have died, and with "

@@ -3,12 +3,12 @@
 #
 # All functions take a Handle and block for at most the registry lock.
 from dsm_native._native.core cimport (
-    DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_call, dsm_call_make, dsm_nodes_catch_up,
-    dsm_os_process_state, dsm_status, dsm_status_name, uint32_t,
+    DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_nodes_catch_up, dsm_os_process_state, dsm_status,
+    dsm_status_name, uint32_t,
 )
-from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.mailbox cimport dsm_mailboxes_call, dsm_space_mailboxes
+from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import UsageError
 
@@ -19,23 +19,15 @@ cdef dict NAMES = {DSM_NODE_UP: "up", DSM_NODE_DRAINING: "draining", DSM_NODE_LE
                    DSM_NODE_LOST: "lost"}
 
 
-cdef dsm_call call_of(Handle handle) except *:
-    handle_ready(handle)
-    return dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
-
-
 def node_table(Handle handle):
     """The nodes that there are: {id: (state, weight in thousandths, build)}; maps what is new."""
-    cdef dsm_call call = call_of(handle)
+    cdef Call call = Call(handle)
     cdef dsm_node_entry entry
-    cdef dsm_status status
     cdef unsigned node
-    dsm_nodes_catch_up(&call)
+    dsm_nodes_catch_up(&call.raw)
     found = {}
     for node in range(DSM_NODES_MAX):
-        status = dsm_nodes_read(&call, node, &entry)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, handle.name, 0)
+        call.check(dsm_nodes_read(&call.raw, node, &entry), handle.name)
         if entry.state != DSM_NODE_FREE:
             found[node] = (NAMES[entry.state], entry.weight, entry.segment_number)
     return found
@@ -43,56 +35,53 @@ def node_table(Handle handle):
 
 def node_state(Handle handle, int node):
     """State of one node: "up", "draining", "leaving", "lost", or "" if there is none."""
-    cdef dsm_call call = call_of(handle)
+    cdef Call call = Call(handle)
     cdef dsm_node_entry entry
     if not 0 <= node < DSM_NODES_MAX:
         return ""
-    if dsm_nodes_read(&call, <unsigned>node, &entry) != DSM_OK:
+    if dsm_nodes_read(&call.raw, <unsigned>node, &entry) != DSM_OK:
         return ""
     return NAMES.get(entry.state, "")
 
 
 def add_node(Handle handle, uint32_t weight):
     """Gives a free id a segment and a share of the stripes; the id."""
-    cdef dsm_call call = call_of(handle)
+    cdef Call call = Call(handle)
     cdef unsigned node = 0
     cdef dsm_status status
     with nogil:
-        status = dsm_node_add(&call, weight, &node)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
-    dsm_mailboxes_call(dsm_space_mailboxes(handle.space))
+        status = dsm_node_add(&call.raw, weight, &node)
+    call.check(status, handle.name)
+    dsm_mailboxes_call(dsm_space_mailboxes(call.raw.space))
     return node
 
 
 def drain_node(Handle handle, unsigned node):
     """Has the node drain; whoever rebalances moves everything away from it."""
-    cdef dsm_call call = call_of(handle)
+    cdef Call call = Call(handle)
     cdef dsm_status status
     with nogil:
-        status = dsm_node_drain(&call, node)
+        status = dsm_node_drain(&call.raw, node)
     if status == DSM_USAGE:
-        if call.fault.right == 0:
+        if call.raw.fault.right == 0:
             raise UsageError(f"cluster {handle.name!r} has no node {node}")
         raise UsageError(
             f"without node {node} cluster {handle.name!r} would have fewer nodes, "
-            f"{call.fault.left}, than replication_factor={call.fault.right}; add one first")
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
-    dsm_mailboxes_call(dsm_space_mailboxes(handle.space))
+            f"{call.raw.fault.left}, than replication_factor={call.raw.fault.right}; add one first")
+    call.check(status, handle.name)
+    dsm_mailboxes_call(dsm_space_mailboxes(call.raw.space))
 
 
 def weigh_node(Handle handle, unsigned node, uint32_t weight):
     """Changes the share of a node that is up."""
-    cdef dsm_call call = call_of(handle)
+    cdef Call call = Call(handle)
     cdef dsm_status status
     with nogil:
-        status = dsm_node_weigh(&call, node, weight)
+        status = dsm_node_weigh(&call.raw, node, weight)
     if status == DSM_USAGE:
         raise UsageError(
             f"cluster {handle.name!r} has no node {node}, or it is being removed and has no share")
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
+    call.check(status, handle.name)
 
 
 def balance_state(Handle handle):

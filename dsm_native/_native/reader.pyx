@@ -5,21 +5,20 @@
 # (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL, longer ones are
 # pinned and copied without it. Nothing here takes a lock or waits for a writer.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
     CODEC_BYTES, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
     encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK,
-    DSM_RETRY, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter,
-    dsm_cluster_exit, dsm_copy_out, dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find,
-    dsm_fast_read_head, dsm_fast_read_object, dsm_fast_read_slot, dsm_fast_read_table,
-    dsm_fast_read_valid, dsm_key, dsm_read, dsm_read_again, dsm_read_begin, dsm_read_copy,
-    dsm_read_pin, dsm_read_unpin, dsm_read_value, dsm_region_length, dsm_scan_stripe, dsm_space,
-    dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
+    DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY,
+    DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_copy_out, dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_head,
+    dsm_fast_read_object, dsm_fast_read_slot, dsm_fast_read_table, dsm_fast_read_valid, dsm_key,
+    dsm_read, dsm_read_again, dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin,
+    dsm_read_value, dsm_region_length, dsm_scan_stripe, dsm_space, dsm_status, uint16_t, uint32_t,
+    uint64_t, uint8_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.group cimport DSM_CODEC_ABSENT
 from dsm_native._native.pickles cimport pickle_holds
@@ -296,9 +295,7 @@ cdef class RegionReader:
         handle_ready(self.handle)
         cdef uint64_t length = 0
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_region_length(&call, self.index, &length)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, 0)
+        raise_for(dsm_region_length(&call, self.index, &length), &call, self.name)
         return <Py_ssize_t>length
 
     def get_many(self, keys, default=None, *, consistency=None):
@@ -417,39 +414,27 @@ cdef class RegionReader:
 
     def stripe_keys(self, uint32_t stripe):
         """List of the keys in one stripe, as of one instant."""
-        cdef uint64_t capacity = 1024, used = 0, at, word, length
+        cdef uint64_t capacity = 1024, used = 0, at = 0, word, length
         cdef dsm_status status
-        cdef dsm_call call
         cdef unsigned char *buffer
-        cdef dsm_cluster *cluster
-        cdef Patience patience = Patience(self.handle, None)
-        handle_ready(self.handle)
+        cdef Patience patience = Patience(self.handle)
         while True:
-            cluster = self.handle.cluster
-            call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-            buffer = <unsigned char *>PyMem_Malloc(capacity)
-            if buffer == NULL:
-                raise MemoryError()
-            try:
-                dsm_cluster_enter(cluster)
-                with nogil:
-                    status = dsm_scan_stripe(&call, self.index, stripe, buffer, capacity, &used)
-                    dsm_cluster_exit(cluster)
-                if status == DSM_OK:
-                    keys = []
-                    at = 0
-                    while at < used:
-                        word = (<uint64_t *>(buffer + at))[0]
-                        length = word & 0xFFFFFFFF
-                        keys.append(decode_key(<uint8_t>(word >> 32), buffer + at + 8, length))
-                        at += 8 + ((length + 7) & ~<uint64_t>7)
-                    return keys
-            finally:
-                PyMem_Free(buffer)
+            room = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>capacity)
+            buffer = <unsigned char *>PyBytes_AS_STRING(room)
+            with nogil:
+                status = dsm_scan_stripe(&patience.raw, self.index, stripe, buffer, capacity, &used)
             if status == DSM_TOO_MANY:
                 capacity = used * 2
                 status = DSM_LOCK_TIMEOUT
-            patience.again(status, &call.fault, self.name)
+            if patience.done(status, self.name):
+                break
+        keys = []
+        while at < used:
+            word = (<uint64_t *>(buffer + at))[0]
+            length = word & 0xFFFFFFFF
+            keys.append(decode_key(<uint8_t>(word >> 32), buffer + at + 8, length))
+            at += 8 + ((length + 7) & ~<uint64_t>7)
+        return keys
 
     def __iter__(self):
         """Yields every key that is present throughout exactly once, without stopping writers."""

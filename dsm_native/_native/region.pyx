@@ -8,11 +8,10 @@ from dsm_native._native.codec cimport (
     Encoded, encode_ascii_key, encode_key, encode_object, encode_plain, encode_sought_key,
 )
 from dsm_native._native.core cimport (
-    DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead,
-    dsm_ahead_heads, dsm_ahead_objects, dsm_ahead_slots, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_enter, dsm_cluster_exit, dsm_delete, dsm_key, dsm_key_stripe, dsm_os_pause,
-    dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status, dsm_value, uint32_t, uint64_t,
-    uint8_t,
+    DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
+    dsm_ahead_objects, dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key,
+    dsm_key_stripe, dsm_os_pause, dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status,
+    dsm_value, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport handle_ready
@@ -46,25 +45,21 @@ cdef class RegionCore(RegionReader):
 
     cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
         # Waits for the stripe without the GIL, in slices that re-check signals and the time-out.
-        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_cluster *cluster = self.handle.cluster
-        cdef dsm_status status
         cdef Patience patience = Patience(self.handle,
                                           None if timeout is None else seconds_of(timeout))
+        cdef dsm_call *call = &patience.raw
+        cdef dsm_status status
         while True:
-            dsm_cluster_enter(cluster)
             with nogil:
-                status = carry_out(&call, change)
-                dsm_cluster_exit(cluster)
-            if status == DSM_OK:
-                return 0
+                status = carry_out(call, change)
             if status == DSM_CORRUPT and patience.passed() < min(REPLACING_S, patience.limit):
                 # Beyond repair in place: the coordinator is giving the node another segment.
                 with nogil:
                     dsm_repair_request(call.space, dsm_key_stripe(call.space, change.key.hash))
                     dsm_os_pause(5000)
                 status = DSM_LOCK_TIMEOUT
-            patience.again(status, &call.fault, key)
+            if patience.done(status, key):
+                return 0
 
     cdef int change(self, Change *change, object key, object timeout) except -1:
         cdef dsm_call call

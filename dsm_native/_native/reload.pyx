@@ -4,12 +4,13 @@ from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING
 from dsm_native._native.codec cimport decode_key, decode_object, decode_plain, encode_key
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_call_make, dsm_key, dsm_key_stripe,
-    dsm_space, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+    DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_stripe, dsm_space, dsm_status,
+    uint8_t, uint16_t, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, fault_text
+from dsm_native._native.faults cimport fault_text, raise_for
 from dsm_native._native.frames cimport dsm_mark, dsm_record, dsm_record_next
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport Call
 from libc.stdlib cimport calloc, free
 
 from dsm_native.exceptions import CorruptError
@@ -96,7 +97,6 @@ cdef class Reloader:
 
     cdef prepare(self, dsm_reload *reload, uint64_t stripe, object marks):
         cdef unsigned char[::1] view
-        handle_ready(self.handle)
         if stripe >= self.handle.space.stripe_count:
             raise CorruptError(f"stripe {stripe} of {self.handle.space.stripe_count}")
         reload.stripe = <uint32_t>stripe
@@ -117,13 +117,11 @@ cdef class Reloader:
         self.refused = status != DSM_OK and (status != DSM_CORRUPT or call.fault.node >= 0)
         if status == DSM_CORRUPT and call.fault.node < 0:
             raise CorruptError(fault_text(&call.fault))
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, "restore", self.handle.lock_timeout)
+        raise_for(status, call, "restore")
 
     def put(self, uint64_t stripe, payload, marks=None):
         """All records of a verified OBJECTS payload, but those that marks do not name."""
-        cdef dsm_call call = dsm_call_make(self.handle.space,
-                                           <uint32_t>(self.handle.lock_timeout * 1000))
+        cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status
         cdef Py_buffer buffer
@@ -132,15 +130,14 @@ cdef class Reloader:
             return
         PyObject_GetBuffer(payload, &buffer, PyBUF_SIMPLE)
         with nogil:
-            status = dsm_reload_objects(&call, &reload, <const uint8_t *>buffer.buf,
+            status = dsm_reload_objects(&call.raw, &reload, <const uint8_t *>buffer.buf,
                                         <uint64_t>buffer.len)
         PyBuffer_Release(&buffer)
-        self.finish(status, &call, &reload)
+        self.finish(status, &call.raw, &reload)
 
     def put_value(self, uint64_t stripe, head, value, marks=None):
         """One large object; head: a payload that begins with its record and key."""
-        cdef dsm_call call = dsm_call_make(self.handle.space,
-                                           <uint32_t>(self.handle.lock_timeout * 1000))
+        cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status
         cdef Py_buffer buffer, bytes
@@ -159,17 +156,16 @@ cdef class Reloader:
                     or record.value_bytes != <uint64_t>bytes.len):
                 raise CorruptError("a large value's record is not that of its parts")
             with nogil:
-                status = dsm_reload_object(&call, &reload, &record, key,
+                status = dsm_reload_object(&call.raw, &reload, &record, key,
                                            <const uint8_t *>bytes.buf)
         finally:
             PyBuffer_Release(&buffer)
             PyBuffer_Release(&bytes)
-        self.finish(status, &call, &reload)
+        self.finish(status, &call.raw, &reload)
 
     def raise_generations(self, generations):
         """No version that a key ever had will be given to it again."""
-        cdef dsm_call call = dsm_call_make(self.handle.space,
-                                           <uint32_t>(self.handle.lock_timeout * 1000))
+        cdef Call call = Call(self.handle)
         cdef dsm_status status = DSM_OK
         cdef bytes held = bytes(generations)
         cdef const uint64_t *gens = <const uint64_t *>PyBytes_AS_STRING(held)
@@ -181,10 +177,9 @@ cdef class Reloader:
                 if gens[stripe] >> 43:
                     status = DSM_CORRUPT
                 else:
-                    status = dsm_reload_gen(&call, stripe, gens[stripe])
+                    status = dsm_reload_gen(&call.raw, stripe, gens[stripe])
                 if status != DSM_OK:
                     break
-        if status == DSM_CORRUPT and call.fault.what == NULL:
+        if status == DSM_CORRUPT and call.raw.fault.what == NULL:
             raise CorruptError(f"generation {gens[stripe]} of stripe {stripe}")
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, "restore", self.handle.lock_timeout)
+        call.check(status, "restore")

@@ -2,7 +2,7 @@
 from dsm_native._native.core cimport (
     DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
     DSM_SYNC_BARRIER, DSM_SYNC_BARRIER_HEAP_BYTES, DSM_SYNC_CONDITION,
@@ -117,9 +117,7 @@ cdef class BarrierCore(SyncCore):
         cdef dsm_sync_barrier_state state
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_sync_barrier_read(&call, &self.sync, &state)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, 0)
+        raise_for(dsm_sync_barrier_read(&call, &self.sync, &state), &call, self.name)
         return state.waiting, bool(state.broken)
 
 

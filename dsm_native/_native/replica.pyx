@@ -15,7 +15,7 @@ from dsm_native._native.core cimport (
     dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_status, int64_t, uint32_t, uint64_t,
     uint8_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
@@ -332,7 +332,6 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_key name
         cdef Encoded plain
         cdef dsm_op record
-        cdef dsm_status status
         cdef unsigned char scratch[8]
         cdef int codec = 0
         handle_ready(self.handle)
@@ -352,9 +351,7 @@ cdef class ReplicaCore(ReplicaReader):
         record.key = name
         record.value.length = <uint64_t>len(data)
         record.operation = DSM_OP_PUT
-        status = dsm_op_acceptable(&call, &self.group, 1, &record)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, key, 0)
+        raise_for(dsm_op_acceptable(&call, &self.group, 1, &record), &call, key)
         memset(&head, 0, sizeof(head))
         head.key_bytes = name.length
         head.key_kind = name.kind & DSM_KEY_KINDS if removes else name.kind

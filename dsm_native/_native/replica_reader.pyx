@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_os_monotonic_ns, dsm_os_pause, dsm_status,
     uint16_t, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
     DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
     dsm_ends, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
@@ -66,18 +66,13 @@ cdef class ReplicaReader(RegionReader):
 
     def join(self, uint32_t region, unsigned seat):
         """Takes the group of that region, and the seat as home."""
-        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef Patience patience = Patience(self.handle, None)
-        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
         while True:
-            dsm_cluster_enter(cluster)
             with nogil:
-                status = dsm_group_open(&call, <uint16_t>region, &self.group)
-                dsm_cluster_exit(cluster)
-            if status == DSM_OK:
+                status = dsm_group_open(&patience.raw, <uint16_t>region, &self.group)
+            if patience.done(status, self.name):
                 break
-            patience.again(status, &call.fault, self.name)
         self.sit(seat)
 
     def share(self, ReplicaReader other, unsigned seat):
@@ -261,9 +256,7 @@ cdef class ReplicaReader(RegionReader):
             stamps[0] = self.ask(self.handle.lock_timeout if timeout is None else timeout)
             self.reach(self.seat, stamps, timeout, self.name, "Nothing was read")
             return
-        cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, 0)
+        raise_for(dsm_ends(&call, &self.group, self.seat, stamps, &behind), &call, self.name)
         if behind:
             self.reach(self.seat, stamps, timeout, self.name, "Nothing was read or changed")
 
@@ -303,9 +296,7 @@ cdef class ReplicaReader(RegionReader):
         cdef cbool behind = False
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_ends(&call, &self.group, self.seat, stamps, &behind)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, 0)
+        raise_for(dsm_ends(&call, &self.group, self.seat, stamps, &behind), &call, self.name)
         nodes = self.nodes()
         found = []
         for log in range(self.group.log_count):

@@ -10,8 +10,9 @@ from dsm_native._native.core cimport (
     dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_forked,
     dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_state, dsm_space,
 )
-from dsm_native._native.faults cimport fault_error, fault_text
+from dsm_native._native.faults cimport fault_error, fault_text, raise_for
 from dsm_native._native.handle cimport handle_ready
+from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import UsageError
 
@@ -89,8 +90,7 @@ cdef class SyncCore:
 
     cdef int open(self, Handle handle, dsm_sync_kind kind, str name, settings,
                   uint64_t heap_bytes) except -1:
-        handle_ready(handle)
-        cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+        cdef Call call = Call(handle)
         cdef dsm_sync_request request
         cdef dsm_status status
         cdef int i
@@ -103,10 +103,9 @@ cdef class SyncCore:
         request.heap_bytes = heap_bytes
         handle.opening += 1
         with nogil:
-            status = dsm_sync_open(&call, &request, &self.sync)
+            status = dsm_sync_open(&call.raw, &request, &self.sync)
         handle.opening -= 1
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, name, handle.lock_timeout)
+        call.check(status, name)
         self.handle = handle
         self.name = name
         handle.named[self.sync.index] = handle.named.get(self.sync.index, 0) + 1
@@ -132,14 +131,11 @@ cdef class SyncCore:
         Those who have this one open go on with it. Without `delete` a name comes back by itself,
         once no process has it open and it holds nothing: no item, no owner, no flag that is set.
         """
-        handle_ready(self.handle)
-        cdef dsm_call call = dsm_call_make(self.handle.space,
-                                           <uint32_t>(self.handle.lock_timeout * 1000))
+        cdef Call call = Call(self.handle)
         cdef dsm_status status
         with nogil:
-            status = dsm_sync_delete(&call, &self.sync)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
+            status = dsm_sync_delete(&call.raw, &self.sync)
+        call.check(status, self.name)
 
     @property
     def index(self):
@@ -297,37 +293,35 @@ cdef extern from "sync/sync_valid.h" nogil:
 
 def check_named(Handle handle, bint repair):
     """(texts of problems, texts of repairs) of all objects of synchronisation, by kind and name."""
-    handle_ready(handle)
-    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef Call call = Call(handle)
     cdef dsm_sync sync
     cdef dsm_status status
     cdef uint32_t count = 0, index
     problems, repairs = [], []
     with nogil:
-        status = dsm_sync_count(&call, &count)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, handle.name, handle.lock_timeout)
+        status = dsm_sync_count(&call.raw, &count)
+    call.check(status, handle.name)
     for index in range(count):
         whom = f"object {index} of synchronisation"
         with nogil:
-            status = dsm_sync_at(&call, index, &sync)
+            status = dsm_sync_at(&call.raw, index, &sync)
         if status == DSM_OK:
             name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
             whom = f"{KINDS[sync.kind]} {name!r}"
             with nogil:
-                status = dsm_sync_valid(&call, &sync)
+                status = dsm_sync_valid(&call.raw, &sync)
             if status == DSM_CORRUPT and repair:
-                problems.append(f"{whom}: {fault_text(&call.fault)}")
+                problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
                 with nogil:
-                    status = dsm_sync_make_whole(&call, &sync)
+                    status = dsm_sync_make_whole(&call.raw, &sync)
                 if status == DSM_OK:
                     repairs.append(f"{whom}: what follows from the rest was computed anew")
                 if status == DSM_CORRUPT:  # told already
                     continue
         if status == DSM_CORRUPT:
-            problems.append(f"{whom}: {fault_text(&call.fault)}")
-        elif status != DSM_OK and status != DSM_NOT_FOUND:
-            raise fault_error(status, &call.fault, whom, handle.lock_timeout)
+            problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
+        elif status != DSM_NOT_FOUND:
+            call.check(status, whom)
     return problems, repairs
 
 
@@ -345,9 +339,7 @@ def named_objects(Handle handle):
     found = {}
     handle_ready(handle)
     call = dsm_call_make(handle.space, 0)
-    status = dsm_sync_count(&call, &count)
-    if status != DSM_OK:
-        raise fault_error(status, &call.fault, "", 0)
+    raise_for(dsm_sync_count(&call, &count), &call, "")
     for index in range(count):
         if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind > DSM_SYNC_QUEUE:
             continue  # damage is for check() to tell; the other kinds are never waited for

@@ -28,6 +28,7 @@ from dsm_native._native.transaction cimport (
     dsm_read_set_again, dsm_read_set_look, dsm_read_set_stands, dsm_read_set_wait,
     dsm_transaction_commit,
 )
+from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, TransactionAbortedError, UsageError,
@@ -209,17 +210,11 @@ cdef class TransactionCore:
 
     cdef int repair(self, Access access) except -1:
         # The object is damaged where it was found: what validates takes its place.
-        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_cluster *cluster = self.handle.cluster
-        cdef uint32_t stripe = access.sight.read.stripe
+        cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef dsm_status status
-        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_stripe_repair(&call, stripe)
-            dsm_cluster_exit(cluster)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, access.key, 0)
-        return 0
+            status = dsm_stripe_repair(&call.raw, access.sight.read.stripe)
+        return call.check(status, access.key)
 
     cdef object copy_of(self, dsm_call *call, Access access):
         # The value that was seen, or NotImplemented if it must be looked up again.

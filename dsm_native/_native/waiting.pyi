@@ -5,10 +5,12 @@ from typing_extensions import disjoint_base
 from dsm_native._native.handle import Handle
 
 @disjoint_base
-class Patience:
-    """How long a call may still wait: slices, signals, the cluster's end."""
+class Call:
+    def __init__(self, handle: Handle, wait_ms: int | None = None) -> None: ...
 
-    def __new__(cls, handle: Handle, timeout: float | None) -> Self: ...
+@disjoint_base
+class Patience(Call):
+    def __init__(self, handle: Handle, timeout: float | None = None) -> None: ...
 
 @disjoint_base
 class Awaited:

@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive, dsm_os_process_state,
     dsm_read_version, dsm_space, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, lock_error
+from dsm_native._native.faults cimport fault_error, lock_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 
 import os
@@ -35,14 +35,44 @@ cdef extern from "os/os.h" nogil:
     int dsm_os_pidfd_open(uint32_t pid) noexcept
 
 
-cdef class Patience:
-    """How long a call may still wait: slices, signals, the cluster's end. timeout: in seconds,
-    None for the cluster's lock_timeout."""
+cdef class Call:
+    """A call of the core that lets go of the GIL. As long as it lives the segments stay mapped,
+    although another thread closes the handle. wait_ms: for a lock; None for lock_timeout."""
 
-    def __cinit__(self, Handle handle, timeout):
+    def __init__(self, Handle handle, wait_ms=None):
+        self.handle = handle
+        self.enter(<uint32_t>(handle.lock_timeout * 1000) if wait_ms is None else <uint32_t>wait_ms)
+
+    def __dealloc__(self):
+        self.leave()
+
+    cdef int enter(self, uint32_t wait_ms) except -1:
+        handle_ready(self.handle)
+        self.entered = self.handle.cluster
+        self.participant = self.entered.space.participant
+        self.raw = dsm_call_make(self.handle.space, wait_ms)
+        dsm_cluster_enter(self.entered)
+        return 0
+
+    cdef void leave(self) noexcept:
+        # A forked child that has joined has forgotten who was inside.
+        if self.entered != NULL and self.entered.space.participant == self.participant:
+            dsm_cluster_exit(self.entered)
+        self.entered = NULL
+
+    cdef int check(self, dsm_status status, object subject) except -1:
+        return raise_for(status, &self.raw, subject)
+
+
+cdef class Patience(Call):
+    """A call that is made again and again, each time for a slice. timeout: in seconds, None for the
+    cluster's lock_timeout."""
+
+    def __init__(self, Handle handle, timeout=None):
         self.handle = handle
         self.limit = handle.lock_timeout if timeout is None else float(timeout)
         self.start = dsm_os_monotonic_ns()
+        self.enter(DSM_LOCK_SLICE_MS)
 
     cdef double passed(self) noexcept:
         return (dsm_os_monotonic_ns() - self.start) * 1e-9
@@ -53,19 +83,22 @@ cdef class Patience:
             return 0
         return min(<uint32_t>DSM_LOCK_SLICE_MS, <uint32_t>(left * 1000) + 1)
 
+    cdef bint done(self, dsm_status status, object subject) except -1:
+        # After a slice: whether it has succeeded. If not, `raw` is ready for the next one.
+        if status != DSM_OK:
+            self.again(status, &self.raw.fault, subject)
+        return status == DSM_OK
+
     cdef int again(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
-        # After a slice without success, if all that is missing is a lock.
+        # After a slice without success: raises unless all that is missing is a lock, and the call
+        # may go on. Signals' handlers may do anything, so they run outside.
         if status != DSM_LOCK_TIMEOUT:
             raise fault_error(status, fault, subject, 0)
-        return self.go_on(status, fault, subject)
-
-    cdef int go_on(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
-        # After any slice without success: raises if the call must end.
+        self.leave()
         PyErr_CheckSignals()
         if self.passed() >= self.limit:
             raise lock_error(fault, subject, self.limit)
-        handle_ready(self.handle)
-        return 0
+        return self.enter(DSM_LOCK_SLICE_MS)
 
 
 def version_of(region, key):

@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
     dsm_participant_info, dsm_participant_read, dsm_status, uint8_t, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.mailbox cimport (
     decoded, dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
@@ -25,6 +25,7 @@ from dsm_native._native.mailbox cimport (
     RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
 )
 from dsm_native._native.payload cimport Noted
+from dsm_native._native.waiting cimport Call
 
 import os
 import weakref
@@ -146,9 +147,7 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(handle)
         self.sender = handle.space.participant
         cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_status status = dsm_sender_back(&call, self.node)
-        if status != DSM_OK:
-            raise fault_error(status, &call.fault, handle.name, 0)
+        raise_for(dsm_sender_back(&call, self.node), &call, handle.name)
         self.forget_all()
 
     cdef dsm_mailbox_shm *box(self):
@@ -156,11 +155,10 @@ cdef class WorkerChannel(Mailbox):
 
     def serving(self):
         """Incarnation of the node's process, if it takes tasks; 0 if there is none."""
-        handle_ready(self.handle)
-        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+        cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef uint32_t incarnation
         with nogil:
-            incarnation = dsm_sender_serving(&call, self.node)
+            incarnation = dsm_sender_serving(&call.raw, self.node)
         return incarnation
 
     def open(self, uint32_t incarnation, uint8_t codec, payload):
