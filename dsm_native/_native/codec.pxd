@@ -2,6 +2,7 @@ from dsm_native._native.core cimport (
     DSM_KEY_TEXT, dsm_key, dsm_key_hash, dsm_part, dsm_space, uint8_t, uint16_t, uint32_t,
     uint64_t,
 )
+from dsm_native._native.handle cimport Handle
 
 cdef enum:
     CODEC_INT64 = 1
@@ -42,12 +43,14 @@ cdef inline bint encode_ascii_key(object key, const dsm_space *space, uint16_t r
     out.hash = dsm_key_hash(space, out.bytes, out.length, DSM_KEY_TEXT, region)
     return True
 
-# Encodes the key; what it returns must be kept alive as long as the key is used.
-cdef object encode_key(object key, unsigned char *scratch, const dsm_space *space,
-                       uint16_t region, dsm_key *out)
+# Kind and bytes of the key; what it returns must be kept alive as long as they are used.
+cdef object lay_key(object key, unsigned char *scratch, dsm_key *out)
+# The same with region and hash. A handle that was ready before is so afterwards.
+cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
+                       dsm_key *out)
 # The same for who only looks: what could not be a key is absent, but what a dict refuses raises.
-cdef object encode_sought_key(object key, unsigned char *scratch, const dsm_space *space,
-                              uint16_t region, dsm_key *out)
+cdef object encode_sought_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
+                              dsm_key *out)
 # Something for a dict: equal for keys that are one, as what they are stored as is.
 cdef object plain_key(const dsm_key *key)
 cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length)

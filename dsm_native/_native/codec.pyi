@@ -1,6 +1,3 @@
-from typing import Any
-
 SHOWN_AS_BOOL: int
 
-def key_round_trip(key: Any) -> tuple[Any, bool]: ...
 def without_stamp(codec: int, data: bytes) -> tuple[int, bytes, int] | None: ...

@@ -11,9 +11,10 @@ from cpython.memoryview cimport PyMemoryView_FromObject, PyMemoryView_GET_BUFFER
 from cpython.unicode cimport PyUnicode_DecodeUTF8
 from dsm_native._native.core cimport (
     DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
-    dsm_key, dsm_key_hash, dsm_space, int64_t, uint16_t, uint32_t, uint64_t, uint8_t,
+    dsm_key, dsm_key_hash, int64_t, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_SEATS_MAX, dsm_sums_shm
+from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
 from libc.string cimport memcpy
 
@@ -74,8 +75,7 @@ cdef bytes tuple_bytes(object key):
     return b"".join(parts)
 
 
-cdef object encode_key(object key, unsigned char *scratch, const dsm_space *space,
-                       uint16_t region, dsm_key *out):
+cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
     cdef object keep = None
     cdef Py_ssize_t length
     cdef int overflow = 0
@@ -113,7 +113,7 @@ cdef object encode_key(object key, unsigned char *scratch, const dsm_space *spac
     else:
         shown, plain = encoded(key)
         if shown & DSM_KEY_KINDS == 0:
-            keep = encode_key(plain, scratch, space, region, out), plain
+            keep = lay_key(plain, scratch, out), plain
             out.kind |= <uint8_t>shown
             return keep
         keep = plain
@@ -121,25 +121,34 @@ cdef object encode_key(object key, unsigned char *scratch, const dsm_space *spac
         out.bytes = PyBytes_AS_STRING(keep)
         length = PyBytes_GET_SIZE(keep)
     out.length = <uint32_t>length if length < 0xFFFFFFFF else <uint32_t>0xFFFFFFFF
-    out.region = region
-    out.hash = dsm_key_hash(space, out.bytes, out.length, out.kind, region)
     return keep
 
 
-cdef object encode_sought_key(object key, unsigned char *scratch, const dsm_space *space,
-                              uint16_t region, dsm_key *out):
+cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
+                       dsm_key *out):
+    keep = lay_key(key, scratch, out)
+    if keep is not None:  # Python may have run, and another thread that closed the handle
+        handle_ready(handle)
+    out.region = region
+    out.hash = dsm_key_hash(handle.space, out.bytes, out.length, out.kind, region)
+    return keep
+
+
+cdef object encode_sought_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
+                              dsm_key *out):
     try:
-        return encode_key(key, scratch, space, region, out)
+        return encode_key(key, scratch, handle, region, out)
     except KeyTypeError as error:
         try:
             hash(key)
         except TypeError:
             raise error from None
+    handle_ready(handle)
     out.kind = DSM_KEY_OTHER
     out.bytes = scratch
     out.length = 0
     out.region = region
-    out.hash = dsm_key_hash(space, scratch, 0, DSM_KEY_OTHER, region)
+    out.hash = dsm_key_hash(handle.space, scratch, 0, DSM_KEY_OTHER, region)
     return None
 
 
@@ -383,13 +392,3 @@ cdef object decode_object(uint8_t codec, object buffer):
     if codec != CODEC_PICKLE_BUFFERS:
         raise CorruptError(f"value of unknown codec {codec}")
     return unpickled_in_place(buffer)
-
-
-def key_round_trip(key):
-    """Encodes and decodes a key; for tests of the format."""
-    cdef unsigned char scratch[8]
-    cdef dsm_key out
-    cdef dsm_space space
-    space.hash_seed = 0
-    keep = encode_key(key, scratch, &space, 0, &out)
-    return decode_key(out.kind, <const unsigned char *>out.bytes, out.length), keep is None

@@ -97,6 +97,7 @@ cdef class LockCore(SyncCore):
         return 0
 
     cdef int lets_go(self) except -1:
+        handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
             raise self.not_mine("release it")
@@ -107,7 +108,6 @@ cdef class LockCore(SyncCore):
 
         ForkedError in a child that inherited the lock's object from a process that holds it.
         """
-        handle_ready(self.handle)
         try:
             self.gives()
         finally:

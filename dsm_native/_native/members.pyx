@@ -192,7 +192,7 @@ def place_of(Handle handle, uint16_t region, key):
     cdef dsm_key encoded
     cdef dsm_fast_read place
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    _keep = encode_key(key, scratch, handle, region, &encoded)
     dsm_fast_read_find(handle.space, &encoded, &place)  # a large value's place is told, too
     if place.node < 0:
         return -1, 0, 0

@@ -8,7 +8,7 @@
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.codec cimport (
-    CODEC_ARRAY, Encoded, decode_object, encode_key, encode_object, encode_plain,
+    CODEC_ARRAY, Encoded, decode_object, encode_object, encode_plain, lay_key,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_KEY_KINDS, dsm_key, dsm_key_hash, dsm_os_monotonic_ns, dsm_os_pause,
@@ -56,9 +56,7 @@ def encoded_key(key):
     """The key as bytes that begin with its kind; `reload.key_of` is the way back. KeyTypeError."""
     cdef unsigned char scratch[8]
     cdef dsm_key out
-    cdef dsm_space space
-    space.hash_seed = 0
-    _keep = encode_key(key, scratch, &space, 0, &out)
+    _keep = lay_key(key, scratch, &out)
     return bytes([out.kind & DSM_KEY_KINDS]) + (<const char *>out.bytes)[:out.length]
 
 
@@ -172,6 +170,7 @@ cdef class Watermark(SyncCore):
         state = ""
         if self.participant != self.handle.space.participant:
             self.help(0)
+            handle_ready(self.handle)
             self.participant = self.handle.space.participant
         while (wanted > dsm__word(self.sync.heap, APPLIED)
                or (not eventual and dsm__word(self.sync.heap, TORN))):
@@ -188,9 +187,9 @@ cdef class Watermark(SyncCore):
                 state = self.help(wanted)
                 wanted = min(wanted, self.wrote if eventual else self.seen)
             PyErr_CheckSignals()
-            handle_ready(self.handle)
             with nogil:
                 dsm_os_pause(PAUSE_US)
+            handle_ready(self.handle)
         return 0
 
 

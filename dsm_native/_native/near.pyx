@@ -115,7 +115,7 @@ cdef class NearReader(RegionCore):
             value = self.unwrap(key, None)
         elif value is MISSING:
             if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-                _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+                _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
             value = self.fetch(&encoded, key, &version)
             if type(value) is tuple:
                 value = self.unwrap(key, value)
@@ -150,7 +150,7 @@ cdef class NearReader(RegionCore):
         cdef dsm_call call
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &copy.key):
-            copy.kept = encode_key(key, copy.scratch, self.handle.space, self.index, &copy.key)
+            copy.kept = encode_key(key, copy.scratch, self.handle, self.index, &copy.key)
         else:
             copy.kept = key
         call = dsm_call_make(self.handle.space, 0)

@@ -109,7 +109,7 @@ cdef int put(Handle handle, uint16_t region, object key, const dsm_value *value)
     cdef dsm_call call
     cdef Patience patience = Patience(handle, None)
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    _keep = encode_key(key, scratch, handle, region, &encoded)
     condition.replicas = 1
     condition.if_version = DSM_ANY_VERSION
     while True:
@@ -150,7 +150,7 @@ def primary_node(Handle handle, uint16_t region, key):
     cdef dsm_call call
     cdef dsm_route route
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle.space, region, &encoded)
+    _keep = encode_key(key, scratch, handle, region, &encoded)
     call = dsm_call_make(handle.space, 0)
     cdef dsm_status status = dsm_route_read(
         &call, dsm_key_stripe(handle.space, encoded.hash), &route)

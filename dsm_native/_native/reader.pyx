@@ -243,7 +243,7 @@ cdef class RegionReader:
         cdef uint64_t version
         cdef object value
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
         value = fast_read(self.handle.space, &encoded, self.stamp_bytes, &version)
         if value is not MISSING:
             return value
@@ -258,7 +258,7 @@ cdef class RegionReader:
         if consistency is not None:
             level_of(consistency)
         handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
         value = self.fetch(&encoded, key, &version)
         if value is MISSING:
             raise fault_error(DSM_NOT_FOUND, NULL, key, 0)
@@ -282,7 +282,7 @@ cdef class RegionReader:
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
             try:
-                _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+                _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
             except KeyTypeError:
                 return False
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
@@ -325,7 +325,7 @@ cdef class RegionReader:
         space = self.handle.space
         for i in range(count):
             if not encode_ascii_key(asked[first + i], space, self.index, &encoded[i].key):
-                keep.append(encode_sought_key(asked[first + i], encoded[i].scratch, space,
+                keep.append(encode_sought_key(asked[first + i], encoded[i].scratch, self.handle,
                                               self.index, &encoded[i].key))
             dsm_fast_read_head(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
@@ -374,7 +374,7 @@ cdef class RegionReader:
             level_of(consistency)
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         status = DSM_RETRY
         while True:

@@ -80,7 +80,7 @@ cdef class RegionCore(RegionReader):
         cdef unsigned char scratch[8]
         handle_ready(self.handle)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+            _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
         return self.store_encoded(&encoded, key, value, if_version, timeout, False)
 
     cdef uint64_t store_encoded(self, const dsm_key *encoded, object key, object value,
@@ -169,9 +169,10 @@ cdef class RegionCore(RegionReader):
             key = keys[first + i]
             if not encode_ascii_key(key, space, self.index, &encoded[i].key):
                 try:
-                    keep.append(encode_key(key, encoded[i].scratch, space, self.index,
+                    keep.append(encode_key(key, encoded[i].scratch, self.handle, self.index,
                                            &encoded[i].key))
                 except Exception as error:  # the items before it come first
+                    handle_ready(self.handle)
                     failure = error
                     count = i
                     break
@@ -236,7 +237,7 @@ cdef class RegionCore(RegionReader):
         if consistency is not None:
             level_of(consistency)
         handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
         change.kind = OP_DELETE
         change.prefetched = False
         change.key = &encoded
@@ -264,7 +265,7 @@ cdef class RegionCore(RegionReader):
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"{difference} does not fit a signed 64-bit counter")
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &encoded)
+        _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
         change.kind = OP_ADD
         change.prefetched = False
         change.key = &encoded

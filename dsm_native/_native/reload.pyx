@@ -2,16 +2,15 @@
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING
-from dsm_native._native.codec cimport decode_key, decode_object, decode_plain, encode_key
+from dsm_native._native.codec cimport decode_key, decode_object, decode_plain, lay_key
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_stripe, dsm_space, dsm_status,
-    uint8_t, uint16_t, uint32_t, uint64_t,
+    DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_hash, dsm_key_stripe,
+    dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_text, raise_for
 from dsm_native._native.frames cimport dsm_mark, dsm_record, dsm_record_next
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call
-from libc.stdlib cimport calloc, free
 
 from dsm_native.exceptions import CorruptError
 
@@ -38,20 +37,16 @@ SKIPPED = DSM_RELOAD_SKIPPED  # in place of a region's copies: its objects are l
 
 def place_of(key, uint16_t region, uint64_t seed, uint32_t stripes):
     """(stripe, hash, kind, encoded bytes) of a key in a cluster with that seed and stripes."""
-    cdef dsm_space *space = <dsm_space *>calloc(1, sizeof(dsm_space))
+    cdef dsm_space space
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
-    if space == NULL:
-        raise MemoryError
     space.hash_seed = seed
     space.stripe_count = stripes
     space.stripe_shift = 64 - (stripes.bit_length() - 1)
-    try:
-        _keep = encode_key(key, scratch, space, region, &encoded)
-        return (dsm_key_stripe(space, encoded.hash), encoded.hash, encoded.kind,
-                (<const char *>encoded.bytes)[:encoded.length])
-    finally:
-        free(space)
+    _keep = lay_key(key, scratch, &encoded)
+    encoded.hash = dsm_key_hash(&space, encoded.bytes, encoded.length, encoded.kind, region)
+    return (dsm_key_stripe(&space, encoded.hash), encoded.hash, encoded.kind,
+            (<const char *>encoded.bytes)[:encoded.length])
 
 
 def seed_of(Handle handle):

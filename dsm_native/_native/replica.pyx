@@ -149,6 +149,7 @@ cdef class ReplicaCore(ReplicaReader):
         if status == DSM_LOCK_TIMEOUT and record.stamp == 0:
             if not dsm_requests_fit(&call, &self.group):  # else somebody had the seat in hand
                 self.await_posted(timeout)
+                handle_ready(self.handle)
             call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
             status = dsm_submit(&call, &self.group, self.seat, record, &result)
         if status != DSM_OK and record.stamp == 0:
@@ -229,7 +230,7 @@ cdef class ReplicaCore(ReplicaReader):
                     parts[i].bytes = &window[0]
                 record.value.length += parts[i].length
             handle_ready(self.handle)
-            _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
+            _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
             record.parts = parts
             record.value.parts = parts
             record.value.part_count = <uint32_t>count
@@ -257,7 +258,7 @@ cdef class ReplicaCore(ReplicaReader):
             buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
+        _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
         parts[0] = plain.parts[0]
         record.parts = parts
         record.value.parts = parts
@@ -280,7 +281,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_op record
         cdef unsigned char scratch[8]
         handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle.space, self.index, &record.key)
+        _keep = encode_sought_key(key, scratch, self.handle, self.index, &record.key)
         record.parts = NULL
         record.value.parts = NULL
         record.value.part_count = 0
@@ -308,7 +309,7 @@ cdef class ReplicaCore(ReplicaReader):
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"{difference} does not fit a signed 64-bit counter")
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &record.key)
+        _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
         record.parts = parts
         record.value.parts = parts
         record.value.part_count = 0
@@ -336,7 +337,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef int codec = 0
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        _keep = encode_key(key, scratch, self.handle.space, self.index, &name)
+        _keep = encode_key(key, scratch, self.handle, self.index, &name)
         data = b""
         if not removes:
             keep_value = encode_plain(value, &plain)

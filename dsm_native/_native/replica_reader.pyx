@@ -229,7 +229,7 @@ cdef class ReplicaReader(RegionReader):
                 dsm_os_pause(PAUSE_US)
                 status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
                 dsm_cluster_exit(cluster)
-        return 0
+        return handle_ready(self.handle)
 
     def behind(self, subject, unsigned seat, limit, what, holder=0):
         """The error that tells who keeps whom waiting. holder: pid of who has the copy in hand."""
@@ -281,6 +281,7 @@ cdef class ReplicaReader(RegionReader):
             with nogil:
                 status = dsm_read_round(&call, &self.group, self.seat, &ticket, &stamp)
                 dsm_cluster_exit(cluster)
+        handle_ready(self.handle)
         return stamp
 
     def seen(self):

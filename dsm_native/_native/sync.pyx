@@ -53,6 +53,11 @@ cdef object take = None
 cdef object handed = None
 
 
+cdef inline bint stamped(Handle handle) noexcept:
+    # Whether there is anything to hand over. That the handle is closed, the call itself will tell.
+    return handle.cluster != NULL and dsm__stamped(handle.space)
+
+
 def on_handover(giving, taking, handing):
     """What to call before others go on because of us, after we could go on because of them, and for
     a value that is for others."""
@@ -63,13 +68,13 @@ def on_handover(giving, taking, handing):
 def give_by(Handle handle, *by):
     """Before others go on by what `by` names."""
     handle_ready(handle)
-    if give is not None and dsm__stamped(handle.space):
+    if give is not None and stamped(handle):
         give(handle, *by)
 
 
 def take_by(Handle handle, bint died, *by):
     """After we could go on by it."""
-    if take is not None and dsm__stamped(handle.space):
+    if take is not None and stamped(handle):
         take(handle, died, *by)
 
 
@@ -149,12 +154,12 @@ cdef class SyncCore:
 
     cdef int gives(self) except -1:
         # Whoever is let go on by this sees what we have seen of replicated regions.
-        if give is not None and dsm__stamped(self.handle.space):
+        if give is not None and stamped(self.handle):
             give(self.handle, KINDS[self.sync.kind], self.name)
         return 0
 
     cdef int takes_along(self, bint died) except -1:
-        if take is not None and dsm__stamped(self.handle.space):
+        if take is not None and stamped(self.handle):
             take(self.handle, died, KINDS[self.sync.kind], self.name)
         return 0
 
@@ -164,7 +169,7 @@ cdef class SyncCore:
 
     cdef object sent(self, object value):
         # What to send in the value's place.
-        if handed is None or not dsm__stamped(self.handle.space):
+        if handed is None or not stamped(self.handle):
             return value
         return handed(self.handle, value)
 
@@ -180,6 +185,8 @@ cdef class SyncCore:
         with nogil:
             status = self.attempt(call, what)
             dsm_cluster_exit(cluster)
+        if self.handle.cluster == NULL:  # closed by another thread meanwhile
+            self.handle.refuse()
         return status
 
     cdef bint tries(self, Attempt *what) except -1:

@@ -19,7 +19,7 @@ from dsm_native._native.core cimport (
     DSM_ABORTED, DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND,
     DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
     dsm_cluster_forked, dsm_key, dsm_os_monotonic_ns, dsm_part, dsm_read_copy, dsm_read_pin,
-    dsm_read_unpin, dsm_space, dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
+    dsm_read_unpin, dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -412,22 +412,20 @@ cdef class TransactionView:
         cdef Access access
         cdef unsigned char scratch[8]
         cdef dsm_key encoded
-        cdef dsm_space *space
         cdef object name = key, kind = type(key)
         self.core.ready()
-        space = self.core.handle.space
         if kind is not str and kind is not bytes and kind is not int:
             if stores:
-                _keep = encode_key(key, scratch, space, self.index, &encoded)
+                _keep = encode_key(key, scratch, self.core.handle, self.index, &encoded)
             else:
-                _keep = encode_sought_key(key, scratch, space, self.index, &encoded)
+                _keep = encode_sought_key(key, scratch, self.core.handle, self.index, &encoded)
             name = plain_key(&encoded)
         found = self.accesses.get(name)
         if found is not None:
             return <Access>found
         access = Access.__new__(Access)
-        if not encode_ascii_key(key, space, self.index, &access.raw.key):
-            access.kept_key = encode_sought_key(key, access.scratch, space, self.index,
+        if not encode_ascii_key(key, self.core.handle.space, self.index, &access.raw.key):
+            access.kept_key = encode_sought_key(key, access.scratch, self.core.handle, self.index,
                                                 &access.raw.key)
         access.key = key
         access.region = self.region_handle

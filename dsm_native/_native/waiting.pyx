@@ -107,7 +107,7 @@ def version_of(region, key):
     cdef dsm_key encoded
     cdef unsigned char scratch[8]
     handle_ready(handle)
-    _keep = encode_sought_key(key, scratch, handle.space, region.index, &encoded)
+    _keep = encode_sought_key(key, scratch, handle, region.index, &encoded)
     cdef dsm_call call = dsm_call_make(handle.space, 0)
     cdef uint64_t version = 0
     cdef dsm_status status = dsm_read_version(&call, &encoded, &version)
@@ -135,7 +135,7 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
     cdef double left
     cdef bint slept = False
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle.space, region.index, &encoded)
+    _keep = encode_key(key, scratch, handle, region.index, &encoded)
     stripe = dsm_key_stripe(handle.space, encoded.hash)
     while True:
         handle_ready(handle)
@@ -178,7 +178,7 @@ cdef class Awaited:
         cdef unsigned char scratch[8]
         self.handle = region.handle
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle.space, region.index, &encoded)
+        _keep = encode_key(key, scratch, self.handle, region.index, &encoded)
         self.index = <uint32_t>1 << 31 | <uint32_t>encoded.hash >> 2
 
     def __enter__(self):

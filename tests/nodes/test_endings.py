@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import datetime
 import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from processes import collected, eventually, gone, node_pids, run, said, segments_of, started
@@ -82,6 +84,40 @@ def test_threads_may_close_under_the_feet_of_others(name):
         for thread in pool:
             thread.join()
         assert ends == ["closed"] * 4
+
+
+@pytest.mark.parametrize("opens", ["lock", "queue", "region"])
+def test_a_handle_may_be_closed_while_threads_open_names(cluster, opens):
+    def work(other, begun):
+        with pytest.raises(dsm.ClosedError):  # noqa: PT012
+            while True:
+                if opens == "region":  # past the handle's cache of regions
+                    other._handle.open_region("r", 1, True, False)
+                else:
+                    getattr(other, opens)("name")
+                begun.set()
+
+    with ThreadPoolExecutor(3) as pool:
+        for _ in range(10):
+            begun = threading.Event()
+            with dsm.attach(cluster.name) as other:
+                workers = [pool.submit(work, other, begun) for _ in range(3)]
+                assert begun.wait(60)
+            for worker in workers:
+                worker.result()
+
+
+@pytest.mark.parametrize("call", ["get", "put", "delete", "add", "get_many", "put_many"])
+def test_a_handle_may_be_closed_while_a_key_is_encoded(cluster, call):
+    class Closing(datetime.tzinfo):  # where another thread could come in
+        def utcoffset(self, _moment):
+            other.close()
+
+    other = dsm.attach(cluster.name)
+    key = datetime.datetime(2000, 1, 1, tzinfo=Closing())
+    arguments = {"put": (key, 1), "get_many": ([key],), "put_many": ([(1, 1), (key, 1)],)}
+    with pytest.raises(dsm.ClosedError):
+        getattr(other.default, call)(*arguments.get(call, (key,)))
 
 
 def test_a_detached_cluster_outlives_its_owner(name):

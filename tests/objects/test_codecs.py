@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._native.codec import key_round_trip
 from dsm_native._native.dtypes import dtype_of, text_of
+from dsm_native._native.reload import key_of, place_of
 
 
 class Text(str):
@@ -221,7 +221,7 @@ plain_keys = st.recursive(
 
 @given(plain_keys)
 def test_every_key_survives_its_encoding(key):
-    back, _ = key_round_trip(key)
+    back = key_of(*place_of(key, 0, 0, 1)[2:])
     assert back == key
     assert repr(back) == repr(key)
 

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import dsm_native as dsm
-from dsm_native._native.codec import key_round_trip
 from dsm_native._native.mirror import encoded_key
+from dsm_native._native.reload import key_of, place_of
 
 Point = namedtuple("Point", "x y")  # noqa: PYI024
 UTC = datetime.UTC
@@ -151,7 +151,7 @@ anything = st.recursive(atoms, lambda inner: st.lists(inner, max_size=3).map(tup
 @given(anything, anything)
 def test_two_are_one_exactly_if_they_are_equal(one, other):
     assert (encoded_key(one) == encoded_key(other)) == (one == other)
-    back, _ = key_round_trip(one)
+    back = key_of(*place_of(one, 0, 0, 1)[2:])
     assert back == one
     assert hash(back) == hash(one)
     assert type(back) is type(one)
