@@ -40,6 +40,7 @@ cdef enum:
     FEW_READS = 256  # are looked at again one by one; further ones stripe by stripe
 
 MISSING = object()  # what a look-up returns for an absent key
+cdef object AGAIN = object()  # … and a copy, if the object has changed under it
 
 
 @cython.freelist(64)
@@ -217,14 +218,14 @@ cdef class TransactionCore:
         return call.check(status, access.key)
 
     cdef object copy_of(self, dsm_call *call, Access access):
-        # The value that was seen, or NotImplemented if it must be looked up again.
+        # The value that was seen, or AGAIN if it must be looked up again.
         cdef uint64_t length = access.sight.read.header.value_bytes
         cdef int codec = access.sight.read.header.codec
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         # Pinned if it can be: or any change of the stripe would have a long copy begin again.
         if length > UNPINNED_BYTES and dsm_read_pin(call, &access.sight.read) == DSM_RETRY:
-            return NotImplemented
+            return AGAIN
         try:
             copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
         except MemoryError:
@@ -242,9 +243,9 @@ cdef class TransactionCore:
                 dsm_cluster_exit(cluster)
         if status == DSM_CORRUPT:
             self.repair(access)
-            return NotImplemented
+            return AGAIN
         if status == DSM_RETRY:
-            return NotImplemented
+            return AGAIN
         if status != DSM_OK:
             raise fault_error(status, &call.fault, access.key, 0)
         if codec == CODEC_BYTES:
@@ -272,7 +273,7 @@ cdef class TransactionCore:
             elif with_value:
                 result = self.copy_of(&call, access)
                 self.ready()
-                if result is NotImplemented:
+                if result is AGAIN:
                     continue
             break
         if not first:

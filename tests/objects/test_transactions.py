@@ -54,6 +54,12 @@ def test_the_interface_of_a_mapping(region):
     assert dict(region) == {"b": 2, "c": 9, "d": 4, "e": 5, "n": 8, "new": 1}
 
 
+def test_not_implemented_is_a_value_as_any_other(region):
+    region["k"] = NotImplemented
+    with region.transaction() as t:
+        assert t["k"] is NotImplemented
+
+
 def test_a_block_that_raises_changes_nothing(region):
     seen = []
 
