@@ -70,6 +70,8 @@ cdef uint8_t strip_stamp(uint8_t codec, const unsigned char *text, uint64_t *len
 cdef object decode_plain(uint8_t codec, const unsigned char *text, uint64_t length)
 # Decodes from a writable buffer that nobody else refers to.
 cdef object decode_object(uint8_t codec, object buffer)
+# Whichever of the two the codec needs.
+cdef object decode_value(uint8_t codec, bytearray copy)
 
 # Values that can be shown where they lie: read-only, on a buffer that stays as it is.
 cdef inline bint has_view(uint8_t codec) noexcept:

@@ -344,9 +344,7 @@ cdef object decode_siblings(object buffer):
     while at < len(view):
         stamp, codec, length = struct.unpack_from("<3Q", view, at)
         at += 24
-        copy = bytearray(view[at:at + length])
-        value = decode_plain(codec, <unsigned char *><char *>copy, length)
-        found.append((stamp, decode_object(codec, copy) if value is NotImplemented else value))
+        found.append((stamp, decode_value(codec, bytearray(view[at:at + length]))))
         at += length
     return sorted(found, key=itemgetter(0))
 
@@ -392,3 +390,8 @@ cdef object decode_object(uint8_t codec, object buffer):
     if codec != CODEC_PICKLE_BUFFERS:
         raise CorruptError(f"value of unknown codec {codec}")
     return unpickled_in_place(buffer)
+
+
+cdef object decode_value(uint8_t codec, bytearray copy):
+    value = decode_plain(codec, <unsigned char *><char *>copy, len(copy))
+    return decode_object(codec, copy) if value is NotImplemented else value

@@ -6,11 +6,11 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
-    Attempt, dsm_sync_holder, DSM_SYNC_LOCK, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
+    Attempt, DSM_SYNC_LOCK, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE, DSM_SYNC_SEMAPHORE_HEAP_BYTES,
+    SyncCore, attempt_at, dsm_sync_holder, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
     dsm_sync_lock_holder, dsm_sync_lock_mine, dsm_sync_lock_release, dsm_sync_lock_spin,
-    dsm_sync_lock_try, dsm_sync_party_self, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE,
-    DSM_SYNC_SEMAPHORE_HEAP_BYTES, dsm_sync_semaphore_release, dsm_sync_semaphore_try,
-    dsm_sync_semaphore_value, dsm_sync_wake, seconds_of, SyncCore,
+    dsm_sync_lock_try, dsm_sync_party_self, dsm_sync_semaphore_release, dsm_sync_semaphore_try,
+    dsm_sync_semaphore_value, dsm_sync_wake, seconds_of,
 )
 
 import threading
@@ -249,9 +249,7 @@ cdef class SemaphoreCore(SyncCore):
         return True
 
     cdef int lets_go(self, uint32_t count) except -1:
-        cdef Attempt what
-        what.action = GIVE
-        what.number = count
+        cdef Attempt what = attempt_at(GIVE, count)
         self.does(&what)
         return 0
 

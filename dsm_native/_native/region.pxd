@@ -1,6 +1,4 @@
-from dsm_native._native.core cimport (
-    dsm_condition, dsm_key, dsm_value, int64_t, uint64_t,
-)
+from dsm_native._native.core cimport dsm_condition, dsm_key, dsm_part, dsm_value, int64_t, uint64_t
 from dsm_native._native.reader cimport RegionReader
 
 cdef enum:  # the kinds of a change
@@ -18,6 +16,10 @@ cdef struct Change:
     int64_t difference
     int64_t counter
     uint64_t version
+
+
+# Points a part at each of these buffers and adds up their lengths; returns what must be kept alive.
+cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length)
 
 
 cdef class RegionCore(RegionReader):

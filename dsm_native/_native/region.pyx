@@ -40,6 +40,22 @@ cdef dsm_status carry_out(dsm_call *call, Change *change) noexcept nogil:
                    &change.counter, &change.version)
 
 
+cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
+    cdef const unsigned char[::1] window
+    cdef Py_ssize_t i
+    windows = []
+    length[0] = 0
+    for i in range(len(buffers)):
+        window = memoryview(buffers[i]).cast("B")
+        windows.append(window)
+        parts[i].length = <uint64_t>window.shape[0]
+        parts[i].bytes = <const void *>parts  # of an empty part nothing is read
+        if window.shape[0]:
+            parts[i].bytes = &window[0]
+        length[0] += parts[i].length
+    return windows
+
+
 cdef class RegionCore(RegionReader):
     """Reads and changes of one region's objects. See `dsm_native.Region`."""
 
@@ -110,8 +126,7 @@ cdef class RegionCore(RegionReader):
                           object timeout) except -1:
         cdef list buffers
         cdef int codec
-        cdef Py_ssize_t i, count
-        cdef const unsigned char[::1] window
+        cdef Py_ssize_t count
         buffers, codec = encode_object(value, self.allow_pickle)
         handle_ready(self.handle)
         count = len(buffers)
@@ -119,16 +134,7 @@ cdef class RegionCore(RegionReader):
         if laid == NULL:
             raise MemoryError()
         try:
-            windows = []
-            parts.length = 0
-            for i in range(count):
-                window = memoryview(buffers[i]).cast("B")
-                windows.append(window)
-                laid[i].length = <uint64_t>window.shape[0]
-                laid[i].bytes = <const void *>laid  # of an empty part nothing is read
-                if window.shape[0]:
-                    laid[i].bytes = &window[0]
-                parts.length += laid[i].length
+            _windows = lay_parts(buffers, laid, &parts.length)
             parts.parts = laid
             parts.part_count = <uint32_t>count
             parts.codec = <uint8_t>codec

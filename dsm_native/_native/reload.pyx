@@ -1,8 +1,7 @@
 # Putting back into a cluster what a checkpoint holds: whole payloads, without the GIL.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
-from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING
-from dsm_native._native.codec cimport decode_key, decode_object, decode_plain, lay_key
+from dsm_native._native.codec cimport decode_key, decode_value, lay_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_hash, dsm_key_stripe,
     dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
@@ -62,9 +61,7 @@ def key_of(uint8_t kind, bytes encoded):
 
 def value_of(uint8_t codec, bytearray encoded):
     """A value from its bytes, which it may keep; unpickles if it must."""
-    cdef object value = decode_plain(codec, <unsigned char *>PyByteArray_AS_STRING(encoded),
-                                     len(encoded))
-    return decode_object(codec, encoded) if value is NotImplemented else value
+    return decode_value(codec, encoded)
 
 
 cdef class Reloader:

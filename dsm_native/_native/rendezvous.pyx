@@ -5,9 +5,9 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
-    DSM_SYNC_BARRIER, DSM_SYNC_BARRIER_HEAP_BYTES, DSM_SYNC_CONDITION,
+    Attempt, DSM_SYNC_BARRIER, DSM_SYNC_BARRIER_HEAP_BYTES, DSM_SYNC_CONDITION,
     DSM_SYNC_CONDITION_HEAP_BYTES, DSM_SYNC_EVENT, DSM_SYNC_EVERYONE, DSM_SYNC_PARTIES_MAX,
-    Attempt, SyncCore, dsm_sync_barrier_arrive, dsm_sync_barrier_arrive_acting,
+    SyncCore, attempt_at, dsm_sync_barrier_arrive, dsm_sync_barrier_arrive_acting,
     dsm_sync_barrier_break, dsm_sync_barrier_pass, dsm_sync_barrier_poll, dsm_sync_barrier_read,
     dsm_sync_barrier_reset, dsm_sync_barrier_state, dsm_sync_condition_enlist,
     dsm_sync_condition_leave, dsm_sync_condition_notify, dsm_sync_condition_poll,
@@ -70,31 +70,23 @@ cdef class BarrierCore(SyncCore):
 
     def let_pass(self, uint32_t generation):
         """Lets all go on; BrokenBarrierError if the barrier was broken meanwhile."""
-        cdef Attempt what
+        cdef Attempt what = attempt_at(LET_PASS, generation)
         self.gives()
-        what.action = LET_PASS
-        what.number = generation
         self.does(&what)
 
     def await_generation(self, uint32_t generation, timeout):
         """Waits until the generation has passed; whether it did in time. BrokenBarrierError."""
-        cdef Attempt what
-        what.action = TAKE
-        what.number = generation
+        cdef Attempt what = attempt_at(TAKE, generation)
         return self.waits(&what, 0, seconds_of(timeout)) and self.goes_on()
 
     def passed(self, uint32_t generation):
         """Whether the generation has passed; BrokenBarrierError."""
-        cdef Attempt what
-        what.action = TAKE
-        what.number = generation
+        cdef Attempt what = attempt_at(TAKE, generation)
         return self.tries(&what) and self.goes_on()
 
     def break_generation(self, uint32_t generation):
         """Breaks the barrier if that generation still waits."""
-        cdef Attempt what
-        what.action = BREAK
-        what.number = generation
+        cdef Attempt what = attempt_at(BREAK, generation)
         self.does(&what)
 
     def abort(self):
@@ -142,17 +134,13 @@ cdef class EventCore(SyncCore):
 
     def set(self):
         """Sets the flag and wakes all who wait for it."""
-        cdef Attempt what
+        cdef Attempt what = attempt_at(CHANGE, 1)
         self.gives()
-        what.action = CHANGE
-        what.number = 1
         self.does(&what)
 
     def clear(self):
         """Clears the flag."""
-        cdef Attempt what
-        what.action = CHANGE
-        what.number = 0
+        cdef Attempt what = attempt_at(CHANGE, 0)
         self.does(&what)
 
     def is_set(self):
@@ -206,28 +194,20 @@ cdef class ConditionCore(SyncCore):
 
     def leave(self, uint32_t entry):
         """Leaves the list; whether the entry was notified."""
-        cdef Attempt what
-        what.action = LEAVE
-        what.number = entry
+        cdef Attempt what = attempt_at(LEAVE, entry)
         return not self.does(&what)
 
     def notified(self, uint32_t entry):
         """Whether the entry was notified."""
-        cdef Attempt what
-        what.action = TAKE
-        what.number = entry
+        cdef Attempt what = attempt_at(TAKE, entry)
         return self.tries(&what)
 
     def await_entry(self, uint32_t entry, timeout):
         """Waits until the entry is notified; whether it was in time."""
-        cdef Attempt what
-        what.action = TAKE
-        what.number = entry
+        cdef Attempt what = attempt_at(TAKE, entry)
         return self.waits(&what, 0, seconds_of(timeout))
 
     def wake(self, uint32_t waiters):
         """Notifies up to so many."""
-        cdef Attempt what
-        what.action = NOTIFY
-        what.number = waiters
+        cdef Attempt what = attempt_at(NOTIFY, waiters)
         self.does(&what)

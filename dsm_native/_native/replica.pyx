@@ -6,8 +6,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
-    CODEC_BYTES, Encoded, decode_object, decode_plain, encode_key, encode_object, encode_plain,
-    encode_sought_key,
+    CODEC_BYTES, Encoded, decode_value, encode_key, encode_object, encode_plain, encode_sought_key,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_OS, DSM_RETRY,
@@ -25,6 +24,7 @@ from dsm_native._native.group cimport (
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
+from dsm_native._native.region cimport lay_parts
 from dsm_native._native.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
 
@@ -36,6 +36,16 @@ cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     PAUSE_US = 200
     REPAIR_NS = 2000000000  # how long one waits for a segment that is being replaced
+
+
+cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, uint32_t count,
+                          uint8_t codec, uint64_t length) noexcept:
+    record.operation = operation
+    record.parts = parts
+    record.value.parts = parts
+    record.value.part_count = count
+    record.value.codec = codec
+    record.value.length = length
 
 
 cdef class ReplicaCore(ReplicaReader):
@@ -210,8 +220,7 @@ cdef class ReplicaCore(ReplicaReader):
 
     cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,
                             object timeout, object consistency) except? 0:
-        cdef Py_ssize_t i, count = len(buffers)
-        cdef const unsigned char[::1] window
+        cdef uint32_t count = len(buffers)
         cdef dsm_op record
         cdef unsigned char scratch[8]
         cdef dsm_part *parts = <dsm_part *>PyMem_Malloc(
@@ -219,23 +228,10 @@ cdef class ReplicaCore(ReplicaReader):
         if parts == NULL:
             raise MemoryError()
         try:
-            windows = []
-            record.value.length = 0
-            for i in range(count):
-                window = memoryview(buffers[i]).cast("B")
-                windows.append(window)
-                parts[i].length = <uint64_t>window.shape[0]
-                parts[i].bytes = <const void *>parts  # of an empty part nothing is read
-                if window.shape[0]:
-                    parts[i].bytes = &window[0]
-                record.value.length += parts[i].length
+            describe(&record, DSM_OP_PUT, parts, count, <uint8_t>codec, 0)
+            _windows = lay_parts(buffers, parts, &record.value.length)
             handle_ready(self.handle)
             _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
-            record.parts = parts
-            record.value.parts = parts
-            record.value.part_count = <uint32_t>count
-            record.value.codec = <uint8_t>codec
-            record.operation = DSM_OP_PUT
             self.condition(&record, if_version)
             return self.submit_at(&record, consistency, key, timeout)
         finally:
@@ -260,12 +256,7 @@ cdef class ReplicaCore(ReplicaReader):
         handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
         parts[0] = plain.parts[0]
-        record.parts = parts
-        record.value.parts = parts
-        record.value.part_count = 1
-        record.value.codec = plain.codec
-        record.value.length = plain.length
-        record.operation = DSM_OP_PUT
+        describe(&record, DSM_OP_PUT, parts, 1, plain.codec, plain.length)
         self.condition(&record, if_version)
         return self.submit_at(&record, consistency, key, timeout)
 
@@ -282,12 +273,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef unsigned char scratch[8]
         handle_ready(self.handle)
         _keep = encode_sought_key(key, scratch, self.handle, self.index, &record.key)
-        record.parts = NULL
-        record.value.parts = NULL
-        record.value.part_count = 0
-        record.value.codec = 0
-        record.value.length = 0
-        record.operation = DSM_OP_DELETE
+        describe(&record, DSM_OP_DELETE, NULL, 0, 0, 0)
         self.condition(&record, if_version)
         return self.submit_at(&record, consistency, key, timeout)
 
@@ -310,12 +296,7 @@ cdef class ReplicaCore(ReplicaReader):
             raise UsageError(f"{difference} does not fit a signed 64-bit counter")
         handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
-        record.parts = parts
-        record.value.parts = parts
-        record.value.part_count = 0
-        record.value.codec = 0
-        record.value.length = 0
-        record.operation = DSM_OP_ADD
+        describe(&record, DSM_OP_ADD, parts, 0, 0, 0)
         record.flags = 0
         record.argument = <uint64_t><int64_t>difference
         return <int64_t>self.submit_at(&record, consistency, key, timeout)
@@ -367,9 +348,7 @@ cdef class ReplicaCore(ReplicaReader):
         """The value of such a write, a private copy."""
         cdef dsm_write_shm head
         memcpy(&head, PyBytes_AS_STRING(write), sizeof(head))
-        data = bytearray(write[sizeof(head) + head.key_bytes:])
-        value = decode_plain(head.codec, <unsigned char *><char *>data, head.value_bytes)
-        return decode_object(head.codec, data) if value is NotImplemented else value
+        return decode_value(head.codec, bytearray(write[sizeof(head) + head.key_bytes:]))
 
     def prepare(self, bytes writes not None, uint64_t number, uint64_t words, unsigned place,
                 bint blocking, timeout):
@@ -380,12 +359,7 @@ cdef class ReplicaCore(ReplicaReader):
         memset(&record, 0, sizeof(record))
         parts[0].bytes = PyBytes_AS_STRING(writes)
         parts[0].length = <uint64_t>len(writes)
-        record.parts = parts
-        record.value.parts = parts
-        record.value.part_count = 1
-        record.value.codec = CODEC_BYTES
-        record.value.length = parts[0].length
-        record.operation = DSM_OP_TRANSACTION
+        describe(&record, DSM_OP_TRANSACTION, parts, 1, CODEC_BYTES, parts[0].length)
         record.argument = number
         home_ready(self)
         record.seen[DSM_PREPARED_COORDINATOR] = dsm_sync_party_self(self.handle.space)

@@ -163,6 +163,11 @@ cdef struct Attempt:
     dsm_sync_item *item
 
 
+cdef inline Attempt attempt_at(int action, uint32_t number) noexcept:
+    return Attempt(action=action, number=number, word=0, amount=0, bytes=NULL, length=0, codec=0,
+                   item=NULL)
+
+
 # A record in this process; what all kinds have in common.
 cdef class SyncCore:
     cdef readonly Handle handle
