@@ -95,8 +95,13 @@ def test_who_meets_a_lost_file_makes_it_anew(name, copy):
 
 
 def whole_files(name: str) -> bool:
+    """Two files of one size and of one making: a new one beside an old one is half a repair."""
     paths = segments_of_array(name)
-    return len(paths) == 2 and len({os.path.getsize(path) for path in paths}) == 1
+    try:
+        kinds = {(path.rpartition("-")[0], os.path.getsize(path)) for path in paths}
+    except FileNotFoundError:
+        return False
+    return len(paths) == 2 and len(kinds) == 1
 
 
 @pytest.mark.parametrize("copy", [0, 1])
