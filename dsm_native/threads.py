@@ -7,6 +7,7 @@ never waits there is a thread of `threading`: it finds the connections and locks
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import threading
@@ -18,6 +19,18 @@ def green() -> bool:
     """Whether `threading` makes greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def guarded(call: Callable[..., object], *arguments: object, what: str = "a callback") -> None:
+    """Calls what is somebody else's: whatever it raises is told, and concerns nobody else."""
+    try:
+        call(*arguments)
+    except BaseException as error:  # sys.exit() too
+        with contextlib.suppress(BaseException):
+            # Python's own hook takes this type alone, which no module has by name.
+            kinds: Any = {kind.__name__: kind for kind in tuple.__subclasses__()}
+            told = type(error), error, error.__traceback__, f"Exception ignored in {what}", call
+            sys.unraisablehook(kinds["UnraisableHookArgs"](told))
 
 
 class Thread(threading.Thread):

@@ -8,15 +8,13 @@ subscription belongs to the process that made it: a forked child has none, and s
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
-from types import SimpleNamespace
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
 from dsm_native.exceptions import UsageError
 from dsm_native.health.failures import NodeEvent, event_of
-from dsm_native.threads import Thread
+from dsm_native.threads import Thread, guarded
 
 END_TIMEOUT_S = 5.0
 
@@ -55,18 +53,7 @@ class Subscription:
             reader.release()
 
     def _call(self, event: NodeEvent) -> None:
-        try:
-            self._callback(event)
-        except BaseException as error:  # sys.exit() too: the next event is delivered all the same
-            sys.unraisablehook(
-                SimpleNamespace(
-                    exc_type=type(error),
-                    exc_value=error,
-                    exc_traceback=error.__traceback__,
-                    err_msg=f"Exception ignored in a callback for {event.kind!r} events",
-                    object=self._callback,
-                )
-            )
+        guarded(self._callback, event, what=f"a callback for {event.kind!r} events")
 
     @property
     def active(self) -> bool:

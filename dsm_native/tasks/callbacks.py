@@ -7,17 +7,15 @@ such a call may wait for other tasks, and keeps nobody waiting but the next one 
 from __future__ import annotations
 
 import _queue
-import contextlib
 import os
 import queue
 import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
-from dsm_native.threads import Thread, green
+from dsm_native.threads import Thread, green, guarded
 
 
 class Calls:
@@ -62,28 +60,10 @@ def _make(calls: queue.SimpleQueue[Callable[[], None] | None]) -> None:
     calls.put(None)  # for another such thread
 
 
-def guarded(call: Callable[..., object], *arguments: object) -> None:
-    """Calls what is somebody else's: whatever it raises is told, and concerns nobody else."""
-    try:
-        call(*arguments)
-    except BaseException as error:  # sys.exit() too
-        with contextlib.suppress(BaseException):
-            sys.unraisablehook(
-                SimpleNamespace(
-                    exc_type=type(error),
-                    exc_value=error,
-                    exc_traceback=error.__traceback__,
-                    err_msg="Exception ignored in a callback",
-                    object=call,
-                )
-            )
-
-
 tellings = Calls(ours=True)  # of those who wait by `concurrent.futures.wait`: no code of users
 
 
 def _begin_again() -> None:
-    global tellings
     tellings.__init__(ours=True)  # type: ignore[misc]  # its thread is the parent's
 
 

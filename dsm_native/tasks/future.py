@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
 from dsm_native._native.worker_channel import Task
-from dsm_native.tasks.callbacks import guarded, tellings
+from dsm_native.tasks.callbacks import tellings
+from dsm_native.threads import guarded
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor

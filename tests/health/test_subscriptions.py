@@ -94,6 +94,25 @@ def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
     assert "callback" in noted[0].err_msg
 
 
+def test_pythons_own_hook_tells_what_callbacks_raise(shared, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "unraisablehook", sys.__unraisablehook__)
+    heard = []
+
+    def fail(event):
+        heard.append(event)
+        raise KeyError("of an event")
+
+    with shared.subscribe(fail, since=1):
+        eventually(lambda: len(heard) > 1, "delivery goes on")
+    added = shared.event("the callback is added")
+    with shared.executor() as pool:
+        pool.submit(lambda: added.wait()).add_done_callback(lambda _: {}["of a task"])
+        added.set()
+    told = capsys.readouterr().err
+    assert "KeyError: 'of an event'" in told
+    assert "KeyError: 'of a task'" in told
+
+
 def test_no_call_begins_after_close(watched):
     heard = []
     subscription = watched.subscribe(heard.append)
