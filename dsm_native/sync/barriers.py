@@ -94,10 +94,8 @@ class Barrier(BarrierCore):
     def _broken_by_exceptions(self, generation: int) -> Iterator[None]:
         try:
             yield
-        except BrokenBarrierError:
-            raise
         except BaseException:
-            self.break_generation(generation)
+            self.break_generation(generation)  # nothing, if it is broken or over
             raise
 
     def _given_up(self, index: int, generation: int) -> int:

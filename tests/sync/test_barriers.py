@@ -127,6 +127,15 @@ def test_an_action_that_raises_breaks_the_barrier(make):
     assert not barrier.broken
 
 
+def test_an_action_that_meets_another_broken_barrier_breaks_its_own(make):
+    other = make(2)
+    other.abort()
+    barrier = make(1, other.wait)
+    with pytest.raises(threading.BrokenBarrierError):
+        barrier.wait()
+    assert barrier.broken
+
+
 def test_a_barrier_may_have_a_time_out_of_its_own(make):
     barrier = make(2, None, 0.05)
     with pytest.raises(threading.BrokenBarrierError):
