@@ -122,13 +122,13 @@ class Queue(QueueCore):
     def fetch_large(self, key: bytes) -> tuple[bool, Any]:
         """The item, which leaves the region unless it is still to be acknowledged."""
         items, text = self._items(), key.decode()
-        try:
-            item = items[text]
-            if not self.acknowledge:
+        item = items.get(text, _MISSING)  # a KeyNotFoundError of this is the item's own
+        if item is not _MISSING and not self.acknowledge:
+            try:
                 items.delete(text)
-            return True, item
-        except KeyNotFoundError:
-            return False, None
+            except KeyNotFoundError:  # another taker was faster
+                return False, None
+        return item is not _MISSING, item
 
     def discard_large(self, key: str) -> None:
         """Removes an item, without unpickling it."""

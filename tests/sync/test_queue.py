@@ -354,3 +354,15 @@ def test_a_queue_that_is_being_checked_goes_on_and_is_neither_full_nor_empty(sha
         ):
             with pytest.raises(dsm.LockTimeoutError, match=str(other.pid)):
                 call()
+
+
+@pytest.mark.parametrize("acknowledge", [False, True])
+def test_a_large_item_that_names_what_is_gone_raises_as_a_small_one_does(shared, acknowledge):
+    array = shared.array("goes before its item is taken", 1)
+    found = shared.queue(f"names what is gone {acknowledge}", acknowledge=acknowledge)
+    found.put((array, bytes(1000)))
+    array.delete()
+    with pytest.raises(dsm.KeyNotFoundError, match="no array"):
+        found.get_nowait()
+    assert found.qsize() == acknowledge
+    found.delete()
