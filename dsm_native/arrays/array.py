@@ -176,7 +176,9 @@ class Array(ArrayCore):
             asked["dtype"] = checked_dtype(dtype)
         for label, value in asked.items():
             has = getattr(self, label)
-            if has != value and not (label == "tile_rows" and value > has == self._rows()):
+            if label == "tile_rows" and (not self.size or value > has == self._rows()):
+                continue  # no tile has so many rows
+            if has != value:
                 raise UsageError(f"array {self.name!r} exists with {label}={has}, not {value}")
 
     def exported(self) -> np.ndarray[Any, Any]:

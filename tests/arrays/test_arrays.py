@@ -77,6 +77,11 @@ def test_memory_is_shared_and_outlives_everything(name):
     gc.collect()
 
 
+def test_an_array_without_elements_opens_as_it_was_made(triple, label):
+    triple.array(label, (0, 5), tile_rows=4)
+    triple.array(label, (0, 5), tile_rows=4).delete()
+
+
 def test_names_and_settings(triple, label):
     with pytest.raises(dsm.KeyNotFoundError):
         triple.array(label)
