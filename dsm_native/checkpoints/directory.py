@@ -17,6 +17,7 @@ import fcntl
 import json
 import os
 import re
+import stat
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -33,9 +34,7 @@ from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
 LOCK_PAUSE_S = 0.005
-CHAIN_FILES = (
-    16  # then a whole one again, or when the changes are half as large as what they change
-)
+CHAIN_FILES = 16  # then a whole one again, or when the changes are half as large as that
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
 OURS = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
@@ -144,16 +143,20 @@ def locked(path: str, deadline: float) -> Iterator[None]:
             time.sleep(LOCK_PAUSE_S)
         yield
     finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile has the descriptor, too
         os.close(descriptor)
 
 
 def sound_manifests(path: str) -> Iterator[Manifest]:
-    """Those that verify and whose files have their sizes, the newest first."""
+    """Those that verify and whose files have their sizes, the newest first.
+
+    OSError where that cannot be told just now.
+    """
     for _, name in manifests(path):
-        with contextlib.suppress(CorruptError, OSError):
+        with contextlib.suppress(CorruptError, FileNotFoundError, IsADirectoryError):
             found = read_manifest(name)
-            files = [(os.path.join(path, entry.name), entry.bytes) for entry in found.files]
-            if all(os.path.isfile(file) and os.path.getsize(file) == size for file, size in files):
+            files = [(os.stat(os.path.join(path, one.name)), one.bytes) for one in found.files]
+            if all(stat.S_ISREG(file.st_mode) and file.st_size == size for file, size in files):
                 yield found
 
 
@@ -183,18 +186,19 @@ def read_state(path: str, entry: ChainFile) -> Before:
     return Before(int(entry.file, 16), bytes(words), arrays)
 
 
-def basis(path: str, last: Manifest | None, cluster: str, stripes: int) -> Before | None:
-    """What an incremental checkpoint may build on; None if it must be a whole one."""
-    if last is None or last.cluster != cluster or last.stripes != stripes:
-        return None
-    changes = sum(entry.bytes for entry in last.files[1:])
-    if len(last.files) >= CHAIN_FILES or changes > last.files[0].bytes // 2:
-        return None
-    try:
-        before = read_state(path, last.files[-1])
-    except (CorruptError, OSError):
-        return None
-    return before if len(before.generations) == 8 * stripes else None
+def basis(path: str, cluster: str, stripes: int) -> tuple[tuple[ChainFile, ...], Before | None]:
+    """The files that an incremental checkpoint may build on, and what they know; none if it must
+    be a whole one."""
+    with contextlib.suppress(CorruptError, OSError):
+        last = next(sound_manifests(path), None)
+        if last is None or last.cluster != cluster or last.stripes != stripes:
+            return (), None
+        changes = sum(entry.bytes for entry in last.files[1:])
+        if len(last.files) < CHAIN_FILES and changes <= last.files[0].bytes // 2:
+            before = read_state(path, last.files[-1])
+            if len(before.generations) == 8 * stripes:
+                return last.files, before
+    return (), None
 
 
 def write_synced(path: str, data: bytes) -> None:
@@ -215,17 +219,22 @@ def kept_names(path: str) -> set[str]:
     generations = 0
     for manifest in sound_manifests(path):
         files = [entry.name for entry in manifest.files]
-        if generations >= GENERATIONS and (len(bases) > 1 or files[0] in bases):
+        if generations >= GENERATIONS and files[0] in bases:
             continue
         generations += 1
         bases.add(files[0])
         kept.update(files, [f"{manifest.number:08d}.json"])
+        if generations >= GENERATIONS and len(bases) > 1:
+            break  # older ones are not read: one that cannot be is in the way no longer
     return kept
 
 
 def sweep(path: str) -> None:
-    """Removes what is not kept."""
-    kept = kept_names(path)
+    """Removes what is not kept; nothing if it cannot be told what that is."""
+    try:
+        kept = kept_names(path)
+    except OSError:
+        return
     # Manifests first, so that none of them names what is gone.
     for name in sorted(os.listdir(path), key=lambda name: (not MANIFEST.fullmatch(name), name)):
         if OURS.fullmatch(name) and name not in kept:
@@ -255,8 +264,7 @@ def _write_generation(
     handle: Handle, cut: Cut, path: str, full: bool, started: float
 ) -> CheckpointReport:
     cluster = f"{cut.identity[0]:016x}"
-    last = next(sound_manifests(path), None)
-    before = None if full else basis(path, last, cluster, handle.stripes)
+    files, before = ((), None) if full else basis(path, cluster, handle.stripes)
     number = 1 + max([number for number, _ in manifests(path)], default=0)
     name = f"{number:08d}.{'delta' if before else 'full'}"
     file = CheckpointFile(os.path.join(path, name))
@@ -273,7 +281,6 @@ def _write_generation(
     finally:
         file.close()
     sync_directory(path)
-    files = last.files if before is not None and last is not None else ()
     entry = ChainFile(name, report.bytes, f"{written:016x}", state_offset)
     manifest = Manifest(number, cluster, handle.stripes, (*files, entry))
     final = os.path.join(path, f"{number:08d}.json")

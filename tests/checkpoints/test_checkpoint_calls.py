@@ -12,9 +12,11 @@ import threading
 import warnings
 
 import pytest
+from children import Child, forever
 from processes import eventually, fresh_name, gone
 
 import dsm_native as dsm
+from dsm_native.checkpoints import directory
 from dsm_native.cluster.restore import verify
 
 
@@ -48,11 +50,31 @@ def test_several_at_once_to_one_directory_wait_for_each_other(path):
 def test_two_clusters_to_one_directory_wait_for_each_other(path):
     with dsm.Cluster(nodes=1, stripes=16) as one, dsm.Cluster(nodes=1, stripes=16) as other:
         one.checkpoint(path)
-        from dsm_native.checkpoints.directory import locked
-
-        with locked(path, math.inf), pytest.raises(dsm.LockTimeoutError, match="being written"):
+        with (
+            directory.locked(path, math.inf),
+            pytest.raises(dsm.LockTimeoutError, match="being written"),
+        ):
             other.checkpoint(path, timeout=0.05)
         assert other.checkpoint(path, timeout=0.05).number == 2
+
+
+def test_a_child_forked_meanwhile_does_not_keep_the_directory(shared, tmp_path):
+    with directory.locked(str(tmp_path), math.inf):
+        child = Child(forever)
+    with child:
+        assert shared.checkpoint(tmp_path, timeout=0).number == 1
+
+
+def test_what_cannot_be_read_just_now_is_not_swept_away(shared, path, monkeypatch):
+    def refuse(_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    shared.checkpoint(path)
+    with monkeypatch.context() as patch:
+        patch.setattr(directory, "read_manifest", refuse)
+        assert shared.checkpoint(path).number == 2
+    assert [number for number, _ in directory.manifests(path)] == [2, 1]
+    assert verify(path).sound
 
 
 @pytest.mark.parametrize(
