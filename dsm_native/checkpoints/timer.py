@@ -40,6 +40,11 @@ class CheckpointTimer:
         self._thread = Thread(self._run, name="dsm-checkpoints", ends=True)
         self._thread.start()
 
+    @property
+    def running(self) -> bool:
+        """Whether its thread runs in this process."""
+        return self._thread.is_alive()
+
     def _run(self) -> None:
         while not self._ended.wait(self._interval):
             try:

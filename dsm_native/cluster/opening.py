@@ -132,7 +132,8 @@ class OpenedCluster(Cluster):
     def _save(self, interval: float, path: str) -> None:
         """From now on, unless it is done here already."""
         with _opening:
-            if self._timer is None:
+            if self._timer is None or not self._timer.running:
+                self._saving = False  # in a forked child, timer and lock are the parent's
                 self._timer = CheckpointTimer(self, interval, path, self._saves)
 
     def _saves(self) -> bool:

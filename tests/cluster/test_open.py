@@ -289,6 +289,20 @@ def test_checkpoints_go_on_when_who_took_them_is_killed(name, tmp_path):
             eventually(lambda: saved("second"), "this process goes on")
 
 
+def test_a_forked_child_that_asks_for_checkpoints_takes_them(name, tmp_path):
+    def work(say):
+        with small(name, checkpoint_interval=0.02, checkpoint_path=tmp_path):
+            eventually(lambda: list(tmp_path.glob("*.json")), "it takes one")
+            say("saved")
+            signal.pause()
+
+    with (
+        small(name, checkpoint_interval=3600, checkpoint_path=tmp_path / "parent's"),
+        Child(work) as child,
+    ):
+        assert child.hears() == "saved"
+
+
 def test_a_handle_joins_the_cluster_that_was_made_anew(name):
     with small(name) as cluster:
         cluster["k"] = 1
