@@ -16,7 +16,7 @@ from typing import Any
 from dsm_native._native.array_directory import array_is_lost, array_names, give_up_array
 from dsm_native._native.check import accept_losses, counters, unknown_losses
 from dsm_native._native.handle import Handle
-from dsm_native.exceptions import KeyNotFoundError, NoReplicasAvailableError
+from dsm_native.exceptions import DSMError, KeyNotFoundError, NoReplicasAvailableError
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion
 
@@ -75,6 +75,7 @@ def _is_lost(region: Region, key: Any) -> bool:
         region.get_versioned(key)
     except NoReplicasAvailableError:
         return True
-    except KeyNotFoundError:
-        pass
+    except Exception as error:  # absent; or there, and its class is not to be had here
+        if isinstance(error, DSMError) and not isinstance(error, KeyNotFoundError):
+            raise
     return False

@@ -60,6 +60,20 @@ def test_lost_values_come_back(tmp_path):
         assert cluster.check().clean
 
 
+class Unreadable:
+    def __reduce__(self):
+        return int, ("no number",)
+
+
+def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
+    with filled(2, 1) as cluster:
+        cluster["odd"] = Unreadable()
+        flip(cluster, [1])
+        assert outcome(cluster, "key 1") == "lost"
+        assert cluster.accept_loss().keys == [("default", "key 1")]
+        assert "odd" in cluster
+
+
 def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
