@@ -88,9 +88,8 @@ def fill_lost(handle: Handle, source: str) -> FillReport:
     """
     filling = _Filling(handle)
     stripes = len(filling.wanting)
-    numbers = numbers_of(source) if stripes else []
     if stripes:
-        for number in numbers or [0]:  # an empty directory holds no number at all, which is told
+        for number in numbers_of(source) or [0]:  # that an empty directory holds none is told
             if filling.wanting:
                 filling.take(source, number)
     left = set(lost_stripes(handle))

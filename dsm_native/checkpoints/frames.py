@@ -9,6 +9,7 @@ says what the frames hold.
 
 from __future__ import annotations
 
+import bisect
 import json
 import queue
 import threading
@@ -24,6 +25,7 @@ from dsm_native._native.frames import (
     frame_holds,
     frame_room,
     random_number,
+    record_at,
 )
 from dsm_native.exceptions import CorruptError
 
@@ -217,9 +219,33 @@ class FrameReader:
         return value
 
 
-def begin_of(reader: FrameReader, frame: Frame) -> dict[str, Any]:
-    """What the first frame of a file tells, checked."""
-    content: dict[str, Any] = reader.text(frame)
+class ValueParts:
+    """A large value, put together from its VALUE frames."""
+
+    def __init__(self) -> None:
+        self._head, self._value = b"", bytearray()
+
+    def add(self, frame: Frame) -> tuple[bytes, bytearray] | None:
+        """With the last part: the record with its key, and the value."""
+        found = record_at(frame.payload, 0, False)
+        if found is None:
+            raise CorruptError("a part of a value without its record")
+        *_, start, size = found
+        head, part = bytes(frame.payload[:start]), frame.payload[start:]
+        if frame.first == 0:
+            self._head, self._value = head, bytearray()
+        if head != self._head or frame.first != len(self._value) or frame.first + len(part) > size:
+            raise CorruptError("parts of a value do not follow each other")
+        self._value += part
+        if len(self._value) < size:
+            return None
+        value, self._value = self._value, bytearray()
+        return head, value
+
+
+def begin_of(reader: FrameReader) -> dict[str, Any]:
+    """Reads the first frame of a file; what it tells, checked."""
+    content: dict[str, Any] = reader.text(reader.next())
     if reader.field(content, "format", int) != FORMAT:
         raise reader.damaged(f"format {content['format']}, this package reads {FORMAT}")
     stripes = reader.field(content, "stripes", int, 1, 1 << 16)
@@ -239,11 +265,6 @@ def begin_of(reader: FrameReader, frame: Frame) -> dict[str, Any]:
 def marked(marks: bytearray, version: int, key_hash: int) -> bool:
     """Whether a sorted table of marks has that one."""
     words = memoryview(marks).cast("Q")
-    low, high = 0, len(words) // 2
-    while low < high:
-        middle = (low + high) // 2
-        if (words[2 * middle], words[2 * middle + 1]) < (version, key_hash):
-            low = middle + 1
-        else:
-            high = middle
-    return 2 * low < len(words) and (words[2 * low], words[2 * low + 1]) == (version, key_hash)
+    mark, count = (version, key_hash), len(words) // 2
+    at = bisect.bisect_left(range(count), mark, key=lambda at: (words[2 * at], words[2 * at + 1]))
+    return at < count and (words[2 * at], words[2 * at + 1]) == mark

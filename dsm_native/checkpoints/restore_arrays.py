@@ -15,13 +15,18 @@ from dsm_native._native.array_directory import create_array, replace_array
 from dsm_native._native.dtypes import dtype_of
 from dsm_native._native.handle import Handle
 from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
-from dsm_native.checkpoints.frames import ARRAY, TILE, Frame, FrameReader
+from dsm_native.checkpoints.frames import Frame, FrameReader
 from dsm_native.exceptions import CorruptError, UsageError
 
 if TYPE_CHECKING:
     import numpy as np
 
 DTYPE_BYTES_MAX = 65535
+
+
+def replicas_of(saved: int, factor_then: int, factor_now: int) -> int:
+    """What had as many copies as the cluster could give gets as many as it can now."""
+    return factor_now if saved == factor_then else min(saved, factor_now)
 
 
 @dataclass
@@ -39,36 +44,25 @@ class Loaded:
 class ArrayLoader:
     """All arrays of a chain, file by file, the newest first."""
 
-    def __init__(self, handle: Handle, factor_then: int) -> None:
+    def __init__(self, handle: Handle, factor_then: int, newest: FrameReader) -> None:
         self._handle = handle
         self._factor_then = factor_then
         self._arrays: dict[str, Loaded] = {}
         self._numbers: dict[int, Loaded | None] = {}
-        self._reader: FrameReader | None = None
-        self._newest = False
+        self._reader = newest
+        self._newest = True
 
     def next_file(self, reader: FrameReader) -> None:
-        """What follows is of that file."""
-        self._newest = self._reader is None
-        self._reader = reader
-        self._numbers = {}
-        if not self._newest:
-            self._drop_unfinished()
+        """What follows is of that older file."""
+        self._reader, self._newest, self._numbers = reader, False, {}
+        self._drop_unfinished()
         for loaded in self._arrays.values():
             loaded.owned |= loaded.fresh
             loaded.fresh[:] = False
 
-    def take(self, frame: Frame) -> None:
-        """One ARRAY, TILE or TILES frame."""
-        if frame.kind == ARRAY:
-            self._take_array(frame)
-        elif frame.kind == TILE:
-            self._take_tile(frame)
-
     def finish(self) -> None:
         """Every byte is there: the copies are made."""
         self._drop_unfinished()
-        assert self._reader is not None
         for name, loaded in self._arrays.items():
             missing = int((~(loaded.owned | loaded.fresh)).sum()) if loaded.target.nbytes else 0
             if missing:
@@ -82,32 +76,28 @@ class ArrayLoader:
         # Deleted, or replaced, while the checkpoint was being taken.
         for name, loaded in list(self._arrays.items()):
             if not loaded.final:
-                loaded.target.release()
-                replace_array(loaded.mapping, None, None)
-                del self._arrays[name]
+                self._drop(name)
 
-    def _take_array(self, frame: Frame) -> None:
-        assert self._reader is not None
+    def _drop(self, name: str) -> None:
+        loaded = self._arrays.pop(name)
+        loaded.target.release()
+        replace_array(loaded.mapping, None, None)
+
+    def take_array(self, frame: Frame) -> None:
+        """One ARRAY frame."""
         reader = self._reader
         content = reader.text(frame)
         name = reader.field(content, "name", str)
         segment_number = reader.field(content, "build", int, 1)
         known = self._arrays.get(name)
-        if known is not None and known.segment_number == segment_number:
-            self._numbers[frame.subject] = known
-            known.final |= self._newest and bool(content.get("final"))
-            return
-        self._numbers[frame.subject] = None
-        if not self._newest:
-            return
-        if known is not None:
-            known.target.release()
-            replace_array(known.mapping, None, None)
-            del self._arrays[name]
-        self._numbers[frame.subject] = self._arrays[name] = self._make(
-            reader, content, segment_number
-        )
-        self._arrays[name].final = bool(content.get("final"))
+        if known is not None and known.segment_number != segment_number:
+            known = None
+            if self._newest:
+                self._drop(name)
+        if self._newest:
+            known = self._arrays[name] = known or self._make(reader, content, segment_number)
+            known.final |= bool(content.get("final"))
+        self._numbers[frame.subject] = known
 
     def _make(self, reader: FrameReader, content: dict[str, Any], segment_number: int) -> Loaded:
         import numpy as np
@@ -129,8 +119,7 @@ class ArrayLoader:
             shape = checked_shape(reader.field(content, "shape", list))
             order = reader.field(content, "order", str)
             saved = reader.field(content, "replicas", int, 1, 5)
-            factor = self._handle.replicas
-            replicas = factor if saved == self._factor_then else min(saved, factor)
+            replicas = replicas_of(saved, self._factor_then, self._handle.replicas)
             tile_bytes = reader.field(content, "tile_bytes", int, 1)
             undo = reader.field(content, "undo", bool)
             rows = rows_of(shape, order)
@@ -144,8 +133,8 @@ class ArrayLoader:
             raise reader.damaged(f"array {content['name']!r} makes no sense, before the one")
         return asked
 
-    def _take_tile(self, frame: Frame) -> None:
-        assert self._reader is not None
+    def take_tile(self, frame: Frame) -> None:
+        """One TILE frame."""
         if frame.subject not in self._numbers:
             raise self._reader.damaged("a tile of an array that was not named, before the one")
         loaded = self._numbers[frame.subject]

@@ -12,8 +12,13 @@ from contextlib import ExitStack
 from typing import IO, Any, NamedTuple
 
 from dsm_native._native.codec import without_stamp
-from dsm_native._native.frames import FRAME_HEAD_BYTES, frame_head, frame_room, record_at
-from dsm_native._native.frames import sorted_marks as sort_marks
+from dsm_native._native.frames import (
+    FRAME_HEAD_BYTES,
+    frame_head,
+    frame_room,
+    record_at,
+    sorted_marks,
+)
 from dsm_native._native.groups import FIRST_COPY
 from dsm_native._native.handle import Handle
 from dsm_native._native.reload import SKIPPED, Reloader, key_of, place_of, seed_of, value_of
@@ -27,6 +32,7 @@ from dsm_native.checkpoints.frames import (
     VALUE,
     Frame,
     FrameReader,
+    ValueParts,
     begin_of,
     marked,
 )
@@ -56,7 +62,7 @@ class _File:
         self.file, self.name = file, name
         self.places: dict[int, list[int]] = {}
         reader = reader_of(file, name, entry)
-        self.began = begin_of(reader, reader.next())
+        self.began = begin_of(reader)
         self.number = reader.file
         self.regions: list[dict[str, Any]] = []
         self.lost = 0
@@ -137,12 +143,11 @@ class SavedCheckpoint:
         index = self._names.index(region)
         index += FIRST_COPY * (index + FIRST_COPY in self._copies)
         stripe, _, kind, encoded = place_of(key, index, self._began["seed"], self.stripes)
-        for record in self._records(stripe, (index, kind, encoded)):
-            found = self._object(*record)
-            if found is not None:
-                return found
-            break
-        raise KeyNotFoundError(key)
+        record = next(self._records(stripe, (index, kind, encoded)), None)
+        found = self._object(*record) if record else None
+        if found is None:
+            raise KeyNotFoundError(key)
+        return found
 
     def _object(
         self, version: int, place: tuple[int, int, bytes], codec: int, data: bytes
@@ -174,14 +179,14 @@ class SavedCheckpoint:
             yield [frame for frame in frames if frame.kind != LIVE], marks
             own = [bytes(frame.payload) for frame in frames if frame.kind == LIVE]
             if own and marks is None:
-                marks = sort_marks(own)
+                marks = sorted_marks(own)
 
     def _records(
         self, stripe: int, wanted: tuple[int, int, bytes] | None
     ) -> Iterator[tuple[int, tuple[int, int, bytes], int, bytes]]:
         """(version, (region, kind, key), codec, value bytes), the newest first."""
         for frames, marks in self._sections(stripe):
-            large = bytearray()
+            parts = ValueParts()
             for frame in frames:
                 at = 0
                 while (found := record_at(frame.payload, at, frame.kind == OBJECTS)) is not None:
@@ -194,14 +199,10 @@ class SavedCheckpoint:
                         )
                     if wanted not in (None, place) or not self._lives(marks, version, place):
                         continue
-                    data = bytes(frame.payload[start : start + size])
-                    if frame.kind == VALUE:
-                        large = bytearray() if frame.first == 0 else large
-                        large += data
-                        if len(large) < size:
-                            continue
-                        data = bytes(large)
-                    yield version, place, codec, data
+                    if frame.kind == OBJECTS:
+                        yield version, place, codec, bytes(frame.payload[start : start + size])
+                    elif whole := parts.add(frame):
+                        yield version, place, codec, bytes(whole[1])
 
     def _lives(self, marks: bytearray | None, version: int, place: tuple[int, int, bytes]) -> bool:
         if marks is None:
@@ -230,23 +231,12 @@ class SavedCheckpoint:
     def put_back(self, reloader: Reloader, stripe: int) -> None:
         """All objects of a stripe, as far as the reloader takes them."""
         for frames, marks in self._sections(stripe):
-            self._put(reloader, stripe, frames, marks)
-
-    def _put(
-        self, reloader: Reloader, stripe: int, frames: list[Frame], marks: bytearray | None
-    ) -> None:
-        value = bytearray()
-        for frame in frames:
-            if frame.kind == OBJECTS:
-                reloader.put(stripe, frame.payload, marks)
-                continue
-            found = record_at(frame.payload, 0, False)
-            assert found is not None  # a VALUE frame that verified
-            *_, start, size = found
-            value = bytearray() if frame.first == 0 else value
-            value += frame.payload[start:]
-            if len(value) == size:
-                reloader.put_value(stripe, frame.payload[:start], value, marks)
+            parts = ValueParts()
+            for frame in frames:
+                if frame.kind == OBJECTS:
+                    reloader.put(stripe, frame.payload, marks)
+                elif whole := parts.add(frame):
+                    reloader.put_value(stripe, *whole, marks)
 
     def close(self) -> None:
         """Closes the files. Idempotent."""

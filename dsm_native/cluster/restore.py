@@ -9,7 +9,6 @@ attach before all is there, and a restoration that fails leaves nothing behind.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -20,11 +19,10 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
 from dsm_native.cache.contents import resume_caches
-from dsm_native.checkpoints.chain import each_opened, opened
-from dsm_native.checkpoints.directory import manifests, path_of
+from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
+from dsm_native.checkpoints.directory import path_of
 from dsm_native.checkpoints.frames import (
     ARRAY,
-    BEGIN,
     END,
     GENS,
     LIVE,
@@ -35,9 +33,10 @@ from dsm_native.checkpoints.frames import (
     VALUE,
     Frame,
     FrameReader,
+    ValueParts,
     begin_of,
 )
-from dsm_native.checkpoints.restore_arrays import ArrayLoader
+from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, UsageError
 from dsm_native.objects.kinds import seats_for
@@ -50,30 +49,29 @@ class Loader:
 
     def __init__(self, readers: list[FrameReader]) -> None:
         self._readers = readers
-        self._first = readers[0].next()
-        self.began = begin_of(readers[0], self._first)
+        self.began = begin_of(readers[0])
         self._marks: dict[int, bytearray] = {}
         self._parts: dict[int, list[bytes]] = {}
         self._fresh: dict[int, bytearray] = {}
         self._gens = bytearray()
-        self._value: bytearray | None = None
-        self._head = b""
+        self._value = ValueParts()
         self._counts: list[int] = []  # copies of each region's objects
         self._reloader: Reloader | None = None
 
     def fill(self, handle: Handle) -> None:
         """All of it, or an error."""
         self._handle = handle
-        arrays = ArrayLoader(handle, self.began["replicas"])
+        arrays = ArrayLoader(handle, self.began["replicas"], self._readers[0])
         before = ""
         for index, reader in enumerate(self._readers):
-            content = begin_of(reader, reader.next()) if index else self.began
+            content = begin_of(reader) if index else self.began
             if content["cluster"] != self.began["cluster"] or content["seed"] != self.began["seed"]:
                 raise reader.damaged("a file of another cluster, before the one")
             if index and before != f"{reader.file:016x}":
                 raise reader.damaged(f"not the file {before!r} that a newer one builds on, before")
             before = content["before"]
-            arrays.next_file(reader)
+            if index:
+                arrays.next_file(reader)
             for frame in reader.all():
                 self._take(reader, frame, index, arrays)
             for stripe, marks in self._fresh.items():
@@ -95,26 +93,27 @@ class Loader:
             if self._reloader is None:
                 raise reader.damaged("an object before the table of regions, before the one")
             try:
-                self._take_objects(self._reloader, reader, frame)
+                self._take_objects(self._reloader, frame)
             except CorruptError as error:
                 raise CorruptError(f"{reader.name}: {error}, at offset {frame.offset:,}") from None
         elif kind == REGIONS and index == 0:
             self._make_regions(reader, frame)
         elif kind == GENS and index == 0:
             self._gens += frame.payload
-        elif kind in (ARRAY, TILE, TILES):
-            arrays.take(frame)
-        elif kind == BEGIN:
-            raise reader.damaged("a second beginning, before the one")
-        elif kind not in (REGIONS, GENS, END):
+        elif kind == ARRAY:
+            arrays.take_array(frame)
+        elif kind == TILE:
+            arrays.take_tile(frame)
+        elif kind not in (REGIONS, GENS, TILES, END):
             raise reader.damaged(f"a frame of kind {kind}, before the one")
 
-    def _take_objects(self, reloader: Reloader, reader: FrameReader, frame: Frame) -> None:
+    def _take_objects(self, reloader: Reloader, frame: Frame) -> None:
         stripe = frame.subject
         if frame.kind == OBJECTS:
             reloader.put(stripe, frame.payload, self._marks.get(stripe))
         elif frame.kind == VALUE:
-            self._take_value(reloader, frame)
+            if whole := self._value.add(frame):
+                reloader.put_value(stripe, *whole, self._marks.get(stripe))
         else:
             self._parts.setdefault(stripe, []).append(bytes(frame.payload))
             if frame.first:
@@ -122,27 +121,6 @@ class Loader:
                 if marks is None:
                     raise CorruptError("a mark is cut")
                 self._fresh[stripe] = marks
-
-    def _take_value(self, reloader: Reloader, frame: Frame) -> None:
-        found = record_at(frame.payload, 0, False)
-        if found is None:
-            raise CorruptError("a part of a value without its record")
-        *_, start, size = found
-        if frame.first == 0:
-            self._value, self._head = bytearray(), bytes(frame.payload[:start])
-        if (
-            self._value is None
-            or frame.first != len(self._value)
-            or bytes(frame.payload[:start]) != self._head
-            or frame.first + len(frame.payload) - start > size
-        ):
-            raise CorruptError("parts of a value do not follow each other")
-        self._value += frame.payload[start:]
-        if len(self._value) == size:
-            reloader.put_value(
-                frame.subject, self._head, self._value, self._marks.get(frame.subject)
-            )
-            self._value = None
 
     def _make_regions(self, reader: FrameReader, frame: Frame) -> None:
         table = reader.text(frame)
@@ -188,11 +166,6 @@ class Loader:
         return made[0]
 
 
-def replicas_of(saved: int, factor_then: int, factor_now: int) -> int:
-    """What had as many copies as the cluster could give gets as many as it can now."""
-    return factor_now if saved == factor_then else min(saved, factor_now)
-
-
 def restore(
     source: Any,
     nodes: int | None = None,
@@ -215,34 +188,27 @@ def restore(
     """
     if "stripes" in options:
         raise UsageError("stripes are those of the saved cluster, so that versions stay true")
+
+    def restored(skip: int) -> Cluster:
+        with opened(source, skip) as readers:
+            loader = Loader(readers)
+            began = loader.began
+            count = began["nodes"] if nodes is None else nodes
+            factor = replication_factor
+            if factor is None:
+                factor = min(began["replicas"], count) if isinstance(count, int) else None
+            return Cluster(
+                count, factor, name, stripes=began["stripes"], _seed=began["seed"],
+                _fill=loader.fill, **options,
+            )  # fmt: skip
+
     older = 0
-    if allow_previous and not hasattr(source, "read") and os.path.isdir(path_of(source)):
-        older = max(len(manifests(path_of(source))) - 1, 0)
+    if allow_previous and not hasattr(source, "read"):
+        older = max(len(numbers_of(path_of(source))) - 1, 0)
     for skip in range(older):
         with contextlib.suppress(CorruptError, OSError):
-            return _restore(source, skip, nodes, replication_factor, name, options)
-    return _restore(source, older, nodes, replication_factor, name, options)
-
-
-def _restore(
-    source: Any,
-    skip: int,
-    nodes: int | None,
-    replication_factor: int | None,
-    name: str | None,
-    options: dict[str, Any],
-) -> Cluster:
-    with opened(source, skip) as readers:
-        loader = Loader(readers)
-        began = loader.began
-        count = began["nodes"] if nodes is None else nodes
-        factor = replication_factor
-        if factor is None:
-            factor = min(began["replicas"], count) if isinstance(count, int) else None
-        return Cluster(
-            count, factor, name, stripes=began["stripes"], _seed=began["seed"],
-            _fill=loader.fill, **options,
-        )  # fmt: skip
+            return restored(skip)
+    return restored(older)
 
 
 @dataclass(frozen=True)
@@ -299,8 +265,7 @@ def _verify_chain(
 ) -> None:
     before: str | None = None
     for reader in readers:
-        first = reader.next()
-        began = begin_of(reader, first)
+        began = begin_of(reader)
         if before is not None and before != f"{reader.file:016x}":
             problems.append(f"{reader.name}: not the file {before!r} on which a newer one builds")
         before = began["before"]
