@@ -10,7 +10,8 @@ from __future__ import annotations
 import importlib
 import typing
 
-from dsm_native.arrays.array import Array, Tile
+from dsm_native.arrays.array import Array
+from dsm_native.arrays.geometry import Tile
 from dsm_native.attached import current
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.news import CacheMessage

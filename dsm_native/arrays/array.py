@@ -5,32 +5,23 @@ touches and publishes them as a whole; `snapshot` and `reading` see whole blocks
 is the raw memory, for those who order their accesses by other means. A kill restores, see
 docs/guarantees.md. Every method may be called from any process and thread at once. numpy is
 imported by what needs it, so that programs without arrays do not wait for it.
-
-Longer than 400 lines: all that users can ask of an array is one class.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.array import ArrayCore, ArrayMap
-from dsm_native._native.array_directory import (
-    array_names,
-    create_array,
-    find_array,
-    replace_array,
-)
+from dsm_native._native.array_directory import find_array, replace_array
 from dsm_native._native.check import check_mapping, look_at_array, repair_array
 from dsm_native._native.dtypes import dtype_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import (
-    checked_dtype,
+    Tile,
     checked_shape,
     extent_of,
     geometry_of,
@@ -49,76 +40,29 @@ from dsm_native.exceptions import (
 if TYPE_CHECKING:
     import numpy as np
 
-__all__ = ["Array", "Tile", "array_names", "check_array", "open_array"]
-
-
-@dataclass(frozen=True)
-class Tile:
-    """One tile: its number, the index of its rows, the node that is to work on it, its version.
-
-    `array[index]`-style use: `np.asarray(array)[tile.index]`, `array.writing(tile.index)`.
-    """
-
-    number: int
-    index: tuple[Any, ...]
-    node: int
-    version: int
-
-
-def open_array(
-    handle: Handle,
-    replicas: int,
-    name: str,
-    shape: int | Iterable[int] | None,
-    dtype: Any,
-    settings: dict[str, Any],
-) -> Array:
-    """Opens the array of that name, or creates it; see `Cluster.array`."""
-    array = Array(handle, name)
-    while True:
-        if array._find() is not None:
-            with suppress(KeyNotFoundError):  # deleted meanwhile
-                array._compare(shape, dtype, settings)
-                return array
-        if shape is None:
-            raise KeyNotFoundError(f"no array {name!r}; give a shape to create it")
-        asked = geometry_of(
-            checked_shape(shape),
-            checked_dtype("f8" if dtype is None else dtype),
-            settings["order"] or "C",
-            settings["tile_rows"],
-            settings["replication_factor"] or replicas,
-            settings["undo"] is not False,
-        )
-        made = create_array(handle, name, asked)
-        if made is not None:
-            array._remember(made)
-            return array
-
 
 def check_array(handle: Handle, name: str, repair: bool) -> tuple[int, int, list[str], list[str]]:
     """(problems, repaired, texts, texts of repairs) of one array. Repair makes lost copies anew,
     and a damaged one from a sound one."""
-    made_anew = 0
     try:
-        if repair:
-            made_anew = repair_array(handle, name)
+        made_anew = repair_array(handle, name) if repair else 0
         seen = look_at_array(handle, name)
         if seen is None:
             return made_anew, made_anew, [], []
         problems, repaired, texts, repairs = check_mapping(seen, repair)
-        if made_anew:
-            repairs.insert(
-                0, f"array {name!r}: {made_anew} copies or words of tiles were made anew"
-            )
-        return (
-            problems + made_anew,
-            repaired + made_anew,
-            repairs[:1] * (made_anew > 0) + texts,
-            repairs,
-        )
     except (NoReplicasAvailableError, LockTimeoutError, StoreFullError) as error:
         return 1, 0, [str(error)], []
+    text = f"array {name!r}: {made_anew} copies or words of tiles were made anew"
+    told = [text] if made_anew else []
+    return problems + made_anew, repaired + made_anew, told + texts, told + repairs
+
+
+def _elements_of(mapping: ArrayMap) -> np.ndarray[Any, Any]:
+    import numpy as np
+
+    order: Any = "F" if mapping.fortran else "C"
+    dtype = dtype_of(mapping.description)
+    return np.ndarray(mapping.shape, dtype, memoryview(mapping), order=order)
 
 
 class Array(ArrayCore):
@@ -140,12 +84,7 @@ class Array(ArrayCore):
     # ---- which memory ---------------------------------------------------------------------------
 
     def _remember(self, mapping: ArrayMap) -> tuple[ArrayMap, np.ndarray[Any, Any]]:
-        import numpy as np
-
-        dtype = dtype_of(mapping.description)
-        order: Any = "F" if mapping.fortran else "C"
-        elements = np.ndarray(mapping.shape, dtype, buffer=memoryview(mapping), order=order)
-        self._opened = (mapping, elements)
+        self._opened = (mapping, _elements_of(mapping))
         return self._opened
 
     def _find(self) -> tuple[ArrayMap, np.ndarray[Any, Any]] | None:
@@ -165,22 +104,6 @@ class Array(ArrayCore):
     def _mapping(self) -> ArrayMap:
         return self._build()[0]
 
-    def _ndarray(self) -> np.ndarray[Any, Any]:
-        return self._build()[1].view()
-
-    def _compare(self, shape: Any, dtype: Any, settings: dict[str, Any]) -> None:
-        asked: dict[str, Any] = {key: value for key, value in settings.items() if value is not None}
-        if shape is not None:
-            asked["shape"] = checked_shape(shape)
-        if dtype is not None:
-            asked["dtype"] = checked_dtype(dtype)
-        for label, value in asked.items():
-            has = getattr(self, label)
-            if label == "tile_rows" and (not self.size or value > has == self._rows()):
-                continue  # no tile has so many rows
-            if has != value:
-                raise UsageError(f"array {self.name!r} exists with {label}={has}, not {value}")
-
     def exported(self) -> np.ndarray[Any, Any]:
         """The whole array as an ndarray on the shared memory: what `np.asarray` gives."""
         mapping, elements = self._build()
@@ -191,7 +114,7 @@ class Array(ArrayCore):
         """The same for consumers of buffers; BufferError if a buffer cannot tell the dtype."""
         import numpy as np
 
-        base = self._ndarray()
+        base = self._build()[1]
         try:
             told = np.asarray(memoryview(base.data)).dtype
         except (ValueError, TypeError):
@@ -216,19 +139,19 @@ class Array(ArrayCore):
         return self.exported().__dlpack__(**options)
 
     def __dlpack_device__(self) -> tuple[int, int]:
-        return self._ndarray().__dlpack_device__()
+        return self._build()[1].__dlpack_device__()
 
     # ---- what it is -----------------------------------------------------------------------------
 
     @property
     def shape(self) -> tuple[int, ...]:
         """Sizes along the axes, as of now: another process may resize."""
-        return tuple(self._mapping().shape)
+        return self._mapping().shape
 
     @property
     def dtype(self) -> np.dtype[Any]:
         """Type of the elements."""
-        found: np.dtype[Any] = self._ndarray().dtype
+        found: np.dtype[Any] = self._build()[1].dtype
         return found
 
     @property
@@ -249,28 +172,25 @@ class Array(ArrayCore):
     @property
     def nbytes(self) -> int:
         """Bytes of the elements, of one copy."""
-        return int(self._mapping().data_bytes)
+        return self._mapping().data_bytes
 
     @property
     def replication_factor(self) -> int:
         """Number of copies."""
-        return int(self._mapping().replicas)
+        return self._mapping().replicas
 
     @property
     def undo(self) -> bool:
         """Whether a kill inside `writing` restores."""
-        return bool(self._mapping().undo)
+        return self._mapping().undo
 
     @property
     def tile_rows(self) -> int:
         """Rows of a tile; the last one may have fewer."""
         mapping = self._mapping()
-        rows = self._rows()
+        rows = rows_of(mapping.shape, self.order)
         row_bytes = mapping.data_bytes // rows if rows else 0
-        return int(mapping.tile_bytes // row_bytes) if row_bytes else 1
-
-    def _rows(self) -> int:
-        return rows_of(self.shape, self.order)
+        return mapping.tile_bytes // row_bytes if row_bytes else 1
 
     def __len__(self) -> int:
         if not self.shape:
@@ -354,7 +274,7 @@ class Array(ArrayCore):
     def tiles(self) -> Iterator[Tile]:
         """The tiles in ascending order, dealt to the living nodes in even, contiguous shares."""
         mapping = self._mapping()
-        rows, step, count = self._rows(), self.tile_rows, int(mapping.tile_count)
+        rows, step, count = rows_of(mapping.shape, self.order), self.tile_rows, mapping.tile_count
         living = [
             entry["node"]
             for entry in self.handle.participants()
@@ -419,17 +339,11 @@ class Array(ArrayCore):
             if len(sizes) != old.ndim:
                 raise UsageError(f"array {self.name!r} has {old.ndim} axes, {shape!r} has others")
             rows = self.tile_rows if old.size else None
-            asked = geometry_of(
-                sizes, old.dtype, self.order, rows, mapping.replicas, bool(mapping.undo)
-            )
+            asked = geometry_of(sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo)
 
             def fill(made: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
-                import numpy as np
-
-                order: Any = "F" if made.fortran else "C"
-                new = np.ndarray(sizes, old.dtype, buffer=memoryview(made), order=order)
                 shared = tuple(slice(min(pair)) for pair in zip(sizes, old.shape, strict=True))
-                new[shared] = old[shared]
+                _elements_of(made)[shared] = old[shared]
 
             made = replace_array(mapping, asked, fill, timeout)
             if made is not False:
@@ -451,7 +365,7 @@ class Array(ArrayCore):
             "bytes": self.nbytes,
             "replication_factor": self.replication_factor,
             "undo": self.undo,
-            "tiles": int(mapping.tile_count),
+            "tiles": mapping.tile_count,
             "tile_rows": self.tile_rows,
             **mapping.usage(),
         }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.dtypes import text_of
@@ -19,6 +20,19 @@ TILE_BYTES = 256 << 10
 TILE_BYTES_MAX = 1 << 20
 PAGE_BYTES = 4096
 DATA_BYTES_MAX = 1 << 46
+
+
+@dataclass(frozen=True)
+class Tile:
+    """One tile: its number, the index of its rows, the node that is to work on it, its version.
+
+    `array[index]`-style use: `np.asarray(array)[tile.index]`, `array.writing(tile.index)`.
+    """
+
+    number: int
+    index: tuple[Any, ...]
+    node: int
+    version: int
 
 
 def checked_shape(shape: int | Iterable[int]) -> tuple[int, ...]:

@@ -10,9 +10,11 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dsm_native._native.array_directory import array_names
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
-from dsm_native.arrays.array import Array, array_names, open_array
+from dsm_native.arrays.array import Array
+from dsm_native.arrays.opening import open_array
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import expiring_regions
 from dsm_native.cache.opening import expiring_settings, open_cache
@@ -30,7 +32,7 @@ from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion, ResolvingRegion
 from dsm_native.objects.sessions import Session
 from dsm_native.objects.transaction import Result, Transaction
-from dsm_native.settings import OWN_REGIONS, check_count, check_region_name
+from dsm_native.settings import OWN_REGIONS, check_region_name
 
 
 class Data:
@@ -173,21 +175,8 @@ class Data:
         those of the existing array raise UsageError; left out, they are taken from it. All memory
         is taken at once: StoreFullError. Waits while another process makes or resizes it.
         """
-        check_region_name(name, "an array")
-        if order not in (None, "C", "F"):
-            raise UsageError(f"order must be 'C' or 'F', not {order!r}")
-        if tile_rows is not None:
-            check_count("tile_rows", tile_rows, 1, 1 << 40)
-        replicas = self._handle.replicas
-        if replication_factor is not None:
-            check_count("replication_factor", replication_factor, 1, replicas)
-        settings = {
-            "order": order,
-            "tile_rows": tile_rows,
-            "replication_factor": replication_factor,
-            "undo": undo,
-        }
-        return open_array(self._handle, replicas, name, shape, dtype, settings)
+        settings = order, tile_rows, replication_factor, undo
+        return open_array(self._handle, name, shape, dtype, *settings)
 
     @property
     def arrays(self) -> list[str]:

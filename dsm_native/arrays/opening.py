@@ -1,0 +1,65 @@
+"""Opening an array by its name: made if there is none, else held against what was asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from dsm_native._native.array_directory import create_array
+from dsm_native._native.handle import Handle
+from dsm_native.arrays.array import Array
+from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
+from dsm_native.exceptions import KeyNotFoundError, UsageError
+from dsm_native.settings import check_count, check_region_name
+
+
+def open_array(
+    handle: Handle,
+    name: str,
+    shape: int | Iterable[int] | None,
+    dtype: Any,
+    order: str | None,
+    tile_rows: int | None,
+    replicas: int | None,
+    undo: bool | None,
+) -> Array:
+    """See `Cluster.array`."""
+    check_region_name(name, "an array")
+    if order not in (None, "C", "F"):
+        raise UsageError(f"order must be 'C' or 'F', not {order!r}")
+    if tile_rows is not None:
+        check_count("tile_rows", tile_rows, 1, 1 << 40)
+    if replicas is not None:
+        check_count("replication_factor", replicas, 1, handle.replicas)
+    sizes = None if shape is None else checked_shape(shape)
+    dtype = None if dtype is None else checked_dtype(dtype)
+    array = Array(handle, name)
+    while True:
+        if array._find() is not None:
+            with suppress(KeyNotFoundError):  # deleted meanwhile
+                _compare(array, order=order, tile_rows=tile_rows, replication_factor=replicas)
+                _compare(array, undo=undo, shape=sizes, dtype=dtype)
+                return array
+        if sizes is None:
+            raise KeyNotFoundError(f"no array {name!r}; give a shape to create it")
+        element = checked_dtype("f8") if dtype is None else dtype
+        copies = replicas or handle.replicas
+        asked = geometry_of(sizes, element, order or "C", tile_rows, copies, undo is not False)
+        made = create_array(handle, name, asked)
+        if made is not None:
+            array._remember(made)
+            return array
+
+
+def _compare(array: Array, **asked: Any) -> None:
+    for label, value in asked.items():
+        if value is None:
+            continue
+        has = getattr(array, label)
+        if label == "tile_rows" and (
+            not array.size or value > has == rows_of(array.shape, array.order)
+        ):
+            continue  # no tile has so many rows
+        if has != value:
+            raise UsageError(f"array {array.name!r} exists with {label}={has}, not {value}")
