@@ -168,7 +168,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         from dsm_native.tasks.scheduler import Scheduler as Made
 
         self._handle.kept[THREADS_PER_NODE] = threads
-        self._supervisor = Begun(self._handle, count, replaces, threads)
+        self._supervisor = Begun(self._handle, count, replaces)
         self._scheduler = Made(self._handle, self._supervisor)
         self._supervisor.start_all()
         self._scheduler.start()

@@ -14,8 +14,8 @@ from dsm_native._native.members import report_kill, signal_node, watching
 from dsm_native._native.nodes import node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
+from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.nodes.losses import NOT_REPLACED, Ended
 from dsm_native.settings import START_TIMEOUT_S
 
 

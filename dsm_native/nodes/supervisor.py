@@ -15,7 +15,7 @@ from dsm_native._native.mailbox import Mailbox
 from dsm_native._native.members import report_exit, report_kill
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.losses import NOT_REPLACED, Ended
+from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
 from dsm_native.settings import START_TIMEOUT_S
 
@@ -25,15 +25,12 @@ ENDED_KEPT = 64
 class Supervisor:
     """Who runs each node. `workers` grows with the node table: one per node id there ever was."""
 
-    def __init__(
-        self, handle: Handle, count: int, replaces: bool, threads: int | None = None
-    ) -> None:
+    def __init__(self, handle: Handle, count: int, replaces: bool) -> None:
         self._handle = handle
         self._replaces = replaces  # whether a node that has died is started again
-        self.threads = threads  # of numeric libraries in each node
         self._epoch = 0  # of the node table as it was last followed
         self._ended: deque[Ended] = deque(maxlen=ENDED_KEPT)
-        self.workers = [Worker(handle.name, node, count, threads) for node in range(count)]
+        self.workers = [Worker(handle, node) for node in range(count)]
 
     def start_all(self) -> None:
         """Starts every node."""
@@ -156,7 +153,7 @@ class Supervisor:
         for node in range(max([len(self.workers) - 1, *table]) + 1):
             up = table.get(node, ("",))[0] in ("up", "lost")
             if node == len(self.workers):
-                worker = Worker(self._handle.name, node, len(table), self.threads)
+                worker = Worker(self._handle, node)
                 worker.leave()
                 self.workers.append(worker)
             worker = self.workers[node]

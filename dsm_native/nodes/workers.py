@@ -19,8 +19,10 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
+from dsm_native._native.handle import Handle
 from dsm_native.health.failures import signal_name
-from dsm_native.nodes.preparation import command, environment
+from dsm_native.nodes.lifetimes import environment_of
+from dsm_native.nodes.preparation import command
 from dsm_native.settings import START_TIMEOUT_S
 from dsm_native.threads import green
 
@@ -51,9 +53,8 @@ def _copy(module: ModuleType) -> Any:
 class Worker:
     """One node's process, and those that follow it."""
 
-    def __init__(self, cluster: str, node: int, nodes: int, threads: int | None = None) -> None:
-        self.cluster, self.node = cluster, node
-        self.nodes, self.threads = nodes, threads  # how the processors are shared
+    def __init__(self, handle: Handle, node: int) -> None:
+        self._handle, self.node = handle, node
         self.process: subprocess.Popen[bytes] | None = None
         self._killing = threading.Lock()
         self.socket: _socket.socket | None = None
@@ -76,10 +77,10 @@ class Worker:
         ours, theirs = _socket.socketpair()
         try:
             self.process = _processes(green()).Popen(
-                [*command(), self.cluster, str(self.node), str(theirs.fileno())],
+                [*command(), self._handle.name, str(self.node), str(theirs.fileno())],
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
-                env=environment(self.cluster, self.nodes, self.threads),
+                env=environment_of(self._handle),
                 # Ctrl-C in a terminal is for the owner, who ends the nodes, with what they started.
                 process_group=0,
             )

@@ -17,7 +17,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.members import signal_node
 from dsm_native._native.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.losses import interrupted
+from dsm_native.nodes.ended import interrupted
 from dsm_native.tasks.backlog import Backlog
 
 GRACE_S = 0.5  # between the signal and the end of the process

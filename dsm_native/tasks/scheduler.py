@@ -39,7 +39,7 @@ from dsm_native._native.worker_channel import (
     forget,
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
-from dsm_native.nodes.losses import given_up, lost
+from dsm_native.nodes.ended import given_up, lost
 from dsm_native.nodes.preparation import Surroundings, Watch, surroundings
 from dsm_native.objects.region import Region
 from dsm_native.tasks.affinity import node_of
