@@ -12,6 +12,8 @@ import threading
 from typing import Any
 
 from dsm_native import stale_segments
+from dsm_native._native.handle import Handle
+from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
 
@@ -78,25 +80,35 @@ def check_seconds(name: str, seconds: Any) -> float:
     return float(seconds)
 
 
-def check_interval(interval: Any, path: Any) -> float | None:
-    """The seconds between checkpoints, if there is a directory for them."""
+def check_saving(interval: Any, path: Any) -> tuple[float, str] | None:
+    """The seconds between checkpoints and their directory, if they are asked for."""
     if interval is None and path is None:
         return None
     if interval is None or path is None:
         raise UsageError("checkpoint_interval and checkpoint_path go together")
     if not isinstance(path, str | bytes | os.PathLike):
         raise UsageError(f"checkpoint_path must be the path of a directory, not {path!r}")
-    return min(check_seconds("checkpoint_interval", interval), threading.TIMEOUT_MAX)
+    seconds = min(check_seconds("checkpoint_interval", interval), threading.TIMEOUT_MAX)
+    return seconds, os.path.abspath(os.fsdecode(path))
+
+
+def check_node(handle: Handle, node: Any) -> None:
+    """Refuses what is not the id of one of the cluster's nodes."""
+    known = node_table(handle)
+    if type(node) is not int or node not in known:
+        raise UsageError(f"node must be one of {sorted(known)}, not {node!r}")
+
+
+def _is_name(name: Any) -> bool:
+    try:
+        return isinstance(name, str) and 0 < len(name.encode()) <= 64
+    except UnicodeEncodeError:
+        return False
 
 
 def check_region_name(name: Any, what: str = "a region") -> None:
     """Refuses what cannot be a region's, or an array's, name."""
-    try:
-        good = isinstance(name, str) and 0 < len(name.encode()) <= 64
-        good = good and not name.startswith(OWN_REGIONS)
-    except UnicodeEncodeError:
-        good = False
-    if not good:
+    if not _is_name(name) or name.startswith(OWN_REGIONS):
         raise UsageError(
             f"{what}'s name is a str of 1 to 64 bytes that does not begin with NUL, so not {name!r}"
         )
@@ -110,11 +122,7 @@ def check_level(consistency: str | None) -> None:
 
 def check_object_name(name: Any) -> str:
     """The name, if a lock, queue or the like may have it."""
-    try:
-        good = isinstance(name, str) and 0 < len(name.encode()) <= 64
-    except UnicodeEncodeError:
-        good = False
-    if not good:
+    if not _is_name(name):
         raise UsageError(f"a name is a str of 1 to 64 bytes, not {name!r}")
     return str(name)
 

@@ -23,6 +23,7 @@ from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_inter
 from dsm_native._native.members import sizes as made_with
 from dsm_native._native.nodes import node_table, set_pace
 from dsm_native.cache.contents import cache_sizes
+from dsm_native.checkpoints.timer import CheckpointTimer
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -42,9 +43,9 @@ from dsm_native.settings import (
     THREADS_MAX,
     check_count,
     check_flag,
-    check_interval,
     check_lock_timeout,
     check_name,
+    check_saving,
     check_stripes,
     processors,
     scrub_pace,
@@ -52,7 +53,6 @@ from dsm_native.settings import (
 
 if TYPE_CHECKING:
     from dsm_native.cache.cache import Cache
-    from dsm_native.checkpoints.timer import CheckpointTimer
     from dsm_native.dashboard.server import Dashboard
     from dsm_native.health.subscription import Subscription
     from dsm_native.nodes.supervisor import Supervisor
@@ -137,7 +137,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         )
         sizes = (nodes, replication_factor, stripes, segment_bytes)
         pace = scrub_pace(scrub_bytes_per_s)
-        interval = check_interval(checkpoint_interval, checkpoint_path)
+        saving = check_saving(checkpoint_interval, checkpoint_path)
         name = check_name(import_guard.new_name(_private) if name is None else name)
         stale_segments.clean_expired()
         handle = Handle.create(name, *sizes, watching, _seed, pace)
@@ -152,8 +152,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             self._start_nodes(nodes, recovery != "none", threads_per_node)
             if detach:
                 handle.detach()
-            if interval is not None and checkpoint_path is not None:
-                self._start_timer(interval, os.path.abspath(os.fsdecode(checkpoint_path)))
+            if saving is not None:
+                self._timer = CheckpointTimer(self, *saving)
             self._keep_log()
         except BaseException:
             self._shut_down()
@@ -175,11 +175,6 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         import dsm_native.tasks.executor  # noqa: F401 - while the nodes start
 
         self._scheduler.wait_until(self._supervisor.started, None)
-
-    def _start_timer(self, interval: float, path: str) -> None:
-        from dsm_native.checkpoints.timer import CheckpointTimer
-
-        self._timer = CheckpointTimer(self, interval, path)
 
     def _set_up(self, handle: Handle, lock_timeout: float) -> None:
         self._timer = None

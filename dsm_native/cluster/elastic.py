@@ -32,7 +32,7 @@ from dsm_native._native.nodes import (
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
-from dsm_native.settings import START_TIMEOUT_S, check_count, check_seconds
+from dsm_native.settings import START_TIMEOUT_S, check_count, check_node, check_seconds
 
 if TYPE_CHECKING:
     from dsm_native.nodes.supervisor import Supervisor
@@ -93,8 +93,7 @@ class Elastic:
         fewer nodes than replication_factor would be left.
         """
         handle = self._handle
-        if type(node) is not int or node not in node_table(handle):
-            raise UsageError(f"node must be one of {sorted(node_table(handle))}, not {node!r}")
+        check_node(handle, node)
         timeout = check_seconds("timeout", timeout)
         build = node_table(handle)[node][2]
         drain_node(handle, node)

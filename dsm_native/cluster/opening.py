@@ -40,9 +40,9 @@ from dsm_native.settings import (
     THREADS_MAX,
     check_count,
     check_flag,
-    check_interval,
     check_lock_timeout,
     check_name,
+    check_saving,
     check_stripes,
     processors,
     scrub_pace,
@@ -190,7 +190,7 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
         return _open_remote(name, lock_timeout, threads_per_node=threads_per_node, **settings)
     if threads_per_node is not None:
         check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
-    interval = check_interval(checkpoint_interval, checkpoint_path)
+    saving = check_saving(checkpoint_interval, checkpoint_path)
     given = {"nodes": nodes, "replication_factor": replication_factor, **settings}
     given = {key: value for key, value in given.items() if value is not None}
     if linger is not _DEFAULT:
@@ -206,8 +206,8 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
             cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:
             ensure_nodes(cluster._handle)
-        if interval is not None and checkpoint_path is not None:
-            cluster._save(interval, os.path.abspath(os.fsdecode(checkpoint_path)))
+        if saving is not None:
+            cluster._save(*saving)
     except BaseException:
         cluster.close()
         raise

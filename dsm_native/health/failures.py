@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader, oldest
@@ -116,27 +117,27 @@ class Failure:
         )
 
 
-def event_of(entry: tuple[int | None, ...] | int, sequence: int) -> NodeEvent:
+def event_of(entry: tuple[Any, ...] | int, sequence: int) -> NodeEvent:
     """A record as the core gives it; a number stands for so many events that are gone."""
     if isinstance(entry, int):
         return NodeEvent(sequence, 0.0, MISSED, amount=entry)
     number, real, monotonic, kind, node, incarnation, pid, found, exitcode, *rest = entry
-    amount, size, detection, recovery, stripes, checkpoint, taken = (value or 0 for value in rest)
-    used = KINDS.get(kind or 0) == "filled"
+    amount, size, detection, recovery, stripes, checkpoint, taken = rest
+    used = KINDS.get(kind) == "filled"
     return NodeEvent(
-        sequence=number or 0,
-        when=(real or 0) / 1e9,
-        kind=KINDS.get(kind or 0, f"kind {kind}"),
+        sequence=number,
+        when=real / 1e9,
+        kind=KINDS.get(kind, f"kind {kind}"),
         node=node,
-        incarnation=incarnation or 0,
-        pid=pid or 0,
-        found=FINDINGS[found or 0],
+        incarnation=incarnation,
+        pid=pid,
+        found=FINDINGS[found],
         exitcode=exitcode,
         amount=amount,
         bytes=size,
         detection_ms=detection / 1e6,
         recovery_ms=recovery / 1e6,
-        monotonic=(monotonic or 0) / 1e9,
+        monotonic=monotonic / 1e9,
         stripes=stripes,
         checkpoint=checkpoint if used else None,
         checkpoint_at=taken / 1e9 if used else None,
@@ -178,8 +179,8 @@ def failures_of(events: Iterable[NodeEvent]) -> list[Failure]:
                 found[-1] = _completed(found[-1], exited)
         elif event.kind == "damage_found":
             died.append(event.monotonic)
-            found.append(Failure(event.when, "objects", None, 0, 0, event.found, 0.0))
-            found[-1] = replace(found[-1], lost=event.amount)
+            loss = Failure(event.when, "objects", None, 0, 0, event.found, 0.0, lost=event.amount)
+            found.append(loss)
         elif event.kind == "filled":
             _fill(found, died, event)
         elif event.kind in ("repaired", "exited"):

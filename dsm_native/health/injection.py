@@ -15,10 +15,9 @@ from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import areas, place_of, signal_node, watching
-from dsm_native._native.nodes import node_state, node_table
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
 from dsm_native.objects.region import Region
-from dsm_native.settings import check_count, check_flag
+from dsm_native.settings import check_count, check_flag, check_node
 from dsm_native.stale_segments import FOLDER, segment_of
 
 AREAS = ("header", "unsettled", "routes", "subs", "pages", "data", "any")
@@ -137,12 +136,9 @@ class Faults:
     def unlink(self, node: int) -> str:
         """Removes the name of the node's segment; who has it mapped keeps it. Returns the name."""
         self.check()
-        name = self._segment(node)
-        try:
-            os.unlink(f"{FOLDER}/{name}")
-        except FileNotFoundError:
-            raise NodeLostError(f"the segment {name} of node {node} has no name any more") from None
-        return name
+        with self._path(node) as path:
+            os.unlink(path)
+        return os.path.basename(path)
 
     # ---- inside ---------------------------------------------------------------------------------
 
@@ -153,23 +149,19 @@ class Faults:
                 f"cluster {self._handle.name!r} was made without faults=True, so none are injected"
             )
 
-    def _segment(self, node: int) -> str:
-        if type(node) is not int or not node_state(self._handle, node):
-            known = sorted(node_table(self._handle))
-            raise UsageError(f"node must be one of {known}, not {node!r}")
-        return segment_of(self._handle.name, node)
+    @contextlib.contextmanager
+    def _path(self, node: int) -> Iterator[str]:
+        check_node(self._handle, node)
+        name = segment_of(self._handle.name, node)
+        try:
+            yield f"{FOLDER}/{name}"
+        except FileNotFoundError:
+            raise NodeLostError(f"the segment {name} of node {node} has no name any more") from None
 
     @contextlib.contextmanager
     def _opened(self, node: int) -> Iterator[int]:
-        name = self._segment(node)
-        try:
-            file = os.open(f"{FOLDER}/{name}", os.O_RDWR | os.O_CLOEXEC)
-        except FileNotFoundError:
-            raise NodeLostError(f"the segment {name} of node {node} has no name any more") from None
-        try:
-            yield file
-        finally:
-            os.close(file)
+        with self._path(node) as path, open(path, "r+b", buffering=0) as file:
+            yield file.fileno()
 
     def _limits(self, area: str) -> tuple[int, int]:
         begins = areas(self._handle)

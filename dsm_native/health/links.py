@@ -16,6 +16,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
+from dsm_native.settings import check_node
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,8 @@ class Links:
 
     def __getitem__(self, nodes: tuple[int, int]) -> Link:
         """The link from the first node to the second: `cluster.links[0, 1]`."""
-        self._check(*nodes)
+        for node in nodes:
+            check_node(self._handle, node)
         return self._found(*nodes)
 
     def _found(self, *nodes: int) -> Link:
@@ -109,12 +111,6 @@ class Links:
             for b in nodes:
                 if a != b and (link := self._found(a, b)) != Link():
                     yield a, b, link
-
-    def _check(self, *nodes: int) -> None:
-        known = node_table(self._handle)
-        for node in nodes:
-            if type(node) is not int or node not in known:
-                raise UsageError(f"node must be one of {sorted(known)}, not {node!r}")
 
     def _change(self, a: int, b: int, one_way: bool, **settings: Any) -> None:
         Faults(self._handle).check()
