@@ -35,7 +35,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.health.log import LOGGER
 from dsm_native.health.metrics import CONTENT_TYPE, Sample, exposition, family
-from dsm_native.objects.hidden import hidden_region
+from dsm_native.objects.hidden import hidden_region, versioned
 from dsm_native.settings import OWN_REGIONS
 
 if TYPE_CHECKING:
@@ -141,11 +141,9 @@ class _Metric:
         """Says what the metric is, unless somebody has said so later. What was counted by another
         definition goes."""
         while True:
-            try:
-                known, version = region.get_versioned(("", self.name))
-                *about, made = json.loads(known)
-            except KeyNotFoundError:
-                about, made, version = self._about, 0.0, 0
+            known, version = versioned(region, ("", self.name))
+            told: list[Any] = json.loads(known) if version else [*self._about, 0.0]
+            *about, made = told
             changed = _mark_of(about) != self._mark
             if made >= self._made:
                 if changed:
@@ -183,10 +181,7 @@ class _Metric:
             except (ValueTypeError, CounterOverflowError):  # it is a float, or becomes one
                 pass
         while True:
-            try:
-                value, version = region.get_versioned(key)
-            except KeyNotFoundError:
-                value, version = 0, 0
+            value, version = versioned(region, key, 0)
             try:
                 region.put(key, value + amount, if_version=version)
                 return

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
+from dsm_native.exceptions import KeyNotFoundError
 
 
 def hidden_region(handle: Handle, name: str, copies: int | None = None) -> RegionCore:
@@ -18,3 +21,11 @@ def kept_region(handle: Handle, name: str) -> RegionCore:
     if found is None:
         found = handle.kept[name] = hidden_region(handle, name)
     return found
+
+
+def versioned(region: RegionCore, key: Any, absent: Any = None) -> tuple[Any, int]:
+    """Value and version; (absent, 0) of a key that is not there, which `if_version` takes."""
+    try:
+        return region.get_versioned(key)
+    except KeyNotFoundError:
+        return absent, 0

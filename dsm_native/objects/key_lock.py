@@ -34,7 +34,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.objects.hidden import kept_region
+from dsm_native.objects.hidden import kept_region, versioned
 from dsm_native.objects.holders import watch_holder
 from dsm_native.objects.shared_wait import wait_version_async
 from dsm_native.settings import OWN_REGIONS, check_lock_timeout
@@ -121,7 +121,7 @@ class KeyLock(Taken):
         locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
         end = math.inf if timeout is None else time.monotonic() + timeout
         while self._take(0.0, among_tasks=True) is not None:
-            left, (_, version) = end - time.monotonic(), self._look(locks, name)
+            left, (_, version) = end - time.monotonic(), versioned(locks, name)
             if left <= 0:
                 return False
             if version:
@@ -142,7 +142,7 @@ class KeyLock(Taken):
         thread = threading.get_ident()
         mine = _HOLDER.pack(*process_self(), thread)
         while True:
-            holder, version = self._look(locks, name)
+            holder, version = versioned(locks, name)
             if holder == mine and not among_tasks:
                 raise UsageError(f"this thread holds the lock of {self._key!r} already")
             died = None
@@ -151,7 +151,7 @@ class KeyLock(Taken):
                 if process_alive(pid, start):
                     left = end - time.monotonic()
                     if left <= 0:
-                        return holder
+                        return bytes(holder)
                     watch_holder(locks.handle, pid)
                     with Awaited(locks, name):
                         wait_version(locks, name, version, min(left, _SLICE_S), True)
@@ -173,16 +173,9 @@ class KeyLock(Taken):
         # An interrupt: had it come after the put, nobody would know that the lock is taken.
         self._held.pop(threading.get_ident(), None)
         with contextlib.suppress(DSMError):
-            holder, version = self._look(locks, name)
+            holder, version = versioned(locks, name)
             if holder == mine:
                 locks.delete(name, if_version=version)
-
-    @staticmethod
-    def _look(locks: RegionCore, name: Any) -> tuple[bytes | None, int]:
-        try:
-            return locks.get_versioned(name)
-        except KeyNotFoundError:
-            return None, 0
 
     def release(self) -> None:
         """Gives the lock up, and wakes who waits. NotOwnerError (a RuntimeError) unless this thread
@@ -214,7 +207,7 @@ class KeyLock(Taken):
     def locked(self) -> bool:
         """Whether a living process holds the lock."""
         locks = kept_region(self._region.handle, _REGION)
-        holder, _version = self._look(locks, (self._region.number, self._key))
+        holder, _version = versioned(locks, (self._region.number, self._key))
         if holder is None:
             return False
         pid, start, _thread = _HOLDER.unpack(holder)

@@ -18,11 +18,11 @@ from dsm_native._native.handle import Handle
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
-    KeyNotFoundError,
     MessagesLostError,
     QueueEmptyError,
     WaitTimeoutError,
 )
+from dsm_native.objects.hidden import versioned
 from dsm_native.objects.key_wait import wait_for, wait_for_async
 from dsm_native.objects.region import DirectRegion
 from dsm_native.objects.sessions import handed
@@ -88,7 +88,7 @@ class Channel:
         """The next message; or, if there is none, the version of their count."""
         while True:
             read = self._read
-            count, version = _counted(self._region, self.name)
+            count, version = versioned(self._region, (self.name,), 0)
             if read == count:
                 return version
             try:
@@ -104,7 +104,7 @@ class Channel:
                     return (message,)
                 continue
             await_commit(self._region, (self.name,))  # the place was changed first
-            lost = _counted(self._region, self.name)[0] - self.history - read
+            lost = self._region.get((self.name,), 0) - self.history - read
             if self._advance(read, read + lost):
                 break
         raise MessagesLostError(
@@ -159,14 +159,6 @@ class Channel:
         )
 
 
-def _counted(region: DirectRegion, name: str) -> tuple[int, int]:
-    """How many messages there were, and the version of that."""
-    try:
-        return region.get_versioned((name,))
-    except KeyNotFoundError:
-        return 0, 0
-
-
 def open_channel(handle: Handle, name: str, history: int | None, read: int | None) -> Channel:
     """Opens or makes the channel; UsageError if it exists with another history."""
     asked = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
@@ -174,4 +166,4 @@ def open_channel(handle: Handle, name: str, history: int | None, read: int | Non
     region = DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
     has: int = region.setdefault((name, "history"), asked)
     agree("channel", name, history=(history, has))
-    return Channel(region, name, has, _counted(region, name)[0] if read is None else read)
+    return Channel(region, name, has, region.get((name,), 0) if read is None else read)

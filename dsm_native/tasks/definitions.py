@@ -28,7 +28,7 @@ from dsm_native._native.region import RegionCore
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.nodes import script
 from dsm_native.nodes.script import MainModule, Script, served
-from dsm_native.objects.hidden import hidden_region
+from dsm_native.objects.hidden import hidden_region, versioned
 from dsm_native.tasks import pickling
 
 if TYPE_CHECKING:
@@ -267,10 +267,10 @@ def _find(name: str) -> Any:
     region, place = shared.region(), (whose, name)
     if region is not None:
         key = _key(name, whose)
-        data, version = _look(region, key)
+        data, version = versioned(region, key)
         if version == 0 and place not in _arrived:  # another process of the script may have it
             key = next(_of_others(region, name, whose), key)
-            data, version = _look(region, key)
+            data, version = versioned(region, key)
         if version and (place not in _arrived or shared.taken.get(key, (0,))[0] != version):
             if len(shared.taken) >= TAKEN_MAX:
                 shared.taken.clear()
@@ -279,13 +279,6 @@ def _find(name: str) -> Any:
     if found is None:
         raise AttributeError(f"{sys.modules['__main__']!r} has no attribute {name!r}")
     return found
-
-
-def _look(region: RegionCore, key: str) -> tuple[Any, int]:
-    try:
-        return region.get_versioned(key)
-    except KeyNotFoundError:
-        return None, 0
 
 
 def _main() -> MainModule:
