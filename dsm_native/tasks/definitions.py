@@ -11,14 +11,13 @@ What came with a task's function is known by its name as well: there is one clas
 from __future__ import annotations
 
 import contextlib
-import dis
 import io
 import os
 import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -30,6 +29,7 @@ from dsm_native.nodes import script
 from dsm_native.nodes.script import MainModule, Script, served
 from dsm_native.objects.hidden import hidden_region, versioned
 from dsm_native.tasks import pickling
+from dsm_native.tasks.namespaces import globals_of
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
@@ -162,15 +162,9 @@ def _bindings(parts: list[Any]) -> list[_Binding]:
         if isinstance(part, type):
             bindings.append((vars(part), _COUNT, len(vars(part))))
         among = vars(part) if isinstance(part, type) else part.__globals__
-        names = [*among] if isinstance(part, type) else _globals_of(part.__code__)
+        names = [*among] if isinstance(part, type) else globals_of(part.__code__)
         bindings += [(among, name, among.get(name, _UNBOUND)) for name in names]
     return bindings
-
-
-def _globals_of(code: CodeType) -> set[str]:
-    loads = ("LOAD_GLOBAL", "LOAD_NAME")
-    names = {step.argval for step in dis.get_instructions(code) if step.opname in loads}
-    return names.union(*(_globals_of(one) for one in code.co_consts if type(one) is CodeType))
 
 
 def _rebound(bindings: list[_Binding]) -> bool:

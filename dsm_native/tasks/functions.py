@@ -18,7 +18,7 @@ from typing import Any
 from dsm_native._native.payload import living
 from dsm_native._native.worker_channel import Function
 from dsm_native.objects.region import Region
-from dsm_native.tasks.namespaces import Afresh, name_of
+from dsm_native.tasks.namespaces import Afresh, globals_of, name_of
 from dsm_native.tasks.payloads import Encoded
 from dsm_native.tasks.pickling import is_importable, tasks_are_submitted
 
@@ -52,7 +52,7 @@ def _prints(function: Any, depth: int) -> list[Any]:
         raise _Unstable from None
     values += function.__defaults__ or ()
     values += (function.__kwdefaults__ or {}).values()
-    for name in _names(function.__code__):
+    for name in globals_of(function.__code__):
         if name in function.__globals__:
             values.append(function.__globals__[name])
     for value in values:
@@ -66,14 +66,6 @@ def _prints(function: Any, depth: int) -> list[Any]:
         elif value is not function:
             prints += _prints(value, depth - 1)
     return prints
-
-
-def _names(code: types.CodeType) -> set[str]:
-    names = set(code.co_names)
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            names |= _names(constant)
-    return names
 
 
 def _has_state(value: Any) -> bool:

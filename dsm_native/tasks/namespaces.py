@@ -11,11 +11,12 @@ states: each has its own restored when it is called. A thread is within one `Nam
 
 from __future__ import annotations
 
+import dis
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from functools import partial
-from types import FunctionType
+from functools import lru_cache, partial
+from types import CodeType, FunctionType
 from typing import Any
 
 from dsm_native.nodes import script
@@ -187,6 +188,15 @@ def name_of(function: Any) -> str:
     while (inner := _wrapped(function)) is not None:
         function = inner
     return str(getattr(function, "__qualname__", None) or type(function).__qualname__)
+
+
+@lru_cache(maxsize=1024)  # asked at each submit, of the same few functions
+def globals_of(code: CodeType) -> frozenset[str]:
+    """The names of the globals that the code uses, or the functions and classes in it."""
+    steps = dis.get_instructions(code)
+    names = [step.argval for step in steps if "GLOBAL" in step.opname or step.opname == "LOAD_NAME"]
+    inner = [globals_of(one) for one in code.co_consts if type(one) is CodeType]
+    return frozenset(names).union(*inner)
 
 
 def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:
