@@ -25,15 +25,26 @@ NODE = re.compile(r"(?P<control>dsm-\d+-.+)-n\d+")
 ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a-f]+-[0-9]+")
 
 
-def segments() -> list[str]:
-    """Names of all segments of this user, without the folder."""
-    prefix = f"dsm-{user_number()}-"
-    return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
+def control_of(name: str) -> str:
+    """Name of a cluster's control segment, without the folder; its others begin with that."""
+    return f"dsm-{user_number()}-{name}"
 
 
 def segment_of(name: str, node: int) -> str:
     """Name of the segment of a cluster's node, without the folder."""
-    return f"dsm-{user_number()}-{name}-n{node}"
+    return f"{control_of(name)}-n{node}"
+
+
+def segments() -> list[str]:
+    """Names of all segments of this user, without the folder."""
+    prefix = control_of("")
+    return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
+
+
+def _clusters(found: list[str]) -> list[str]:
+    """Names of the clusters whose control segments are among these."""
+    names = (segment.removeprefix(control_of("")) for segment in found)
+    return [name for name in names if NAME.fullmatch(name)]
 
 
 def clean() -> list[str]:
@@ -50,21 +61,11 @@ def clean_expired() -> list[str]:
 
 
 def _clean(expired: bool) -> list[str]:
-    prefix, found = f"dsm-{user_number()}-", segments()
-    ended = [
-        name
-        for segment in found
-        if re.fullmatch(NAME, name := segment[len(prefix) :]) and clear(name, expired=expired)
-    ]
-    removed = [segment for segment in found if segment[len(prefix) :].split("-")[0] in ended]
-    others = [segment for segment in found if segment not in removed]
-    return removed + [
-        segment
-        for segment in others
-        if not kept(segment)
-        and re.fullmatch(NAME, segment[len(prefix) :]) is None
-        and segment_sweep("/" + segment)
-    ]
+    found = segments()
+    ended = [name for name in _clusters(found) if clear(name, expired=expired)]
+    removed = [segment for segment in found if belongs(segment, ended)]
+    others = [segment for segment in found if segment not in removed and not _clusters([segment])]
+    return removed + [one for one in others if not kept(one) and segment_sweep("/" + one)]
 
 
 def kept(segment: str) -> bool:
@@ -72,12 +73,9 @@ def kept(segment: str) -> bool:
     found = re.fullmatch(NODE, segment) or re.fullmatch(ARRAY, segment)
     if found is None or segment_alone("/" + found["control"]) is None:
         return False
-    return found.re is NODE or identity(found["control"]) == int(found["identity"], 16)
-
-
-def identity(control: str) -> int:
-    """The random number of the cluster whose control segment that is; 0 if it has none."""
-    return _read(control, IDENTITY_OFFSET, 8)
+    if found.re is NODE:
+        return True
+    return _read(found["control"], IDENTITY_OFFSET, 8) == int(found["identity"], 16)
 
 
 def _read(control: str, offset: int, count: int) -> int:
@@ -91,8 +89,7 @@ def _read(control: str, offset: int, count: int) -> int:
 
 def belongs(segment: str, clusters: Iterable[str]) -> bool:
     """Whether it is a segment of one of these clusters."""
-    begin = f"dsm-{user_number()}-"
-    return any(re.fullmatch(rf"{begin}{re.escape(name)}(-.+)?", segment) for name in clusters)
+    return any(f"{segment}-".startswith(f"{control_of(name)}-") for name in clusters)
 
 
 def taken_bytes(name: str) -> int:
@@ -119,28 +116,17 @@ def _unused(segment: str) -> bool:
 
 def left() -> list[str]:
     """Names of clusters that nobody is attached to, and that the next to come may take up."""
-    prefix = f"dsm-{user_number()}-"
-    names = [segment[len(prefix) :] for segment in segments()]
-    return [name for name in names if re.fullmatch(NAME, name) and _detached(prefix + name)]
-
-
-def _detached(control: str) -> bool:
-    return segment_alone("/" + control) is True and _outlives(control)
-
-
-def _outlives(control: str) -> bool:
-    return _read(control, DETACHED_OFFSET, 4) == DETACHED
+    names = _clusters(segments())
+    return [name for name in names if segment_alone("/" + control_of(name)) and detached(name)]
 
 
 def detached(name: str) -> bool:
-    """Whether the running cluster of that name outlives who made it."""
-    return _outlives(f"dsm-{user_number()}-{name}")
+    """Whether the cluster of that name outlives who made it."""
+    return _read(control_of(name), DETACHED_OFFSET, 4) == DETACHED
 
 
 def running() -> Iterator[str]:
     """Names of the clusters that somebody is attached to."""
-    prefix = f"dsm-{user_number()}-"
-    for segment in segments():
-        name = segment[len(prefix) :]
-        if re.fullmatch(NAME, name) and segment_alone("/" + segment) is False:
+    for name in _clusters(segments()):
+        if segment_alone("/" + control_of(name)) is False:
             yield name

@@ -32,7 +32,7 @@ from dsm_native._native.waiting import pidfd_open
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
 from dsm_native.nodes.preparation import command, environment, interpreter
-from dsm_native.stale_segments import FOLDER
+from dsm_native.stale_segments import FOLDER, control_of
 
 if TYPE_CHECKING:
     import subprocess
@@ -151,7 +151,7 @@ def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subpro
     import subprocess  # here, so that a node starts without it
 
     with (
-        open(f"{FOLDER}/dsm-{user_number()}-{handle.name}", "rb") as control,
+        open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
         open(pidfd_open(os.getpid()), "rb") as process,
         open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
     ):
