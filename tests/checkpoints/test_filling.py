@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 
 import pytest
-from processes import eventually
+from processes import eventually, started
 from segments import KEYS, Segment, filled, needle, value_of
 
 import dsm_native as dsm
@@ -77,12 +75,12 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
 def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
-        cluster.subscribe(
+        with cluster.subscribe(
             lambda event: event.kind == "damage_found" and cluster.recover_from(tmp_path)
-        )
-        flip(cluster, [1, 2])
-        assert outcome(cluster, "key 1") == "lost"
-        eventually(lambda: outcome(cluster, "key 1") == value_of(1), "it is back")
+        ):
+            flip(cluster, [1, 2])
+            assert outcome(cluster, "key 1") == "lost"
+            eventually(lambda: outcome(cluster, "key 1") == value_of(1), "it is back")
 
 
 def test_a_zeroed_segment_is_replaced_and_filled(tmp_path):
@@ -190,9 +188,12 @@ def test_checkpoints_of_others_are_refused(tmp_path):
 
 
 FILL = """
-import sys, dsm_native as dsm
+import signal, sys, dsm_native as dsm
+put_back = dsm.SavedCheckpoint.put_back
+def up_to_an_end(saved, reloader, stripe):  # so that something is left for the next
+    signal.pause() if stripe >= int(sys.argv[3]) else put_back(saved, reloader, stripe)
+dsm.SavedCheckpoint.put_back = up_to_an_end
 with dsm.attach(sys.argv[1]) as cluster:
-    print("begins", flush=True)
     cluster.recover_from(sys.argv[2])
 """
 
@@ -206,20 +207,15 @@ def test_whoever_is_killed_while_filling_is_followed(tmp_path):
         outcomes(cluster)
         eventually(lambda: cluster.stats()["nodes"][0]["rebuilds"] == 1, "the segment is replaced")
         cluster["key 2"] = "put since"
-        counts = []
-        for pause in (0.0, 0.01, 0.03, 0.06):
-            child = subprocess.Popen(
-                [sys.executable, "-c", FILL, cluster.name, str(tmp_path)], stdout=subprocess.PIPE
-            )
-            assert child.stdout is not None
-            child.stdout.readline()
-            time.sleep(pause)
-            child.kill()
-            child.wait()
-            child.stdout.close()
-            counts.append(cluster.stats()["recovery"]["objects_filled"])
+
+        def count():
+            return cluster.stats()["recovery"]["objects_filled"]
+
+        for end in ("64", "128", "192"):
+            before = count()
+            with started(FILL, cluster.name, str(tmp_path), end):  # which kills it in the end
+                eventually(lambda n=before: count() > n, "it fills")
         cluster.recover_from(tmp_path)
-        assert counts[-1] > 0, "no child came to fill anything"
         assert outcomes(cluster)[3:] == [value_of(index) for index in range(3, KEYS)]
         assert cluster["key 2"] == "put since"
         assert all(cluster[f"more {index}"] == b"x" * 3000 for index in range(2000))
