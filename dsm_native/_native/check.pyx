@@ -156,10 +156,10 @@ def counters(Handle handle):
     cdef dsm_repair_counts counts
     handle_ready(handle)
     dsm_repair_counts_read(handle.space, &counts)
-    return {"stripes_mended": counts.stripes_repaired, "objects_copied": counts.objects_copied,
+    return {"stripes_repaired": counts.stripes_repaired, "objects_copied": counts.objects_copied,
             "objects_found_again": counts.objects_attached, "objects_lost": counts.objects_lost,
             "objects_filled": counts.objects_filled,
-            "array_copies_mended": counts.copies_repaired, "arrays_lost": counts.arrays_lost}
+            "array_copies_repaired": counts.copies_repaired, "arrays_lost": counts.arrays_lost}
 
 
 def scrubbed(Handle handle, unsigned node):
@@ -169,9 +169,9 @@ def scrubbed(Handle handle, unsigned node):
     dsm_scrubbed_read(handle.space, node if node < DSM_NODES_MAX else 0, &counts)
     return {"scrub_rounds": counts.rounds, "scrubbed_bytes": counts.bytes,
             "damaged_stripes": counts.found, "rebuilds": counts.rebuilds,
-            "adoptions": counts.takeovers, "adoption_ms": counts.takeover_ns / 1e6,
-            "adoption_repairs": counts.takeover_repaired,
-            "adoption_stripes_left": counts.takeover_left}
+            "takeovers": counts.takeovers, "takeover_ms": counts.takeover_ns / 1e6,
+            "takeover_repairs": counts.takeover_repaired,
+            "takeover_stripes_left": counts.takeover_left}
 
 
 def unknown_losses(Handle handle):

@@ -178,9 +178,9 @@ def areas(Handle handle):
     """Where the areas of a node's segment begin: name to byte offset, in order, "end" last."""
     handle_ready(handle)
     cdef const dsm_layout *layout = &handle.space.layout
-    return {"header": 0, "unsettled": layout.node_checksums_owed, "routes": layout.node_routes,
-            "subs": layout.stripe_copies, "pages": layout.pages, "data": layout.data,
-            "end": layout.node_bytes}
+    return {"header": 0, "checksums_owed": layout.node_checksums_owed,
+            "routes": layout.node_routes, "stripe_copies": layout.stripe_copies,
+            "pages": layout.pages, "data": layout.data, "end": layout.node_bytes}
 
 
 def place_of(Handle handle, uint16_t region, key):

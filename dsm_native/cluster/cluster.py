@@ -36,6 +36,7 @@ from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, THREADS_PER_NODE, revive
 from dsm_native.objects.region import Region
 from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.renamed import with_former
 from dsm_native.settings import (
     NODES_MAX,
     SCRUB_BYTES_PER_S,
@@ -72,7 +73,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     more of them mean less contention and more memory. segment_bytes: address space reserved per
     node (memory is taken as needed), default: as much as /dev/shm can hold. lock_timeout: seconds
     that a change may wait for a stripe. detach: the cluster outlives this process and is ended by
-    `dsm stop NAME`. recovery: what follows the death of a node: "adopt" (a new process takes its
+    `dsm stop NAME`. recovery: what follows the death of a node: "takeover" (a new process takes its
     segment, repaired), "rebuild" (its segment counts as lost), "none" (it is reported). detection:
     when a silent node counts as hung and is killed: "default" (after 3 s), "fast" (0.4 s),
     "relaxed" (20 s) or a `Detection`. faults: `cluster.faults` may do harm on purpose.
@@ -101,7 +102,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         segment_bytes: int = 0,
         lock_timeout: float = 10.0,
         detach: bool = False,
-        recovery: str = "adopt",
+        recovery: str = "takeover",
         detection: str | Detection = "default",
         faults: bool = False,
         scrub_bytes_per_s: int = SCRUB_BYTES_PER_S,
@@ -236,7 +237,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             "arrays": dict(self._array_stats()),
             "participants": participants,
             **shared_by_name(self.default, participants),
-            "recovery": counters(handle),
+            "recovery": with_former(counters(handle)),
         }
 
     def dashboard(self, port: int | None = None) -> Dashboard:

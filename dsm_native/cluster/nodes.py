@@ -21,6 +21,7 @@ from dsm_native.health.failures import Failure, NodeEvent, failures_of, recorded
 from dsm_native.health.injection import Faults
 from dsm_native.health.reports import NodeInfo
 from dsm_native.health.subscription import Subscription
+from dsm_native.renamed import with_former
 
 _NOBODY: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 _NOTHING: Any = {"objects": 0, "used_bytes": 0}
@@ -96,7 +97,7 @@ class Nodes:
                     "tasks_queued": queued,
                     "tasks_running": running,
                     **self._handle.usage(info.id),
-                    **scrubbed(self._handle, info.id),
+                    **with_former(scrubbed(self._handle, info.id)),
                 }
         return found
 
@@ -107,7 +108,7 @@ class Nodes:
 
     @property
     def recovery(self) -> str:
-        """What follows a node's death, as the cluster was made: "adopt", "rebuild" or "none"."""
+        """What follows a node's death, as the cluster was made: "takeover", "rebuild" or "none"."""
         return unpacked(watching(self._handle))[1]
 
     def failures(self) -> list[Failure]:

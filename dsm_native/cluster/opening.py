@@ -292,7 +292,7 @@ def _defaults(asked: dict[str, Any]) -> dict[str, Any]:
         "linger": 0,
         "stripes": STRIPES,
         "segment_bytes": 0,
-        "recovery": "adopt",
+        "recovery": "takeover",
         "detection": check_detection("default"),
         "faults": False,
         "scrub_bytes_per_s": scrub_pace(SCRUB_BYTES_PER_S),
@@ -318,7 +318,7 @@ def _stored(key: str, value: Any) -> Any:
             return FOREVER_MS
         return math.ceil(min(check_lock_timeout(value, "linger"), LINGER_MAX_S) * 1000)
     if key == "detection":
-        return unpacked(packed(check_detection(value), "adopt", False))[0]
+        return unpacked(packed(check_detection(value), "takeover", False))[0]
     checks: dict[str, Callable[[Any], Any]] = {
         "nodes": partial(check_count, key, low=1, high=NODES_MAX),
         "replication_factor": partial(check_count, key, low=1, high=5),

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsm_native.exceptions import UsageError
+from dsm_native.renamed import present
 from dsm_native.settings import check_count
 
-RECOVERIES = {"adopt": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
+RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
 _MS_MAX = 3_600_000
 
 
@@ -57,6 +58,7 @@ def check_detection(value: Any) -> Detection:
 
 def check_recovery(value: Any) -> str:
     """The name of a recovery strategy."""
+    value = present(value)
     if isinstance(value, str) and value in RECOVERIES:
         return value
     raise UsageError(f"recovery must be {', '.join(map(repr, RECOVERIES))}, not {value!r}")

@@ -17,10 +17,11 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.members import areas, place_of, signal_node, watching
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
 from dsm_native.objects.region import Region
+from dsm_native.renamed import present
 from dsm_native.settings import check_count, check_flag, check_node
 from dsm_native.stale_segments import FOLDER, segment_of
 
-AREAS = ("header", "unsettled", "routes", "subs", "pages", "data", "any")
+AREAS = ("header", "checksums_owed", "routes", "stripe_copies", "pages", "data", "any")
 
 
 @dataclass(frozen=True)
@@ -71,13 +72,14 @@ class Faults:
     ) -> Damage:
         """Damages bytes of the node's segment that are in use; returns which.
 
-        area: "header", "unsettled", "routes", "subs", "pages" (the page map), "data" (tables and
-        objects), or "any". flips: so many single bits, chosen by `seed`. zero: zeroes a range of
-        `size` bytes instead, from `offset` in the segment on, or from a place chosen by `seed`
-        (`flips` then means nothing; `offset` is for zeroing alone).
+        area: "header", "checksums_owed", "routes", "stripe_copies", "pages" (the page map), "data"
+        (tables and objects), or "any". flips: so many single bits, chosen by `seed`. zero: zeroes a
+        range of `size` bytes instead, from `offset` in the segment on, or from a place chosen by
+        `seed` (`flips` then means nothing; `offset` is for zeroing alone).
         The same seed damages the same places while the segment has the same memory.
         """
         self.check()
+        area = present(area)
         if area not in AREAS:
             raise UsageError(f"area must be one of {', '.join(map(repr, AREAS))}, not {area!r}")
         for name, value, low in (("flips", flips, 1), ("size", size, 1), ("seed", seed, 0)):

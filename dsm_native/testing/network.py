@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
+from dsm_native.renamed import present
 from dsm_native.testing.protocol import AnyMessage
 
 
@@ -35,16 +36,20 @@ class Network:
         self._cuts: dict[tuple[int, int], int] = {}
 
     def cut(self, source: int, target: int) -> None:
-        """Stops one direction of a link. Cuts add up: each needs its own `mend`."""
+        """Stops one direction of a link. Cuts add up: each needs its own `heal`."""
         self._cuts[source, target] = self._cuts.get((source, target), 0) + 1
 
-    def mend(self, source: int, target: int) -> None:
+    def heal(self, source: int, target: int) -> None:
         """Takes back one `cut` of the same direction."""
         left = self._cuts.get((source, target), 0) - 1
         if left > 0:
             self._cuts[source, target] = left
         else:
             self._cuts.pop((source, target), None)
+
+    def mend(self, source: int, target: int) -> None:
+        """The former name of `heal`."""
+        getattr(self, present("mend"))(source, target)
 
     def delays(self, message: AnyMessage) -> tuple[int, ...]:
         """After how many microseconds the message arrives: not at all, once or twice."""

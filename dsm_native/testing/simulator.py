@@ -306,7 +306,7 @@ class Simulation:
             machine.boundary = None
 
     def _cut(self, fault: Fault, begins: bool) -> None:
-        act = self.network.cut if begins else self.network.mend
+        act = self.network.cut if begins else self.network.heal
         if fault.kind == "one_way":
             act(*fault.nodes)
             return

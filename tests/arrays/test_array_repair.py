@@ -212,6 +212,7 @@ def test_an_unlinked_single_copy_is_taken_from_who_has_it(name, undo):
         assert cluster.array("grid").snapshot().sum() == 9000.0
         assert all(new > old for new, old in zip(grid.versions(), versions, strict=True))
         eventually(
-            lambda: cluster.stats()["recovery"]["array_copies_mended"] == 1 + undo, "it is counted"
+            lambda: cluster.stats()["recovery"]["array_copies_repaired"] == 1 + undo,
+            "it is counted",
         )
         assert sum(e.amount for e in cluster.events() if e.kind == "array_repaired") == 1 + undo

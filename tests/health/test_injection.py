@@ -93,7 +93,7 @@ def test_flipped_bits_are_where_they_are_said_to_be(faulty):
     assert faulty.check().clean
 
 
-@pytest.mark.parametrize("area", ["subs", "pages", "data"])
+@pytest.mark.parametrize("area", ["stripe_copies", "pages", "data"])
 def test_damage_is_met_as_damage_and_mended(faulty, area):
     """Never a wrong value: the right one, or CorruptError; afterwards a copy repairs it."""
     for seed in range(6):
@@ -125,8 +125,8 @@ def test_an_unlinked_segment_serves_those_who_have_it(faulty):
 def test_presets():
     assert set(detection.PRESETS) == {"default", "fast", "relaxed"}
     for preset in detection.PRESETS.values():
-        packed = detection.packed(preset, "adopt", False)
-        assert detection.unpacked(packed) == (preset, "adopt", False)
+        packed = detection.packed(preset, "takeover", False)
+        assert detection.unpacked(packed) == (preset, "takeover", False)
 
 
 def test_every_process_has_the_same_settings(name):
@@ -162,7 +162,7 @@ def test_what_a_cluster_refuses(name):
         ({"detection": "slow"}, "'default', 'fast', 'relaxed'"),
         ({"detection": None}, "Detection"),
         ({"detection": {"heartbeat_ms": 5}}, "Detection"),
-        ({"recovery": "all"}, "'adopt', 'rebuild', 'none'"),
+        ({"recovery": "all"}, "'takeover', 'rebuild', 'none'"),
         ({"recovery": None}, "recovery"),
         ({"faults": 1}, "faults must be True or False"),
     ):

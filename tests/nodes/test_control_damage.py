@@ -18,7 +18,7 @@ from segments import Segment
 import dsm_native as dsm
 
 AREAS = areas()
-HEALED = ("routes", "regions", "node_table", "strays", "region_counts")
+REPAIRED = ("routes", "regions", "node_table", "leftovers", "region_counts")
 LOCK_WORDS = {"held by nobody alive": (0, 0x3FFFFFF1), "of no kind": (16, 0xFFFFFFFF)}
 
 
@@ -32,6 +32,7 @@ def test_a_damaged_header_is_written_back_by_who_knows_it(name, how, owned):
 
 
 def test_a_damaged_area_leads_to_no_wrong_value(name):
+    assert AREAS.keys() >= {*REPAIRED}
     # A node whose mailbox is damaged may end, and is replaced: too long to be awaited here.
     seed = random.SystemRandom().randrange(10**6)
     draw = random.Random(seed)
@@ -42,7 +43,7 @@ def test_a_damaged_area_leads_to_no_wrong_value(name):
     label = f"{area} {how}, seed {seed}"
     told = trial(name, AREAS[area], how, draw.random() < 0.5, label)
     assert wrong(told, how) == [], label
-    if area in HEALED:
+    if area in REPAIRED:
         assert {said for steps in told.values() for said in steps.values()} == {"ok"}, label
 
 

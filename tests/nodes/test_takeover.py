@@ -38,12 +38,14 @@ def stats(cluster: dsm.Cluster, node: int) -> dict:
     return cluster.stats()["nodes"][node]
 
 
-@pytest.mark.parametrize("area", ["subs", "routes", "header"])
+@pytest.mark.parametrize("area", ["stripe_copies", "routes", "header"])
 def test_structure_is_mended_before_the_successor_serves(area):
     with filled(3, 2, **OPTIONS) as cluster:
         segment, start = Segment(cluster.name, 1), areas(cluster._handle)[area]
         places = {
-            "subs": [start + 192 * stripe for stripe in range(0, 64, 5)],  # where the table is
+            "stripe_copies": [
+                start + 192 * stripe for stripe in range(0, 64, 5)
+            ],  # where the table is
             "routes": [start + 8 * stripe for stripe in range(0, 64, 5)],
             "header": [start, 40, 100],  # the magic, and two bytes of the configuration
         }[area]
@@ -51,12 +53,12 @@ def test_structure_is_mended_before_the_successor_serves(area):
         for place in places:
             segment.bytes[place] ^= 4
         event = kill(cluster, 1)
-        assert event.amount == stats(cluster, 1)["adoption_repairs"]
+        assert event.amount == stats(cluster, 1)["takeover_repairs"]
         if area == "header":  # needed for attaching, so that it was repaired even before
             assert segment.bytes[:256] == before[:256]
         else:
             assert event.amount == len(places)
-        assert stats(cluster, 1)["adoptions"] == 1
+        assert stats(cluster, 1)["takeovers"] == 1
         assert cluster.check().clean
         assert is_whole(cluster)
 
@@ -77,8 +79,8 @@ def test_the_words_of_the_arena_are_mended():
 def test_nothing_is_mended_where_nothing_is_damaged():
     with filled(3, 2, **OPTIONS) as cluster:
         assert kill(cluster, 2).amount == 0
-        eventually(lambda: stats(cluster, 2)["adoption_stripes_left"] == 0, "all is verified")
-        assert cluster.stats()["recovery"]["stripes_mended"] == 0
+        eventually(lambda: stats(cluster, 2)["takeover_stripes_left"] == 0, "all is verified")
+        assert cluster.stats()["recovery"]["stripes_repaired"] == 0
         assert cluster.check().clean
 
 
@@ -89,7 +91,7 @@ def test_checksums_follow_at_once_and_reads_are_right_meanwhile():
         assert hits > 20
         kill(cluster, 0)
         assert all(cluster[f"key {index}"] == value_of(index) for index in range(0, KEYS, 30))
-        eventually(lambda: stats(cluster, 0)["adoption_stripes_left"] == 0, "all is verified")
+        eventually(lambda: stats(cluster, 0)["takeover_stripes_left"] == 0, "all is verified")
         assert cluster.stats()["recovery"]["objects_copied"] >= hits
         assert cluster.check().clean
         scrubbed = stats(cluster, 0)["scrubbed_bytes"]
@@ -102,5 +104,5 @@ def test_a_big_segment_is_taken_over_in_milliseconds():
         cluster.default.put_many({index: bytes(40) for index in range(100_000)})
         cluster.default.put_many({("large", index): bytes(1 << 20) for index in range(60)})
         kill(cluster, 1)
-        assert stats(cluster, 1)["adoption_ms"] < 250
-        assert stats(cluster, 1)["adoption_repairs"] == 0
+        assert stats(cluster, 1)["takeover_ms"] < 250
+        assert stats(cluster, 1)["takeover_repairs"] == 0
