@@ -57,7 +57,7 @@ dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) {
       .segment_number = (uint32_t)(value >> (STATE_BITS + TEMPORARY_BITS + WEIGHT_BITS)),
       .temporary = value >> STATE_BITS & 1,
   };
-  if (DSM_LIKELY(ok && out->state <= DSM_NODE_LOST)) return DSM_OK;
+  if (DSM_LIKELY(ok && out->state <= DSM_NODE_LEAVING)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "entry of the node table does not verify", (int)node, -1, word,
                   0);
 }

@@ -28,7 +28,6 @@ typedef enum dsm_node_state {
   DSM_NODE_UP = 1,       /* gets its share of stripes */
   DSM_NODE_DRAINING = 2, /* gets none; routes that still name it are moved away */
   DSM_NODE_LEAVING = 3,  /* no route names it; its process ends, then its segment goes */
-  DSM_NODE_LOST = 4,     /* its segment is not to be used; nothing sets it (see node/rebuild.h) */
 } dsm_node_state;
 
 #define DSM_NODE_WEIGHT_ONE 1000u

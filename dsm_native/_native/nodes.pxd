@@ -10,7 +10,6 @@ cdef extern from "mem/nodes.h" nogil:
         DSM_NODE_UP
         DSM_NODE_DRAINING
         DSM_NODE_LEAVING
-        DSM_NODE_LOST
     enum:
         DSM_NODE_WEIGHT_ONE
         DSM_NODE_WEIGHT_MAX

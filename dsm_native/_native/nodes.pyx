@@ -15,8 +15,7 @@ from dsm_native.exceptions import UsageError
 WEIGHT_ONE = DSM_NODE_WEIGHT_ONE
 WEIGHT_MAX = DSM_NODE_WEIGHT_MAX
 
-cdef dict NAMES = {DSM_NODE_UP: "up", DSM_NODE_DRAINING: "draining", DSM_NODE_LEAVING: "leaving",
-                   DSM_NODE_LOST: "lost"}
+cdef dict NAMES = {DSM_NODE_UP: "up", DSM_NODE_DRAINING: "draining", DSM_NODE_LEAVING: "leaving"}
 
 
 def node_table(Handle handle):
@@ -34,7 +33,7 @@ def node_table(Handle handle):
 
 
 def node_state(Handle handle, int node):
-    """State of one node: "up", "draining", "leaving", "lost", or "" if there is none."""
+    """State of one node: "up", "draining", "leaving", or "" if there is none."""
     cdef Call call = Call(handle)
     cdef dsm_node_entry entry
     if not 0 <= node < DSM_NODES_MAX:

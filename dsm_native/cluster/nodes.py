@@ -24,7 +24,6 @@ from dsm_native.health.subscription import Subscription
 from dsm_native.renamed import with_former
 
 _NOBODY: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
-_NOTHING: Any = {"objects": 0, "used_bytes": 0}
 
 
 def _unheard(entries: list[Any], suspect_s: float) -> bool:
@@ -34,7 +33,7 @@ def _unheard(entries: list[Any], suspect_s: float) -> bool:
 
 
 def _state_of(handle: Handle, node: int, state: str, entry: Any, unheard: bool) -> str:
-    if state in ("draining", "lost"):
+    if state == "draining":
         return state
     if entry["unserved"]:  # its id may have had processes of a node before it
         return "joining"
@@ -62,7 +61,7 @@ class Nodes:
             if state == "leaving":
                 continue
             try:
-                usage = _NOTHING if state == "lost" else handle.usage(node)
+                usage = handle.usage(node)
             except UsageError:  # it was removed just now
                 continue
             entry = entries.get(node, _NOBODY)

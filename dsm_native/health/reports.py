@@ -14,7 +14,7 @@ class NodeInfo:
     incarnation: int
     state: str
     """"alive"; "suspected": silent for longer than it should; "dead"; "joining": added, and its
-    process not ready yet; "draining": being removed; "lost": its segment is not used any more."""
+    process not ready yet; "draining": being removed."""
     heartbeat_age_s: float  # since its service thread was last seen at work
     objects: int
     bytes: int

@@ -151,7 +151,7 @@ class Supervisor:
             return
         epoch, table = self._handle.epoch, node_table(self._handle)
         for node in range(max([len(self.workers) - 1, *table]) + 1):
-            up = table.get(node, ("",))[0] in ("up", "lost")
+            up = table.get(node, ("",))[0] == "up"
             if node == len(self.workers):
                 worker = Worker(self._handle, node)
                 worker.leave()

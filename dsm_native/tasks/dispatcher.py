@@ -41,7 +41,7 @@ class Dispatcher:
             self._channels.append(WorkerChannel(handle, len(self._channels)))
             self._wakeup.nodes = len(self._channels)
         for channel in self._channels:
-            if table.get(channel.node, ("",))[0] in ("up", "lost"):
+            if table.get(channel.node, ("",))[0] == "up":
                 gone.discard(channel.node)
             elif channel.node not in gone:
                 gone.add(channel.node)

@@ -277,7 +277,7 @@ static void a_lost_node_is_left_out(void) {
   fixture_key_make(&owner, &key, 1);
   CHECK_EQUAL(dsm_read_begin(&owner.call, &key.key, &read), DSM_OK);
   version_before = read.header.version;
-  entry.state = DSM_NODE_LOST;
+  entry.state = DSM_NODE_LEAVING; /* nobody maps its segment any more */
   CHECK_EQUAL(dsm_registry_take(&owner.call), DSM_OK);
   dsm_nodes_write(owner.call.space, 3, &entry);
   dsm_registry_drop(&owner.call);
