@@ -23,7 +23,7 @@ import sys
 from operator import itemgetter
 
 from dsm_native._native.dtypes import dtype_of, key_of, text_of
-from dsm_native._native.keys import SHOWN_AS_BOOL, decoded, encoded
+from dsm_native._native.keys import as_shown, decoded, encoded
 from dsm_native.exceptions import (
     CorruptError, KeyTypeError, NoReplicasAvailableError, ValueTypeError,
 )
@@ -172,16 +172,17 @@ cdef tuple decode_tuple(bytes data):
 
 
 cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length):
+    # How a key is shown is not hashed, so may be damaged: it counts only where the key stays equal.
+    cdef uint8_t shown = kind & ~<uint8_t>DSM_KEY_KINDS
+    kind &= <uint8_t>DSM_KEY_KINDS
     data = PyBytes_FromStringAndSize(<const char *>text, <Py_ssize_t>length)
     if kind == DSM_KEY_TEXT:
         return data.decode("utf-8", "surrogatepass")
     if kind == DSM_KEY_BYTES:
         return data
-    if kind & DSM_KEY_KINDS == DSM_KEY_INTEGER:
+    if kind == DSM_KEY_INTEGER:
         number = int.from_bytes(data, "little", signed=True)
-        if kind == DSM_KEY_INTEGER:
-            return number
-        return bool(number) if kind & SHOWN_AS_BOOL else float(number)
+        return as_shown(number, shown) if shown else number
     if kind == DSM_KEY_TUPLE:
         return decode_tuple(data)
     return decoded(kind, data)

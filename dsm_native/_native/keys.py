@@ -130,6 +130,15 @@ def _attribute(module: str, name: str) -> Any:
     return found
 
 
+def as_shown(number: int, shown: int) -> Any:
+    """The bool or float that a whole number was put as, if there is one that equals it."""
+    with contextlib.suppress(OverflowError):
+        key = bool(number) if shown == SHOWN_AS_BOOL else float(number)
+        if key == number:
+            return key
+    return number
+
+
 def decoded(kind: int, data: bytes) -> Any:
     """A key of the kinds that are ours."""
     if kind == REAL:

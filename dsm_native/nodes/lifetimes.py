@@ -25,7 +25,6 @@ from dsm_native._native.members import (
     set_spawner,
     sizes,
     start_guard,
-    user_number,
 )
 from dsm_native._native.nodes import node_table
 from dsm_native._native.waiting import pidfd_open

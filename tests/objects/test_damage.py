@@ -127,3 +127,20 @@ def test_a_damaged_control_segment_is_told_by_the_nodes(part):
                 assert other[f"key {index}"] == value_of(index)
                 assert cluster[f"key {index}"] == value_of(index)
         assert control.bytes[start:end] == before
+
+
+@pytest.mark.parametrize("bit", [4, 5])
+@pytest.mark.parametrize(
+    "key", ["text", b"bytes", ("a", 1), 2.5, 77, 2**60 + 1, 2**1030], ids=lambda key: repr(key)[:9]
+)
+def test_a_key_stays_itself_whatever_becomes_of_how_it_is_shown(key, bit):
+    """These bits are not hashed: a listing does not verify them, and a loss keeps them."""
+    with dsm.Cluster(1, 1, stripes=1, segment_bytes=SMALL, scrub_bytes_per_s=0) as cluster:
+        cluster[key] = b"the value"
+        segment = Segment(cluster.name, 0)
+        value = segment.bytes.find(b"the value")
+        shape = segment.bytes.rfind((9 | 6 << 40).to_bytes(7, "little"), 0, value)
+        segment.bytes[shape + 7] ^= 1 << bit
+        assert list(cluster.default) == [key]
+        cluster.check(repair=True)
+        assert list(cluster.accept_loss().keys) == [("default", key)]
