@@ -12,6 +12,7 @@
 #include "node_lifecycle.h"
 #include "event.h"
 
+#define WAITS_MAX 20u      /* for a half copied stripe, in a row; each as long as call->wait_ms */
 #define BUSY_US 20000u     /* somebody else has the journal */
 #define BLOCKED_US 100000u /* all that could be moved was; what is left is held by others */
 #define LEAVING_US 20000u  /* a process is ending */
@@ -199,7 +200,7 @@ static uint32_t pace(const dsm_space *space, dsm_balancer *self, uint64_t bytes,
 
 static void begin_walk(dsm_balancer *self, uint64_t epoch) {
   self->moving = false;
-  self->next = self->unfinished = self->blocked = 0;
+  self->next = self->unfinished = self->blocked = self->waits = 0;
   self->epoch = epoch;
 }
 
@@ -214,6 +215,10 @@ static uint32_t move_on(dsm_call *call, dsm_balancer *self) {
   dsm_fetch_add_relaxed_u64(&journal->moved_bytes, bytes);
   dsm_fetch_add_relaxed_u64(&journal->moved_objects, objects);
   if (self->move.published && !before) dsm_fetch_add_relaxed_u64(&journal->moved_stripes, 1);
+  if (status == DSM_LOCK_TIMEOUT && self->move.objects && !self->move.published &&
+      self->waits++ < WAITS_MAX)
+    return pace(call->space, self, bytes, objects);
+  self->waits = 0;
   self->moving = status == DSM_OK && !done;
   if (status == DSM_RETRY)
     self->unfinished++;

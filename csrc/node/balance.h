@@ -9,8 +9,9 @@
  * do.
  *
  * A stripe that somebody holds, that has no room to go to or that is damaged is left, noted in the
- * journal, and tried again. What is copied is paced by the journal's bytes_per_s; small objects
- * count for more than their bytes, since they cost more.
+ * journal, and tried again; one that is half copied is waited for a little longer, or a busy writer
+ * would make its move begin anew for ever. What is copied is paced by the journal's bytes_per_s;
+ * small objects count for more than their bytes, since they cost more.
  *
  * dsm_balancer_* are for one thread; any number of processes may each have one.
  */
@@ -25,6 +26,7 @@
 typedef struct dsm_balancer {
   dsm_move move;
   bool moving;
+  uint32_t waits;      /* in vain, for the stripe in hand */
   uint32_t next;       /* stripe */
   uint32_t unfinished; /* stripes that another walk has to visit */
   uint32_t blocked;    /* … because they could not be moved now */
