@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import fcntl
 import multiprocessing
+import os
 import signal
 import time
 from collections.abc import Iterator
 
 import pytest
-from members import HASTY
+from hypothesis import HealthCheck, settings
+from members import PATIENT
 from processes import PATIENCE_S, PREFIX, fresh_name, gone
 
 import dsm_native as dsm
+from dsm_native.stale_segments import FOLDER
+
+# No example fails for the time that it took.
+settings.register_profile(
+    "loaded", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("loaded")
 
 
 def pytest_configure() -> None:
@@ -52,6 +62,16 @@ def name() -> Iterator[str]:
 
 
 @pytest.fixture
+def sole_sweeper() -> Iterator[None]:
+    """For tests that call `clean`, and those that need what it would remove: they take turns."""
+    folder = os.open(FOLDER, os.O_RDONLY)
+    fcntl.flock(folder, fcntl.LOCK_EX)
+    yield
+    fcntl.flock(folder, fcntl.LOCK_UN)  # forked children have the descriptor, too
+    os.close(folder)
+
+
+@pytest.fixture
 def cluster(name: str) -> Iterator[dsm.Cluster]:
     """A cluster of its own for one test: three nodes, two replicas, few stripes."""
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as opened:
@@ -87,18 +107,30 @@ def triple() -> Iterator[dsm.Cluster]:
 
 
 @pytest.fixture
-def hasty(name: str) -> Iterator[dsm.Cluster]:
-    """A cluster of its own with three copies, whose waits are short: holders are waited out."""
+def copied(name: str) -> Iterator[dsm.Cluster]:
+    """A cluster of its own with three copies."""
     with dsm.Cluster(nodes=3, replication_factor=3, name=name, stripes=64) as opened:
-        opened._handle.lock_timeout = 0.3
         yield opened
 
 
 @pytest.fixture
-def watched(name: str) -> Iterator[dsm.Cluster]:
-    """Three nodes that are found hung after 0.6 s."""
+def hasty(copied: dsm.Cluster) -> dsm.Cluster:
+    """The same with short waits, for tests in which a holder is waited out."""
+    copied._handle.lock_timeout = 0.3
+    return copied
+
+
+@pytest.fixture
+def detection() -> dsm.Detection:
+    """Nobody is suspected, however late; tests of silence give another as their parameter."""
+    return PATIENT
+
+
+@pytest.fixture
+def watched(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
+    """Three nodes that beat often, and to which faults may be done."""
     with dsm.Cluster(
-        nodes=3, replication_factor=2, name=name, stripes=64, detection=HASTY, faults=True
+        nodes=3, replication_factor=2, name=name, stripes=64, detection=detection, faults=True
     ) as cluster:
         yield cluster
 

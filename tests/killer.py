@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import signal
@@ -10,30 +11,40 @@ import traceback
 from collections.abc import Callable
 
 CLIENTS = 3
+KILLS_PER_S = 4  # at least
+LAST_S = 0.1
+PATIENCE_S = 60  # after which a client ends whose killer has gone
 
 
 def kill_in_turn(work: Callable[[int, float], None], seconds: float, seed: int) -> int:
-    """Runs `work(seed of its own, end)` in three processes at a time; how many were killed."""
-    end = time.monotonic() + seconds
+    """Runs `work(seed of its own, end)` in three processes at a time; how many were killed.
+
+    A slow machine takes longer for `KILLS_PER_S`. Only the last three reach their end.
+    """
+    end = time.monotonic() + seconds - LAST_S
     draw = random.Random(seed)
-    serial = seed * 1000
+    serials = itertools.count(seed * 1000 + 1)
     clients: list[int] = []
     kills = 0
-    while time.monotonic() < end - 0.1:
-        while len(clients) < CLIENTS:
-            serial += 1
-            clients.append(_forked(work, serial, end))
-        time.sleep(draw.uniform(0.005, 0.06))
-        victim = clients.pop(draw.randrange(CLIENTS))
-        os.kill(victim, signal.SIGKILL)
-        status = os.waitpid(victim, 0)[1]
-        # On a loaded machine the time may be over before the kill: then it has ended by itself.
-        over = status == 0 and time.monotonic() >= end
-        assert status == signal.SIGKILL or over, "a client ended before it was killed"
-        kills += not over
-    for pid in clients:
+    try:
+        while time.monotonic() < end or kills < KILLS_PER_S * seconds:
+            while len(clients) < CLIENTS:
+                clients.append(_forked(work, next(serials), end + PATIENCE_S))
+            time.sleep(draw.uniform(0.005, 0.06))
+            _kill(clients.pop(draw.randrange(CLIENTS)))
+            kills += 1
+    finally:
+        for pid in clients:
+            _kill(pid)
+    end = time.monotonic() + LAST_S
+    for pid in [_forked(work, next(serials), end) for _ in range(CLIENTS)]:
         assert os.waitpid(pid, 0)[1] == 0, "a client failed"
-    return kills
+    return kills + len(clients)
+
+
+def _kill(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    assert os.waitpid(pid, 0)[1] == signal.SIGKILL, "a client ended before it was killed"
 
 
 def _forked(work: Callable[[int, float], None], seed: int, end: float) -> int:

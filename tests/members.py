@@ -6,12 +6,20 @@ from collections.abc import Iterable
 
 import dsm_native as dsm
 
+# Who is hung is soon found so; on a loaded machine now and then also who is not.
 HASTY = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600)
+PATIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=600_000, timeout_ms=700_000)
+SUSPICIOUS = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=700_000)
 
 
 def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]:
     """Kinds of the events (of a node), in order."""
     return [event.kind for event in events if node is None or event.node == node]
+
+
+def failures_of_pid(cluster: dsm.Cluster, pid: int) -> list[dsm.Failure]:
+    """What is recorded of that process's end."""
+    return [failure for failure in cluster.failures() if failure.pid == pid]
 
 
 def node_of(cluster: dsm.Cluster, node: int) -> dsm.NodeInfo:

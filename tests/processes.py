@@ -56,6 +56,14 @@ def eventually(condition: Callable[[], object], what: str, patience_s: float = P
         time.sleep(0.01)
 
 
+def stop(*pids: int) -> None:
+    """SIGSTOP, and waits until it has had its effect, which is when the process next runs."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    for process in map(psutil.Process, pids):
+        eventually(lambda one=process: one.status() == psutil.STATUS_STOPPED, f"{process} stops")
+
+
 def gone(name: str, patience_s: float = PATIENCE_S) -> None:
     """Waits until neither segments nor nodes of that name are left."""
     eventually(lambda: not segments_of(name), f"segments {segments_of(name)} vanish", patience_s)

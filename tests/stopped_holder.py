@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
-from processes import said, started
+from processes import said, started, stop
 
 import dsm_native as dsm
 
@@ -29,18 +29,19 @@ def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
     """One within a put, with the stripe of "held"; killed at the end. It goes on by SIGCONT."""
     with started(HOLDER, cluster.name) as holder:
         said(holder, "ready")
-        stop_inside(holder, lambda: cluster.default.put("held", b"probe", timeout=0.05))
+        stop_inside(holder.pid, lambda: cluster.default.put("held", b"probe", timeout=0.05))
         yield holder
 
 
-def stop_inside(holder: subprocess.Popen[str], probe: Callable[[], object]) -> None:
-    """Stops the process while it holds the lock that the probe needs: LockTimeoutError."""
+def stop_inside(pid: int, probe: Callable[[], object]) -> str:
+    """Stops the process while it holds the lock that the probe needs; what the probe was told."""
     for _ in range(200):
-        os.kill(holder.pid, signal.SIGSTOP)
+        stop(pid)
         try:
             probe()
-        except dsm.LockTimeoutError:
-            return
-        os.kill(holder.pid, signal.SIGCONT)
+        except dsm.LockTimeoutError as error:
+            if f"pid {pid}" in str(error):  # and not a scrubber that was kept from running
+                return str(error)
+        os.kill(pid, signal.SIGCONT)
         time.sleep(0.003)
-    pytest.fail("the child was never stopped while it held the lock")
+    pytest.fail("the process was never stopped while it held the lock")

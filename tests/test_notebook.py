@@ -50,7 +50,7 @@ def test_cells_run_again_and_are_interrupted(name, kernel):
     assert cell(client, "print(cluster.map(double, [3, 4]))") == "[6, 8]"
     assert time.monotonic() - start < 40  # not until the first tasks had ended
     assert cell(client, "cluster.close(); cluster.close()") == ""
-    gone(name, 20)
+    gone(name)
 
 
 def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
@@ -74,7 +74,7 @@ def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
     back = "print(type(cluster.submit(lambda _: Order(1), 0).result()) is Order)"
     assert cell(client, back) == "True"
     assert cell(client, "cluster.close()") == ""
-    gone(name, 20)
+    gone(name)
 
 
 def test_the_cells_of_the_documents(name, kernel):
@@ -84,4 +84,4 @@ def test_the_cells_of_the_documents(name, kernel):
     for source, printed in [cells[0], *cells]:  # the first one twice, as its text says
         assert cell(client, source) == printed.strip()
     assert cell(client, "cluster.close(); cluster.close()") == ""
-    gone(name, 20)
+    gone(name)

@@ -18,6 +18,7 @@ import sys
 import time
 
 import numpy as np
+from killer import KILLS_PER_S
 
 import dsm_native as dsm
 
@@ -81,7 +82,7 @@ def main(name: str, folder: str, seconds: float, seed: int) -> int:
     deadline = time.monotonic() + seconds
     clients: list[int] = []
     kills = 0
-    while time.monotonic() < deadline:
+    while time.monotonic() < deadline or kills < KILLS_PER_S * seconds:
         while len(clients) < CLIENTS:
             diary = np.memmap(f"{folder}/{kills}.{len(clients)}", "i8", "w+", shape=(groups, 2))
             own = draw.random()

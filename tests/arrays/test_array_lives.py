@@ -117,9 +117,9 @@ print("made", flush=True)
 """
 
 
-def test_makers_at_once_get_one_array(hasty):
+def test_makers_at_once_get_one_array(copied):
     with contextlib.ExitStack() as stack:
-        makers = [stack.enter_context(started(MAKER, hasty.name)) for _ in range(3)]
+        makers = [stack.enter_context(started(MAKER, copied.name)) for _ in range(3)]
         for maker in makers:
             said(maker, "ready")
         for maker in makers:
@@ -127,9 +127,10 @@ def test_makers_at_once_get_one_array(hasty):
             maker.stdin.flush()
         for maker in makers:
             said(maker, "made")
-    assert hasty.array("made").snapshot(0)[0] == 3
+    assert copied.array("made").snapshot(0)[0] == 3
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_segments_that_nobody_maps_are_kept_and_those_of_the_dead_are_swept(name):
     source = (
         "import dsm_native as dsm, os, sys, signal\n"
@@ -149,9 +150,9 @@ def test_segments_that_nobody_maps_are_kept_and_those_of_the_dead_are_swept(name
 # ---- checks -------------------------------------------------------------------------------------
 
 
-def copies_of(hasty):
+def copies_of(copied):
     """The array's segments as files, by copy."""
-    return [f"/dev/shm/{found}" for found in segments_of(hasty.name) if "-a" in found]
+    return [f"/dev/shm/{found}" for found in segments_of(copied.name) if "-a" in found]
 
 
 def damage(path, offset_from_end, data):
@@ -161,33 +162,33 @@ def damage(path, offset_from_end, data):
 
 
 @pytest.mark.parametrize(("copy", "replicas"), [(0, 3), (1, 2), (2, 3)])
-def test_check_finds_differing_copies_and_mends_them(hasty, copy, replicas):
-    array = hasty.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
+def test_check_finds_differing_copies_and_mends_them(copied, copy, replicas):
+    array = copied.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
     array.fill(7)
-    damage(copies_of(hasty)[copy], 100, b"\0")
+    damage(copies_of(copied)[copy], 100, b"\0")
     problems, repaired, texts = array.check()
     assert (problems, repaired) == (1, 0)
     assert "tile" in texts[0]
-    assert not hasty.check().clean
-    assert hasty.check(repair=True).repaired == 1
-    assert hasty.check().clean
+    assert not copied.check().clean
+    assert copied.check(repair=True).repaired == 1
+    assert copied.check().clean
     assert (array.snapshot() == 7).all()
 
 
-def test_damaged_headers_and_words_are_found_and_mended(hasty):
-    array = hasty.array("grid", (64, 512), "u1", tile_rows=8)
+def test_damaged_headers_and_words_are_found_and_mended(copied):
+    array = copied.array("grid", (64, 512), "u1", tile_rows=8)
     array.fill(7)
     for copy in (0, 2):
-        with open(copies_of(hasty)[copy], "r+b") as file:
+        with open(copies_of(copied)[copy], "r+b") as file:
             file.seek(100)
             file.write(b"\xff")
         assert array.check()[0] == 1
         opened = "import dsm_native as dsm, sys; dsm.attach(sys.argv[1]).array('grid')"
-        assert run(opened, hasty.name).returncode == 0
+        assert run(opened, copied.name).returncode == 0
         assert array.check() == (0, 0, [])
-    size = os.path.getsize(copies_of(hasty)[0])
+    size = os.path.getsize(copies_of(copied)[0])
     tiles = size - 64 * 512 - 4096  # eight tiles of 64 bytes in a page of their own
-    with open(copies_of(hasty)[0], "r+b") as file:
+    with open(copies_of(copied)[0], "r+b") as file:
         file.seek(tiles + 64)
         file.write(b"\xff\xff\xff\x7f")
         file.seek(tiles + 128 + 8)
@@ -232,9 +233,9 @@ def test_interrupted_blocks_leave_with_their_object(triple, label):
     array.delete()
 
 
-def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(hasty):
+def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(copied):
     """A writer takes its tiles before it waits for readers; that alone changes no element."""
-    array = hasty.array("busy", (512, 4096), "i8")
+    array = copied.array("busy", (512, 4096), "i8")
     over = threading.Event()
 
     def write():
@@ -253,17 +254,17 @@ def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(hasty):
         writer.join()
 
 
-def test_figures_leave_out_an_array_that_is_deleted_meanwhile(hasty, monkeypatch):
-    hasty.array("brief", 4)
+def test_figures_leave_out_an_array_that_is_deleted_meanwhile(copied, monkeypatch):
+    copied.array("brief", 4)
     stats = dsm.Array.stats
     monkeypatch.setattr(dsm.Array, "stats", lambda array: array.delete() or stats(array))
-    assert hasty.stats()["arrays"] == {}
+    assert copied.stats()["arrays"] == {}
 
 
-def test_an_array_that_is_deleted_while_it_is_opened_is_made_anew(hasty, monkeypatch):
-    hasty.array("brief", 4).fill(1)
+def test_an_array_that_is_deleted_while_it_is_opened_is_made_anew(copied, monkeypatch):
+    copied.array("brief", 4).fill(1)
     compare = dsm.Array._compare
     monkeypatch.setattr(
         dsm.Array, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
     )
-    assert not hasty.array("brief", 4).snapshot().any()
+    assert not copied.array("brief", 4).snapshot().any()

@@ -11,7 +11,7 @@ import time
 import numpy as np
 import pytest
 from array_holder import HOLDER, in_thread
-from processes import eventually, run, said, started
+from processes import eventually, run, said, started, stop
 
 import dsm_native as dsm
 
@@ -67,7 +67,7 @@ def test_a_stopped_holder_is_named_and_goes_on_afterwards(hasty, kind):
     array = hasty.array("grid", (16, 16), tile_rows=4)
     with started(HOLDER, hasty.name, kind) as holder:
         said(holder, "inside")
-        holder.send_signal(signal.SIGSTOP)
+        stop(holder.pid)
         start = time.monotonic()
         with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid}.*stopped"):
             array.fill(1)
@@ -85,11 +85,11 @@ def test_a_stopped_holder_is_named_and_goes_on_afterwards(hasty, kind):
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_a_killed_writer_is_undone_for_the_next_and_for_snapshots(hasty, replicas):
-    array = hasty.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
+def test_a_killed_writer_is_undone_for_the_next_and_for_snapshots(copied, replicas):
+    array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
     array.fill(3)
     for turn in range(4):
-        with started(HOLDER, hasty.name, "writing") as holder:
+        with started(HOLDER, copied.name, "writing") as holder:
             said(holder, "inside")
             assert np.asarray(array)[0, 0] == 99
             holder.kill()
@@ -103,11 +103,11 @@ def test_a_killed_writer_is_undone_for_the_next_and_for_snapshots(hasty, replica
     assert array.check() == (0, 0, [])
 
 
-def test_without_undo_the_next_holder_is_told(hasty):
+def test_without_undo_the_next_holder_is_told(copied):
     for replicas in (1, 2):
-        array = hasty.array("grid", (16, 16), tile_rows=4, replication_factor=replicas, undo=False)
+        array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas, undo=False)
         array.fill(3)
-        with started(HOLDER, hasty.name, "writing") as holder:
+        with started(HOLDER, copied.name, "writing") as holder:
             said(holder, "inside")
             holder.kill()
         for use in (array.writing, array.reading):
@@ -187,9 +187,9 @@ with array.reading(slice(8, 16)) as block:
 """
 
 
-def test_ctrl_c_ends_a_wait_and_leaves_nothing_taken(hasty):
-    array = hasty.array("grid", (16, 16), tile_rows=4)
-    with array.writing(slice(0, 4)), started(CTRL_C, hasty.name) as waiter:
+def test_ctrl_c_ends_a_wait_and_leaves_nothing_taken(copied):
+    array = copied.array("grid", (16, 16), tile_rows=4)
+    with array.writing(slice(0, 4)), started(CTRL_C, copied.name) as waiter:
         said(waiter, "begun")
         eventually(lambda: array.stats()["writers"] == 2, "it waits")
         waiter.send_signal(signal.SIGINT)

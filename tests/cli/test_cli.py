@@ -59,6 +59,7 @@ def after_massacre(name, command, expected):
     raise AssertionError(result.stdout)
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_ls_lists_what_runs_and_counts_what_is_dead(cluster):
     cluster["k"] = 1
     dead = f"{cluster.name}.dead"
@@ -125,6 +126,7 @@ def damage_one_object(name):
         segment.write(b"y")
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_clean_removes_what_is_dead_and_nothing_else(cluster):
     dead = f"{cluster.name}.dead"
     after_massacre(dead, "clean", f"removed dsm-{os.geteuid()}-{dead}-n1")
@@ -138,7 +140,7 @@ def test_stop_ends_a_detached_cluster(name):
     assert len(node_pids(name)) == 2
     result = dsm_command("stop", name)
     assert (result.returncode, result.stdout, result.stderr) == (0, f"{name} stopped\n", "")
-    gone(name, 1)
+    gone(name)
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
         cluster["k"] = 1
 

@@ -12,7 +12,7 @@ import time
 
 import pytest
 from members import kinds
-from processes import eventually, said, started
+from processes import eventually, said, started, stop
 
 import dsm_native as dsm
 from dsm_native._native.worker_channel import Wakeup
@@ -95,7 +95,7 @@ def test_a_stopped_owner_is_named(name, monkeypatch):
     with started(OWNER, name) as owner:
         said(owner, "ready")
         with dsm.attach(name) as cluster:
-            os.kill(owner.pid, signal.SIGSTOP)
+            stop(owner.pid)
             stopped = rf"owner, pid {owner.pid}, is stopped \(state T\)"
             with pytest.raises(dsm.NodeLostError, match=stopped):
                 cluster.add_node()

@@ -45,7 +45,7 @@ def test_histories_across_nodes_that_come_and_go_are_linearizable(name, tmp_path
         seconds = SECONDS / 2
         load = clients(name, tmp_path, keys, seconds, SEED + replicas)
         end, changes = time.monotonic() + seconds - 0.5, 0
-        while time.monotonic() < end:
+        while time.monotonic() < end or changes < 2:
             present = [node.id for node in cluster.nodes]
             if len(present) > replicas + 1 or (len(present) > replicas and draw.random() < 0.5):
                 cluster.remove_node(draw.choice(present), timeout=30)
@@ -53,7 +53,6 @@ def test_histories_across_nodes_that_come_and_go_are_linearizable(name, tmp_path
                 cluster.add_node(draw.choice([0.5, 1.0, 3.0]))
             changes += 1
         assert end_of(load) > 0
-        assert changes >= 2
         cluster.rebalance(timeout=30)
         assert judge(cluster, tmp_path, SEED) > 100
 
@@ -114,7 +113,7 @@ def test_a_node_that_drains_is_killed_and_is_gone_all_the_same(name):
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as cluster:
         held = {number: bytes(1000) for number in range(800)}
         cluster.default.update(held)
-        cluster.rebalance(bytes_per_s=3_000_000)
+        cluster.rebalance(bytes_per_s=40_000)
         pid = cluster.nodes[2].pid
         with pytest.raises(dsm.WaitTimeoutError):
             cluster.remove_node(2, timeout=0.05)

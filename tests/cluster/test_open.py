@@ -64,7 +64,7 @@ def test_forty_at_once_get_one_cluster(name):
             child.kill()
             child.ends()
         assert cluster["n"] == 40
-    gone(name, 1)
+    gone(name)
 
 
 def test_makers_killed_at_any_instant_hold_nobody_up(name):
@@ -89,9 +89,10 @@ def test_makers_killed_at_any_instant_hold_nobody_up(name):
             for child in children[2:]:
                 child.kill()
                 child.ends()
-        gone(name, 1)
+        gone(name)
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_what_all_killed_ones_had_is_there_for_the_next(name):
     with Child(lambda say: (small(name).default.put("k", 1), say("put"), signal.pause())) as child:
         child.hears()
@@ -100,7 +101,7 @@ def test_what_all_killed_ones_had_is_there_for_the_next(name):
     with small(name) as cluster:
         assert cluster["k"] == 1
         assert cluster.check().clean
-    gone(name, 1)
+    gone(name)
 
 
 def test_it_ends_with_the_last_to_leave_and_not_before(name):
@@ -119,7 +120,7 @@ def test_it_ends_with_the_last_to_leave_and_not_before(name):
         os.write(writer, b"x")
         assert child.hears() == 1
         assert child.ends() == 0
-    gone(name, 1)
+    gone(name)
 
 
 def test_opened_twice_in_a_process_it_is_one_and_needs_two_closes(name):
@@ -132,7 +133,7 @@ def test_opened_twice_in_a_process_it_is_one_and_needs_two_closes(name):
     cluster.close()
     with pytest.raises(dsm.ClosedError):
         cluster["k"]
-    gone(name, 1)
+    gone(name)
 
 
 def test_a_child_keeps_what_its_parent_leaves(name):
@@ -144,7 +145,7 @@ def test_a_child_keeps_what_its_parent_leaves(name):
         os.write(writer, b"x")
         assert child.hears() == 1
         assert child.ends() == 0
-    gone(name, 1)
+    gone(name)
 
 
 def test_settings_that_were_given_and_differ_are_refused(name):
@@ -198,7 +199,7 @@ def test_a_name_whose_nodes_were_all_killed_lives_again(name):
         == 0
     )
     old.close()
-    gone(name, 5)
+    gone(name)
 
 
 def test_nothing_is_left_by_a_script_that_says_no_word_of_leaving(name):
@@ -218,6 +219,7 @@ def test_tasks_of_any_participant_start_the_nodes(name):
     gone(name)
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_it_lingers_without_anybody_for_as_long_as_it_was_told(name):
     with small(name, linger=3) as cluster:
         cluster["k"] = 1

@@ -23,6 +23,7 @@ def test_every_subscriber_gets_every_event_once_and_in_order(watched):
             watched.faults.kill(node)
         for node in range(3):
             eventually(lambda n=node, i=incarnation: serving(watched, n, i), f"{node} serves")
+    eventually(lambda: heard[0], "the first has begun to hear")
     told = [event for event in watched.events() if event.sequence >= heard[0][0].sequence]
     eventually(lambda: all(len(mine) >= len(told) for mine in heard), "all have heard all")
     for subscription in subscriptions:
@@ -61,6 +62,7 @@ def test_subscribers_on_the_nodes(watched):
     def listen(region):
         heard = region.cluster_events = []
         dsm.current().subscribe(lambda event: heard.append(event.kind))
+        dsm.current().default.add("listening")
         deadline = time.monotonic() + 20
         while "replaced" not in heard and time.monotonic() < deadline:
             time.sleep(0.001)
@@ -70,8 +72,7 @@ def test_subscribers_on_the_nodes(watched):
         pass
 
     others = [watched.submit(listen, Box(), node=node) for node in (0, 2)]
-    eventually(lambda: all(other.running() for other in others), "they listen")
-    time.sleep(0.3)
+    eventually(lambda: watched.default.get("listening") == 2, "they listen")
     watched.faults.kill(1)
     for other in others:
         assert other.result(30) == ["dead", "repaired", "exited", "replaced"]

@@ -7,7 +7,7 @@ import signal
 import time
 
 import pytest
-from members import kinds, serving
+from members import HASTY, PATIENT, failures_of_pid, kinds, serving
 from processes import eventually, gone, node_pids, said, started
 
 import dsm_native as dsm
@@ -16,7 +16,7 @@ DETACHED = """
 import sys, time
 import dsm_native as dsm
 cluster = dsm.Cluster(nodes=3, replication_factor=2, name=sys.argv[1], stripes=64, detach=True,
-                      detection=dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600),
+                      detection=eval("dsm." + sys.argv[2]),
                       faults=True)
 cluster.default.update({n: n for n in range(200)})
 print("ready", flush=True)
@@ -25,8 +25,8 @@ sys.stdin.readline()
 
 
 @pytest.fixture(params=["killed", "left"])
-def ownerless(request, name):
-    with started(DETACHED, name) as owner:
+def ownerless(request, name, detection):
+    with started(DETACHED, name, repr(detection)) as owner:
         said(owner, "ready")
         if request.param == "left":
             owner.stdin.write("\n")
@@ -53,7 +53,7 @@ def test_nodes_of_an_ownerless_cluster_are_replaced(ownerless):
 
 def test_where_deaths_are_only_reported_an_added_node_is_started(name):
     script = DETACHED.replace("faults=True", "faults=True, recovery='none'")
-    with started(script, name) as owner:
+    with started(script, name, repr(PATIENT)) as owner:
         said(owner, "ready")
         owner.kill()
         owner.wait(20)
@@ -103,10 +103,12 @@ def test_the_coordinator_dies_while_it_replaces(ownerless):
     assert ownerless.check().clean
 
 
+@pytest.mark.parametrize("detection", [HASTY])
 def test_a_hung_keeper_is_fenced_by_the_next(ownerless):
-    ownerless.faults.pause(0)
-    eventually(lambda: serving(ownerless, 0, 2), "the coordinator was replaced")
-    failure = ownerless.failures()[-1]
+    pid = ownerless.faults.pause(0)
+    eventually(lambda: failures_of_pid(ownerless, pid), "the coordinator is fenced")
+    (failure,) = failures_of_pid(ownerless, pid)
+    eventually(lambda: serving(ownerless, 0, failure.incarnation + 1), "it is replaced")
     assert (failure.node, failure.found) == (0, "heartbeat")
 
 
@@ -122,7 +124,7 @@ cluster.submit(hold, 0, node=0)
 time.sleep(0.5)
 print("ready\"""",
     )
-    with started(source, name) as owner:
+    with started(source, name, repr(PATIENT)) as owner:
         said(owner, "ready")
         owner.kill()
         owner.wait(20)
@@ -138,14 +140,14 @@ print("ready\"""",
 
 def test_the_stopped_owner_of_a_cluster_keeps_it(name):
     """It is never replaced while it lives; nodes that hang meanwhile are fenced by a node."""
-    with started(DETACHED, name) as owner:
+    with started(DETACHED, name, repr(HASTY)) as owner:
         said(owner, "ready")
         with dsm.attach(name) as cluster:
             os.kill(owner.pid, signal.SIGSTOP)
             time.sleep(0.5)
-            cluster.faults.pause(1)
-            eventually(lambda: cluster.failures(), "the hung node is fenced")
-            assert cluster.failures()[0].found == "heartbeat"
+            pid = cluster.faults.pause(1)
+            eventually(lambda: failures_of_pid(cluster, pid), "the hung node is fenced")
+            assert failures_of_pid(cluster, pid)[0].found == "heartbeat"
             os.kill(owner.pid, signal.SIGCONT)
             eventually(lambda: serving(cluster, 1, 2), "the owner has replaced it")
             eventually(lambda: len(node_pids(name)) == 3, "one process for each node")
@@ -154,6 +156,7 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
     gone(name)
 
 
+@pytest.mark.parametrize("detection", [HASTY])
 def test_a_keeper_that_hangs_as_soon_as_it_has_joined(ownerless):
     """Before its service thread has begun, too: its first beat is owed from the joining on."""
     for _ in range(5):
@@ -167,5 +170,4 @@ def test_a_keeper_that_hangs_as_soon_as_it_has_joined(ownerless):
             lambda s=successor: all(i.pid != s and i.state == "alive" for i in ownerless.nodes),
             "it is fenced and replaced",
         )
-        assert ownerless.failures()[-1].pid == successor
-        assert ownerless.failures()[-1].found == "heartbeat"
+        assert [failure.found for failure in failures_of_pid(ownerless, successor)] == ["heartbeat"]

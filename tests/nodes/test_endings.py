@@ -46,7 +46,7 @@ def test_the_interpreter_ends_silently_in_any_order(name, ending):
     else:
         assert result.stderr == ""
     assert result.returncode == 0
-    gone(name, 3)
+    gone(name)
 
 
 def test_a_dropped_cluster_ends_while_the_program_goes_on(name):
@@ -138,7 +138,7 @@ print(cluster.map(lambda x: x + 1, [1]))
             dsm.Cluster(nodes=1, name=name)
     finally:
         cluster._handle.stop()
-    gone(name, 5)
+    gone(name)
     with pytest.raises(dsm.ClosedError):
         cluster["k"]
     cluster.close()
@@ -161,7 +161,7 @@ sys.stdin.readline()
     assert cluster["k"] == "left behind"
     cluster._handle.stop()
     cluster.close()
-    gone(name, 5)
+    gone(name)
 
 
 def test_attaching_to_what_a_massacre_left_is_not_found(name):
@@ -182,6 +182,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert not segments_of(name)  # whoever meets it ends what its owner could not
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_a_sweep_keeps_a_node_that_nobody_has_mapped_yet(name):
     """Whoever adds a node may be killed before anybody else has its segment open."""
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:

@@ -15,7 +15,7 @@ import dsm_native as dsm
 
 OWNER = """
 import sys, dsm_native as dsm
-watch = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=3000)
+watch = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600_000)
 cluster = dsm.Cluster(2, 2, name=sys.argv[1], stripes=64, detach=True, detection=watch)
 print("ready", flush=True)
 sys.stdin.readline()
@@ -60,4 +60,5 @@ def test_the_lowest_node_is_cleared_by_others_when_it_is_keeper_again(name, owne
     eventually(lambda: node_of(ownerless, 0).state == "suspected", "it is suspected")
     os.kill(pid, signal.SIGCONT)
     eventually(lambda: node_of(ownerless, 0).state == "alive", "it is cleared")
-    assert kinds(ownerless.events(), 0)[-2:] == ["suspected", "cleared"]
+    told = ["suspected", "cleared"]
+    eventually(lambda: kinds(ownerless.events(), 0)[-2:] == told, "both are told")

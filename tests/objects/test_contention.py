@@ -50,5 +50,5 @@ def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_it_says(c
     with started(JOINER, cluster.name) as holder:
         said(holder, "ready")
         region.handle.lock_timeout = 0.5
-        stop_inside(holder, join)
+        stop_inside(holder.pid, join)
         assert time.monotonic() - began[-1] > 0.4

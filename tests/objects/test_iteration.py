@@ -41,7 +41,7 @@ def test_every_key_that_is_present_throughout_appears_exactly_once(cluster):
         said(second, "ready")
         end = time.monotonic() + 4
         rounds = 0
-        while time.monotonic() < end:
+        while time.monotonic() < end or rounds < 4:
             seen = collections.Counter(iter(region))
             assert permanent <= set(seen)
             assert max(seen.values()) == 1
@@ -50,7 +50,6 @@ def test_every_key_that_is_present_throughout_appears_exactly_once(cluster):
             assert len({key for key, _ in items}) == len(items)
             assert sum(1 for _ in region.values()) >= 2000
             rounds += 1
-        assert rounds > 3
         transient = [key for key in region if key[0] == "transient"]
         assert transient, "the churn had no effect"
     # The churning processes are killed in the middle of what they do; nothing is lost by it.

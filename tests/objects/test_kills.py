@@ -12,7 +12,6 @@ import subprocess
 import sys
 import time
 
-import psutil
 import pytest
 from kill_clients import judge
 from processes import (
@@ -25,6 +24,7 @@ from processes import (
     said,
     segments_of,
     started,
+    stop,
 )
 
 import dsm_native as dsm
@@ -50,7 +50,9 @@ def test_histories_under_kills_are_linearizable(name, tmp_path, replicas, keys):
         assert kills >= SECONDS / SHARES * 4
         assert judge(cluster, tmp_path, SEED) > 20 * kills
         eventually(lambda: len(cluster.stats()["participants"]) == 4, "the dead are retired")
-        assert all(entry["pins"] == 0 for entry in cluster.stats()["participants"])
+        eventually(  # a node pins what it is hashing
+            lambda: not any(entry["pins"] for entry in cluster.stats()["participants"]), "no pins"
+        )
 
 
 def test_nodes_killed_under_load_lose_nothing(name):
@@ -95,27 +97,22 @@ except dsm.ClosedError:
 
 
 def test_everything_killed_at_once_then_just_run_it_again(name, tmp_path):
-    for _ in range(3):
+    def massacre():
+        """What it leaves: nothing if another test's cluster has just begun, and has swept."""
         with started(OWNER, name, str(tmp_path)) as owner:
             said(owner, "ready")
             with started(CLIENT, name) as client:
                 said(client, "ready")
                 victims = [owner.pid, client.pid, *node_pids(name)]
                 assert len(victims) == 5
-                # Stopped first, so that nobody lives to clean up after the others.
-                for pid in victims:
-                    os.kill(pid, signal.SIGSTOP)
-                # The kernel stops a process's threads once one of them has met the signal.
-                eventually(
-                    lambda pids=victims: all(
-                        psutil.Process(pid).status() == "stopped" for pid in pids
-                    ),
-                    "all are stopped",
-                )
+                stop(*victims)  # first, so that nobody lives to clean up after the others
                 for pid in victims:
                     os.kill(pid, signal.SIGKILL)
-    eventually(lambda: not node_pids(name), "the killed are gone")
-    assert segments_of(name), "somebody cleaned up; the test means nothing"
+        eventually(lambda: not node_pids(name), "the killed are gone")
+        return segments_of(name)
+
+    for _ in range(3):
+        eventually(massacre, "segments are left behind")
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         assert len(cluster.default) == 0
         cluster["k"] = 1
@@ -133,7 +130,7 @@ def test_nodes_and_names_end_with_the_owner(name, tmp_path, end):
         else:
             flag.unlink()
         owner.wait()
-        gone(name, 10)
+        gone(name)
     assert owner.returncode == (-signal.SIGKILL if end == "killed" else -signal.SIGABRT)
 
 
@@ -179,7 +176,7 @@ def test_an_owner_that_does_not_close_leaves_the_cluster_to_who_is_attached(name
             assert sorted(hits(other, successor)) == [["4", "5"], ["5", "5"]]
             leave(successor)
         leave(other)
-    gone(name, 10)
+    gone(name)
 
 
 CTRL_C = """
@@ -245,7 +242,7 @@ def test_ctrl_c_at_any_moment_ends_in_order(name, turn):
     assert status == -signal.SIGINT, told
     assert told.count("KeyboardInterrupt") == 1, told
     assert "node.py" not in told
-    gone(name, 3)
+    gone(name)
 
 
 def test_a_second_ctrl_c_leaves_nothing_either(name):
@@ -263,9 +260,10 @@ def test_a_second_ctrl_c_leaves_nothing_either(name):
             process.kill()
             process.wait()
             os.close(terminal)
-        gone(name, 5)
+        gone(name)
 
 
+@pytest.mark.usefixtures("sole_sweeper")
 def test_a_sweep_leaves_the_living_alone(cluster):
     cluster["k"] = 1
     assert not [found for found in dsm.clean() if cluster.name in found]

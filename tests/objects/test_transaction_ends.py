@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 
 import pytest
 from processes import run, said, started
+from stopped_holder import stop_inside
 
 import dsm_native as dsm
 
@@ -78,22 +78,15 @@ while True:
 
 
 def test_a_stopped_committer_is_named_and_readers_go_on(name):
+    def probe():
+        with cluster.transaction(timeout=0.05) as tx:
+            tx["held"] = b"probe"
+
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         cluster["held"] = b"first"
         with started(WRITER, name) as writer:
             said(writer, "ready")
-            for _ in range(200):
-                os.kill(writer.pid, signal.SIGSTOP)
-                try:
-                    with cluster.transaction(timeout=0.05) as tx:
-                        tx["held"] = b"probe"
-                except dsm.LockTimeoutError as error:
-                    message = str(error)
-                    break
-                os.kill(writer.pid, signal.SIGCONT)
-                time.sleep(0.003)
-            else:
-                pytest.fail("the writer was never stopped within its commit")
+            message = stop_inside(writer.pid, probe)
             assert f"pid {writer.pid}, state T (stopped)" in message
             assert "held" in cluster
             os.kill(writer.pid, signal.SIGCONT)

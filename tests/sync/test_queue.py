@@ -345,7 +345,7 @@ def test_a_queue_that_is_being_checked_goes_on_and_is_neither_full_nor_empty(sha
                 found.put(found.get(block=False), block=False)
                 found.task_done()
         found = brief.queue("checked")
-        stop_inside(other, lambda: found.put("probe", block=False))
+        stop_inside(other.pid, lambda: found.put("probe", block=False))
         for call in (
             lambda: found.put(1, block=False),
             lambda: found.put(1, timeout=0.01),
