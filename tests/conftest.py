@@ -137,5 +137,5 @@ def watched(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
 
 @pytest.fixture
 def label(request: pytest.FixtureRequest) -> str:
-    """A name for an array of one test."""
+    """A name for an array, a cache or a region of one test."""
     return f"a{abs(hash(request.node.name)) % 10**12}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import signal
@@ -60,7 +61,7 @@ SERVERS = {
         "{port}",
     ],
 }
-ANSWERS = 150
+ANSWERS = 40  # before each kill, and after the last
 
 
 class Load:
@@ -68,12 +69,13 @@ class Load:
 
     def __init__(self, address: str) -> None:
         self.address, self.answered, self.failed = f"http://{address}/", 0, 0
+        self.enough = math.inf
         self.pids: list[int] = []
         self._lock = threading.Lock()
         self.threads = [threading.Thread(target=self._ask) for _ in range(3)]
 
     def _ask(self) -> None:
-        while self.answered < ANSWERS:
+        while self.answered < self.enough:
             try:
                 pid, _ = urlopen(self.address, timeout=30).read().split()
             except (OSError, HTTPException, ValueError):
@@ -96,24 +98,25 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
     words = [word.format(address=address, port=port) for word in SERVERS[server]]
     command = [sys.executable, "-m", *words]
     with subprocess.Popen(command, env=environment(), cwd=tmp_path) as served:
+        load = Load(address)
         try:
             eventually(lambda: answers(address), "it answers", 60)
             with dsm.open(name) as cluster:
                 before = cluster["hits"]
-            load = Load(address)
             for thread in load.threads:
                 thread.start()
-            for share in (1, 2, 3):
-                eventually(
-                    lambda share=share: load.answered > ANSWERS * share // 4, "it goes on", 60
-                )
+            for _ in range(3):
+                enough = load.answered + ANSWERS
+                eventually(lambda enough=enough: load.answered > enough, "it goes on", 60)
                 os.kill(load.pids[-1], signal.SIGKILL)
+            load.enough = load.answered + ANSWERS
             for thread in load.threads:
                 thread.join()
             with dsm.open(name) as cluster:
                 hits = cluster["hits"] - before
                 assert load.answered <= hits <= load.answered + load.failed
         finally:
+            load.enough = 0
             served.terminate()
         served.wait(60)
     if "gevent" in server:  # of any program, those that have just begun miss the signal to end

@@ -37,6 +37,7 @@ test_calls_take_a_level = test_replicated_calls.test_calls_take_a_level
 
 test_a_change_wakes = test_key_wait.test_a_change_wakes
 test_creation_and_deletion = test_key_wait.test_creation_deletion_and_what_is_there_already
+test_the_next_change = test_key_wait.test_without_a_version_the_next_change_is_waited_for
 test_await = test_key_wait.test_await
 test_apply = test_key_wait.test_apply
 

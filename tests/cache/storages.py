@@ -42,3 +42,15 @@ class Slow(MutableMapping[Any, Any]):
 
     def __len__(self) -> int:
         return len(self.kept)
+
+
+def counted(cluster, label, seconds=0.0):
+    """A loader that counts its calls in all processes."""
+    calls = cluster.region("calls")
+
+    def load(key):
+        calls.add(label)
+        time.sleep(seconds)
+        return [key, calls[label]]
+
+    return load

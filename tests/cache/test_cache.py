@@ -13,28 +13,12 @@ from functools import partial
 import pytest
 from children import Child
 from processes import eventually
+from storages import counted
 
 import dsm_native as dsm
 from dsm_native.objects import holders
 
 ASKING = 16
-
-
-@pytest.fixture
-def label(request):
-    return f"c{abs(hash(request.node.name)) % 10**12}"
-
-
-def counted(cluster, label, seconds=0.0):
-    """A loader that counts its calls in all processes."""
-    calls = cluster.region("calls")
-
-    def load(key):
-        calls.add(label)
-        time.sleep(seconds)
-        return [key, calls[label]]
-
-    return load
 
 
 def test_processes_that_ask_for_a_cold_key_load_it_once(shared, label):
@@ -113,14 +97,19 @@ def test_what_was_loaded_before_a_change_is_not_kept(shared, label, change, afte
     assert cache.get(1) == after
 
 
+def let_pass(cache, seconds):
+    """Sets this handle's clock forward; copies at hand, of plain values, go by the real one."""
+    cache.shift -= seconds
+
+
 def test_values_expire(shared, label):
-    cache = shared.cache(label, ttl=0.05)
+    cache = shared.cache(label, ttl=600)
     cache.put("short", (1, 2))
-    cache.put("long", (1, 2), ttl=60)
+    cache.put("long", (1, 2), ttl=6000)
     cache.put("ever", (1, 2), ttl=math.inf)
     assert cache["short"] == (1, 2)
     assert cache.touch("long")
-    time.sleep(0.06)
+    let_pass(cache, 600)
     assert cache.get("short") is None
     assert cache.get("long") is None  # touched: it had the cache's ttl from then on
     assert list(cache) == ["ever"]
@@ -131,26 +120,32 @@ def test_values_expire(shared, label):
 
 
 def test_one_refreshes_while_the_others_have_the_old_value(shared, label):
-    cache = shared.cache(label, fresh=0.05, ttl=60, load=counted(shared, label, 0.3))
+    count, go = counted(shared, label), shared.event(label)
+
+    def load(key):
+        value = count(key)
+        assert value[1] != 2 or go.wait(20)
+        return value
+
+    cache = shared.cache(label, fresh=600, ttl=6000, load=load, load_timeout=6000)
     assert cache["key"] == ["key", 1]
-    time.sleep(0.06)
+    let_pass(cache, 600)
     with Child(lambda say: say(cache["key"])) as one:
         eventually(lambda: shared.region("calls")[label] == 2, "one loads anew")
-        start = time.monotonic()
         assert cache["key"] == ["key", 1]
-        assert time.monotonic() - start < 0.25
+        go.set()
         assert one.hears() == ["key", 2]
-    assert cache["key"][1] >= 2  # by now it may have been loaded once more
+    assert cache["key"] == ["key", 2]
 
 
 def test_a_refresh_that_fails_leaves_the_old_value(shared, label):
-    values = iter(["old"])
-    cache = shared.cache(label, fresh=0.01, ttl=0.5, load=lambda _: next(values, None) or 1 / 0)
-    assert cache["key"] == "old"
-    time.sleep(0.02)
+    values = iter([["old"]])
+    cache = shared.cache(label, fresh=600, ttl=6000, load=lambda _: next(values, None) or 1 / 0)
+    assert cache["key"] == ["old"]
+    let_pass(cache, 600)
     with pytest.warns(RuntimeWarning, match="division by zero"):
-        assert cache["key"] == "old"
-    time.sleep(0.5)
+        assert cache["key"] == ["old"]
+    let_pass(cache, 6000)
     with pytest.raises(ZeroDivisionError):  # it has expired
         cache["key"]
 
@@ -247,9 +242,9 @@ def test_who_is_killed_while_he_changes_the_storage_leaves_nothing_stale(shared,
 
 def test_counters_expire_as_they_began(shared, label):
     limits = shared.cache(label, ttl=60)
-    assert limits.add("visitor", ttl=0.2) == 1
-    assert limits.add("visitor", ttl=60) == 2
-    time.sleep(0.2)
+    assert limits.add("visitor", ttl=600) == 1
+    assert limits.add("visitor", ttl=6000) == 2
+    let_pass(limits, 600)
     assert limits.add("visitor") == 1
     limits["text"] = "x"
     with pytest.raises(dsm.ValueTypeError):
@@ -300,8 +295,9 @@ def test_live_values_are_the_same_object_until_they_change(shared, label, ttl):
 def test_copies_at_hand_expire_and_are_never_older_than_what_others_read(shared, label):
     """Plain values with a time are at hand, too: they are read while another process writes."""
     cache = shared.cache(label, ttl=60)
+    expires = time.monotonic() + 0.2
     cache.put("short", "x", ttl=0.2)
-    assert [cache["short"], cache["short"]] == ["x", "x"]
+    assert [cache.get("short"), cache.get("short")] == ["x", "x"] or time.monotonic() > expires
 
     def count(say):
         for number in range(20_000):

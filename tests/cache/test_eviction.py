@@ -28,11 +28,6 @@ class Books(dict):
     delete = dict.__delitem__
 
 
-@pytest.fixture
-def label(request):
-    return f"e{abs(hash(request.node.name)) % 10**12}"
-
-
 def room_for(count, size=1):
     return count * (ENTRY_BYTES + size)
 

@@ -19,11 +19,6 @@ SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 KEYS = 100  # few changes of each, so that no later one hides what went wrong
 
 
-@pytest.fixture
-def label(request):
-    return f"r{abs(hash(request.node.name)) % 10**12}"
-
-
 def by_other_means(cache, storage, key, value):
     """As an application does that writes its database itself."""
     with cache.changing(key):

@@ -22,11 +22,6 @@ SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 
 
 @pytest.fixture
-def label(request):
-    return f"s{abs(hash(request.node.name)) % 10**12}"
-
-
-@pytest.fixture
 def storage(shared, label):
     return Slow(shared, label)
 
@@ -156,13 +151,14 @@ def test_the_storage_gets_what_was_put_last(shared, label, storage, monkeypatch)
 
 def test_back_the_storage_hears_later_and_once(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.3, ttl=0.01)
-    for number in range(50):
-        cache[1] = number
-    assert 1 not in storage.kept
-    time.sleep(0.02)
-    assert cache[1] == 49  # it expires when the storage has it, and not before
-    cache.invalidate(1)
-    assert cache[1] == 49
+    with cache.maintenance.guard:  # nothing is saved meanwhile, however long it takes
+        for number in range(50):
+            cache[1] = number
+        assert 1 not in storage.kept
+        time.sleep(0.02)
+        assert cache[1] == 49  # it expires when the storage has it, and not before
+        cache.invalidate(1)
+        assert cache[1] == 49
     eventually(lambda: storage.kept.get(1) == 49, "it is saved")
     assert storage.writes[1] == 1
     eventually(lambda: not cache.unsaved(1), "its mark goes")

@@ -3,6 +3,7 @@ visits that counts for all of them."""
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import socket
@@ -36,14 +37,15 @@ def app(environ, start_response):
     start_response("200 OK" if allowed else "429 Too Many Requests", [])
     return [b"%d %d" % (os.getpid(), page())]
 """
-CLIENTS, REQUESTS, KILLS = 4, 200, 3
+CLIENTS, KILLS = 4, 3
+REQUESTS = 50  # before each kill, and after the last
 
 
 class Clients:
     """They ask until enough was answered: (status, pid, page) each."""
 
     def __init__(self, address: str) -> None:
-        self.address, self.failed = address, 0
+        self.address, self.failed, self.enough = address, 0, math.inf
         self.answers: list[tuple[int, int, int]] = []
         self.threads = [threading.Thread(target=self._ask) for _ in range(CLIENTS)]
 
@@ -61,7 +63,7 @@ class Clients:
         return True
 
     def _ask(self) -> None:
-        while len(self.answers) < REQUESTS:
+        while len(self.answers) < self.enough:
             if not self.ask_once():
                 self.failed += 1  # no sooner: others count too
 
@@ -74,20 +76,22 @@ def test_workers_compute_once_and_count_together(name, tmp_path):
     command = [sys.executable, "-m", "gunicorn", "-w", "4", "--log-level", "error", "app:app"]
     began = time.monotonic()
     with subprocess.Popen([*command, "-b", address], env=environment(), cwd=tmp_path) as served:
+        clients = Clients(address)
         try:
-            clients = Clients(address)
             eventually(clients.ask_once, "it answers", 60)
             for thread in clients.threads:
                 thread.start()
-            for share in range(1, KILLS + 1):
-                enough = REQUESTS * share // (KILLS + 1)
+            for _ in range(KILLS):
+                enough = len(clients.answers) + REQUESTS
                 eventually(lambda enough=enough: len(clients.answers) > enough, "it goes on", 60)
                 os.kill(clients.answers[-1][1], signal.SIGKILL)
+            clients.enough = len(clients.answers) + REQUESTS
             for thread in clients.threads:
                 thread.join()
             with dsm.open(name) as cluster:
                 computed = cluster["computed"]
         finally:
+            clients.enough = 0
             served.terminate()
         served.wait(60)
     gone(name)

@@ -6,6 +6,7 @@ import os
 import signal
 
 import pytest
+from members import kinds
 from processes import collected, eventually, gone, node_pids, run, started
 
 import dsm_native as dsm
@@ -145,7 +146,7 @@ def test_nodes_and_stats_tell_what_is_there(cluster):
 def test_a_killed_node_is_told_and_its_objects_stay(cluster):
     cluster["k"] = b"x" * 10_000
     os.kill(cluster.nodes[1].pid, signal.SIGKILL)
-    eventually(lambda: cluster.nodes[1].state == "dead", "the node is known to be dead")
+    eventually(lambda: "dead" in kinds(cluster.events(), 1), "the node is known to be dead")
     assert cluster["k"] == b"x" * 10_000
     cluster.region("r").update({number: number for number in range(500)})
     assert len(cluster.region("r")) == 500

@@ -207,6 +207,11 @@ def where():
     return dsm.current()._subtasks.node
 
 
+def workers(cluster):
+    """The nodes that take part in a map; who is late finds the work done."""
+    return set(cluster.map(lambda _: (time.sleep(0.01), where())[1], range(60)))
+
+
 def test_tasks_follow(cluster):
     regions = filled(cluster, 100)
     node = cluster.add_node()
@@ -214,16 +219,16 @@ def test_tasks_follow(cluster):
     assert cluster.submit(where, node=node).result(20) == node
     assert {cluster.submit(where, near=number, region=regions[0][0]).result(20)
             for number in range(100)} == {0, 1, 2, 3}  # fmt: skip
-    assert set(cluster.map(lambda _: (time.sleep(0.01), where())[1], range(80))) == {0, 1, 2, 3}
+    eventually(lambda: workers(cluster) == {0, 1, 2, 3}, "each has a share of a map")
     slow = cluster.submit(lambda: (time.sleep(1.0), where())[1], node=node)
-    eventually(slow.running, "it has begun")
+    eventually(lambda: slow.running() or slow.done(), "it has begun")
     queued = [cluster.submit(where, node=node) for _ in range(20)]
     cluster.remove_node(node)
-    assert slow.result(0.1) == node  # it was let finish
+    assert slow.result(20) == node  # it was let finish
     assert all(future.result(20) in (0, 1, 2, 3) for future in queued)
     with pytest.raises(dsm.UsageError, match="node must be one of"):
         cluster.submit(where, node=node)
-    assert set(cluster.map(lambda _: (time.sleep(0.01), where())[1], range(60))) == {0, 1, 2}
+    eventually(lambda: workers(cluster) == {0, 1, 2}, "each that is left has a share")
     assert cluster.map(nested, range(6)) == [6] * 6
 
 

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 from members import kinds
@@ -50,7 +49,7 @@ def test_what_begins_and_ends_is_told_in_pairs(name):
     with dsm.Cluster(nodes=3, name=name, stripes=64, recovery="none", faults=True) as cluster:
         cluster.default.update({number: number for number in range(100)})
         cluster.faults.kill(2)
-        eventually(lambda: kinds(cluster.events(), 2)[-1] == "exited", "its end is told")
+        eventually(lambda: "exited" in kinds(cluster.events(), 2), "its end is told")
         cluster.remove_node(2)
         for _ in range(2):
             node = cluster.add_node()
@@ -65,14 +64,15 @@ def test_what_begins_and_ends_is_told_in_pairs(name):
 
 
 def test_a_node_that_is_being_removed_is_named_as_that(cluster):
-    pool = cluster.executor()
-    busy = pool.at(node=2).submit(time.sleep, 2)
+    pool, go = cluster.executor(), cluster.event("go")
+    busy = pool.at(node=2).submit(go.wait)
     eventually(lambda: busy.running(), "the task has begun")
     with pytest.raises(dsm.WaitTimeoutError, match="its tasks have not ended"):
         cluster.remove_node(2, timeout=0.2)
     with pytest.raises(dsm.UsageError, match=r"one of \[0, 1\], not 2, which is being removed"):
         cluster.submit(abs, 1, node=2)
-    assert busy.result(30) is None
+    go.set()
+    assert busy.result(30) is True
 
 
 @pytest.mark.parametrize("progress", [1, "yes", 0])

@@ -99,7 +99,8 @@ def test_a_child_may_close_and_the_parent_goes_on(cluster):
 
 
 def test_what_was_submitted_before_the_fork_is_the_parents(cluster):
-    pool, asked = cluster.executor(), cluster.submit(time.sleep, 0.5)
+    go = cluster.event("go")
+    pool, asked = cluster.executor(), cluster.submit(go.wait)
 
     def work():
         with pytest.raises(dsm.ForkedError, match="forked"):
@@ -110,6 +111,7 @@ def test_what_was_submitted_before_the_fork_is_the_parents(cluster):
         assert cluster.map(str, [1]) == ["1"]
 
     in_child(work)
+    go.set()
     assert pool.submit(abs, -2).result(10) == 2
 
 

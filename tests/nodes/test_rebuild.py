@@ -9,6 +9,7 @@ import threading
 import time
 
 import pytest
+from members import kinds
 from processes import eventually
 from segments import KEYS, Segment, filled, is_whole, needle, value_of
 
@@ -87,17 +88,9 @@ def test_a_lost_segment_is_replaced_while_everybody_goes_on(how, copies):
         assert not cluster.lost()
         cluster.check(repair=True)
         assert cluster.check().clean
-        events = events_of(cluster)
-        kinds = [event.kind for event in events]
-        assert kinds.count("segment_lost") == kinds.count("rebuild_done") == 2
-        assert {event.exitcode for event in events if event.kind == "segment_lost"} == {None}
-
-
-def events_of(cluster: dsm.Cluster) -> list[dsm.NodeEvent]:
-    found: list[dsm.NodeEvent] = []
-    with cluster.subscribe(found.append, since=1):
-        time.sleep(0.3)
-    return found
+        eventually(lambda: kinds(cluster.events()).count("rebuild_done") == 2, "both are told")
+        assert kinds(cluster.events()).count("segment_lost") == 2
+        assert {one.exitcode for one in cluster.events() if one.kind == "segment_lost"} == {None}
 
 
 def test_an_unlinked_segment_loses_nothing_with_one_copy():
@@ -184,7 +177,7 @@ def test_the_scrubber_finds_what_nobody_reads():
         assert cluster.stats()["recovery"]["objects_copied"] == hits
         assert cluster.stats()["nodes"][0]["damaged_stripes"]
         assert cluster.check().clean
-        assert "damage_repaired" in [event.kind for event in events_of(cluster)]
+        eventually(lambda: "damage_repaired" in kinds(cluster.events()), "it is told")
 
 
 @pytest.mark.parametrize("how", ["zero", "unlink"])

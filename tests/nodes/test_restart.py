@@ -23,9 +23,9 @@ def look():
     return shop_prices.PRICE, os.environ.get("SHOP"), os.getcwd()
 
 
-def count(pause_s):
-    dsm.current().default.add("begun")
-    time.sleep(pause_s)
+def count(*pauses_s):
+    """Each that begins pauses as long as the next of these says, or the last."""
+    time.sleep(pauses_s[min(dsm.current().default.add("begun"), len(pauses_s)) - 1])
     return dsm.current().default.add("ended")
 
 
@@ -48,7 +48,7 @@ def test_new_processes_have_what_is_so_now(restarted, tmp_path, monkeypatch):
 
 
 def test_what_takes_too_long_runs_again(restarted):
-    running = restarted.submit(count, 1.5)
+    running = restarted.submit(count, 600, 0)
     while restarted.default.get("begun") is None:
         time.sleep(0.005)
     restarted.restart_nodes(timeout=0.2)

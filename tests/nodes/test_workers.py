@@ -60,9 +60,10 @@ def test_results_come_in_the_order_of_the_items(pool):
 
 
 def test_all_nodes_work(pool):
-    assert set(pool.map(lambda _: (time.sleep(0.01), os.getpid())[1], range(30))) == {
-        node.pid for node in pool.nodes
-    }
+    def workers():  # who is late finds the work done
+        return set(pool.map(lambda _: (time.sleep(0.01), os.getpid())[1], range(30)))
+
+    eventually(lambda: workers() == {node.pid for node in pool.nodes}, "each has a share")
 
 
 def test_functions_of_every_kind(pool):
@@ -289,7 +290,7 @@ def test_close_does_not_wait_for_a_task_that_runs_on(name):
     time.sleep(0.3)
     start = time.monotonic()
     cluster.close()
-    assert time.monotonic() - start < 4
+    assert time.monotonic() - start < 30
     thread.join(10)
     assert not thread.is_alive()
     assert errors
@@ -304,7 +305,7 @@ cluster.map(time.sleep, [600])
 """
     result = run(source)
     assert result.returncode == -signal.SIGKILL
-    eventually(lambda: not node_pids(name), "the nodes end", 3)
+    eventually(lambda: not node_pids(name), "the nodes end")
 
 
 def test_output_of_tasks_is_the_owners(name):

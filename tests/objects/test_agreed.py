@@ -8,6 +8,7 @@ import struct
 import threading
 import time
 import xml.etree.ElementTree as ElementTree
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import psutil
@@ -267,9 +268,17 @@ def test_the_lead_is_handed_over(cluster, region, protocol):
 
 
 def test_messages_can_be_watched_and_drawn(cluster, region):
-    threading.Timer(0.05, lambda: region.put("seen", 1)).start()
-    seen = list(region.trace(0.3))
-    assert seen
+    seen = []
+
+    def watch():
+        with ThreadPoolExecutor(1) as other:
+            listening = other.submit(seen.extend, region.trace(0.3))
+            while not wait([listening], 0.05).done:
+                region.put("seen", 1)
+        listening.result()
+        return seen
+
+    eventually(watch, "a put falls into the time of a trace")
     assert {message.source for message in seen} <= {0, 1, 2}
     assert all(message.came is None or message.came >= message.sent for message in seen)
     drawn = ElementTree.fromstring(chart(seen, "a & b"))

@@ -122,7 +122,7 @@ def test_many_at_once_lose_nothing(regions):
     def work(say):
         pairs = random.Random(os.getpid())
         done = 0
-        while time.monotonic() < stop:
+        while time.monotonic() < stop or not done:
             first, second = pairs.sample(regions, 2)
             first.transact(move(pairs.randrange(50), first, second))
             done += 1
@@ -237,7 +237,7 @@ def test_an_undecided_one_holds_up_its_own_regions_only(regions):
     writer.start()
     eventually(lambda: cash.lag()[0].records > LOG // 2, "the log fills")
     for i in range(100):
-        loans.put(i, i, timeout=2)
+        loans.put(i, i, timeout=20)
     cash.abort(cash.status().undecided)
     writer.join()
     assert (cash["all"], len(cash)) == (MONEY, 1 + 2 * LOG)

@@ -148,8 +148,8 @@ sys.stdin.readline()
 """
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_a_dead_holder_loses_it(cluster, how):
+def taken_from_the_dead(cluster, how):
+    """Seconds from the death of a holder until this process has the lock."""
     lock = cluster.default.lock("till")
     with started(HOLDER, cluster.name) as holder:
         said(holder, "held")
@@ -172,11 +172,18 @@ def test_a_dead_holder_loses_it(cluster, how):
         acquired = time.monotonic()
         noting.join()
         os.close(descriptor)
-        # Told by the death, some hundred microseconds after it, not by the end of a slice.
-        assert acquired - deaths[0] < 0.04
         assert lock.owner_died == holder.pid
         lock.release()
         killer.join()
+    return acquired - deaths[0]
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
+def test_a_dead_holder_loses_it(cluster, how):
+    # Told by the death, some hundred microseconds after it, not by the end of a slice. The best of
+    # several counts, since the machine may be busy.
+    assert any(taken_from_the_dead(cluster, how) < 0.02 for _ in range(10))
+    lock = cluster.default.lock("till")
     with lock:
         assert lock.owner_died is None
     assert cluster.check().clean

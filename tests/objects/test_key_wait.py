@@ -45,9 +45,17 @@ def test_creation_deletion_and_what_is_there_already(region):
     assert (value, version) == (1, region.get_versioned("a")[1])
     assert region.wait("a", newer_than=0) == (1, version)
     thread = later(lambda: region.delete("a"))
-    assert region.wait("a", timeout=10) == (None, 0)
+    assert region.wait("a", newer_than=version, timeout=10) == (None, 0)
     thread.join()
     assert region.wait("a", newer_than=version) == (None, 0)
+
+
+def test_without_a_version_the_next_change_is_waited_for(region):
+    first = region.put("a", 0)
+    with ThreadPoolExecutor(1) as other:
+        waiting = other.submit(region.wait, "a", timeout=20)
+        eventually(lambda: region.add("a") and waiting.done(), "a change after its first look")
+    assert waiting.result()[1] > first
 
 
 def test_the_time_ends_and_other_keys_of_the_stripe_do_not_count(region):
@@ -63,7 +71,7 @@ def test_the_time_ends_and_other_keys_of_the_stripe_do_not_count(region):
     start = time.monotonic()
     with pytest.raises(dsm.WaitTimeoutError, match="no version above"):
         region.wait("a", newer_than=version, timeout=0.2)
-    assert 0.19 < time.monotonic() - start < 5
+    assert 0.19 < time.monotonic() - start < 10
     stop.set()
     thread.join()
     with pytest.raises(TimeoutError):
@@ -135,8 +143,8 @@ def test_close_and_stop_end_a_wait(name):
 WAITING = """
 import dsm_native as dsm, sys
 region = dsm.attach(sys.argv[1]).default
-print("waiting", flush=True)
 try:
+    print("waiting", flush=True)
     region.wait("never", newer_than=0)
 except KeyboardInterrupt:
     print("interrupted", flush=True)

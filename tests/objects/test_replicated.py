@@ -6,6 +6,7 @@ import itertools
 import os
 import pickle
 import signal
+import threading
 
 import numpy as np
 import pytest
@@ -13,11 +14,12 @@ import pytest
 import dsm_native as dsm
 
 WEAK = ("sequential", "causal", "eventual")
+HELD_MS = 50_000  # a delay that ends when the test heals the link
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with dsm.Cluster(nodes=3, stripes=64, lock_timeout=2, faults=True) as cluster:
+    with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         yield cluster
 
 
@@ -154,8 +156,9 @@ def test_a_cut_off_copy_reads_on_and_says_that_it_is_behind(region, cluster):
     cluster.links.partition([0, 1], [2])
     here["key"] = "new"
     assert (here["key"], there["key"]) == ("new", "old")
-    with pytest.raises(dsm.ReplicaBehindError, match="node 2"):
-        there.get("key", consistency="strong")
+    brief = dsm.attach(cluster.name, lock_timeout=0.2)
+    with brief, pytest.raises(dsm.ReplicaBehindError, match="node 2"):
+        brief.region(region.name).at(2).get("key", consistency="strong")
     lag = region.lag()[2]
     assert (lag.node, lag.records, lag.lost) == (2, 1, False)
     cluster.links.heal()
@@ -182,7 +185,7 @@ def test_waiting_for_a_change_at_another_copy(region):
 
 def test_sequential_a_later_read_may_be_old(cluster):
     region = cluster.region("s1", consistency="sequential")
-    cluster.links.delay(0, 2, ms=300)
+    cluster.links.delay(0, 2, ms=HELD_MS)
     region.at(0)["x"] = 1
     assert region.at(2).get("x") is None
 
@@ -191,7 +194,7 @@ def test_sequential_a_later_read_may_be_old(cluster):
 def test_two_writers_who_do_not_see_each_other(cluster, level, stale):
     region = cluster.region(f"two writers {level}", consistency=level)
     a, b = region.at(0), region.at(1)
-    cluster.links.delay(0, 1, ms=200)
+    cluster.links.delay(0, 1, ms=HELD_MS if stale else 200)
     a["x"], b["y"] = 1, 1
     assert (a.get("y") is None and b.get("x") is None) is stale
 
@@ -200,7 +203,7 @@ def test_two_writers_who_do_not_see_each_other(cluster, level, stale):
 def test_an_answer_without_its_question(cluster, level, stale):
     region = cluster.region(f"feed {level}", consistency=level)
     a, b, c = (region.at(node) for node in region.members)
-    cluster.links.delay(0, 2, ms=400)
+    cluster.links.delay(0, 2, ms=HELD_MS)
     a["question"] = "why?"
     b.wait("question", newer_than=0, timeout=5)
     b["answer"] = "because"
@@ -209,6 +212,7 @@ def test_an_answer_without_its_question(cluster, level, stale):
         assert c.get("question") is None
     else:
         assert c.get("answer") is None
+        cluster.links.heal()
         c.wait("answer", newer_than=0, timeout=5)
         assert c["question"] == "why?"
 
@@ -220,14 +224,17 @@ def test_an_answer_without_its_question(cluster, level, stale):
 def test_a_session_that_moves_sees_what_it_had_seen(cluster, level):
     name = f"moves {level}"
     cluster.region(name, consistency=level)
-    cluster.links.delay(0, 2, ms=100)
+    cluster.links.delay(0, 2, ms=HELD_MS)
     with cluster.session(home=0) as first:
         first.region(name)["x"] = 1
         token = first.token()
     with cluster.session(home=2) as fresh:
         assert fresh.region(name).get("x") is None
+    healer = threading.Timer(0.1, cluster.links.heal)
+    healer.start()
     with cluster.session(home=2, after=token) as moved:
         assert moved.region(name)["x"] == 1
+    healer.join()
 
 
 def test_tokens_of_others_are_refused(cluster):

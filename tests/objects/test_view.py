@@ -10,7 +10,7 @@ import struct
 import numpy as np
 import pytest
 from children import Child
-from processes import run
+from processes import eventually, run
 
 import dsm_native as dsm
 
@@ -229,11 +229,12 @@ for number in range(10):
 os.kill(os.getpid(), signal.SIGKILL)
 """
     assert run(source, cluster.name).returncode == -signal.SIGKILL
-    for _ in range(100):
+
+    def is_back():
         cluster["k"] = bytes(LARGE)
-        if used_bytes(cluster) <= base + 2 * LARGE:
-            break
-    assert used_bytes(cluster) <= base + 2 * LARGE
+        return used_bytes(cluster) <= base + 2 * LARGE
+
+    eventually(is_back, "its memory comes back")
     assert cluster.check().clean
 
 

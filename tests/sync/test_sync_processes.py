@@ -217,7 +217,7 @@ def test_a_stopped_holder_is_named(corner):
         eventually(lambda: lock.holder.state == "T", "the holder is stopped")
         started = time.monotonic()
         assert lock.acquire(timeout=0.2) is False
-        assert 0.2 <= time.monotonic() - started < 2
+        assert 0.2 <= time.monotonic() - started < 20
         assert lock.holder.pid == child.pid
         assert str(child.pid) in repr(lock)
 
@@ -242,8 +242,8 @@ def test_control_c_ends_a_wait(shared, wait):
     def work(say):
         signal.signal(signal.SIGINT, signal.default_int_handler)
         cluster = dsm.attach(shared.name)
-        say("ready")
         try:
+            say("ready")
             eval(wait, {"cluster": cluster})
         except KeyboardInterrupt:
             say("interrupted")

@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 
+import psutil
 import pytest
 from processes import eventually
 
@@ -201,7 +202,12 @@ def test_event(kit):
 def test_an_event_that_is_cleared_at_once_was_set(kit):
     event = kit.event()
     waiting = [in_thread(lambda: event.wait(20)) for _ in range(3)]
-    time.sleep(0.05)
+
+    def all_sleep():
+        time.sleep(0.05)  # so that none of them sleeps for want of the interpreter
+        return {psutil.Process(thread.native_id).status() for thread, _ in waiting} == {"sleeping"}
+
+    eventually(all_sleep, "all wait")
     event.set()
     event.clear()
     for thread, told in waiting:

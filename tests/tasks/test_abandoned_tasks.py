@@ -135,10 +135,12 @@ def test_a_task_that_does_not_listen_ends_with_its_process_and_costs_others_no_t
 
 def test_a_time_out_of_a_wait_leaves_the_task_running(shared):
     with shared.executor() as pool:
-        future = pool.submit(time.sleep, 0.5)
+        go = shared.event("the wait is over")
+        future = pool.submit(go.wait)
         with pytest.raises(TimeoutError):
             future.result(0.01)
-        assert future.result(QUICK_S) is None
+        go.set()
+        assert future.result(QUICK_S) is True
 
 
 GOES = """

@@ -6,6 +6,7 @@ import asyncio
 import multiprocessing
 import os
 import signal
+import statistics
 import threading
 import time
 from concurrent import futures
@@ -251,14 +252,15 @@ def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path):
         leader = threading.Thread(target=long.result)
         leader.start()
         time.sleep(0.1)
-        start = time.monotonic()
+        took = []
         for number in range(100):
+            start = time.monotonic()
             assert pool.submit(abs, -number).result() == number
             assert shared.map(abs, [-number]) == [number]
-        elapsed = time.monotonic() - start
+            took.append(time.monotonic() - start)
         open(flag, "w").close()
         leader.join()
-    assert elapsed < 3  # each wait was a slice of 50 ms once
+    assert statistics.median(took) < 0.03  # who is not woken waits for a slice of 50 ms
 
 
 def test_a_module_path_that_changes_later_reaches_the_nodes(shared, tmp_path, monkeypatch):

@@ -73,8 +73,8 @@ def test_a_lost_task_runs_again_and_its_worker_is_replaced(cluster, how):
 
 
 def test_without_retries_the_error_names_everything(cluster):
-    future = cluster.submit(die, "SIGKILL", retries=0, node=1)
     pid = cluster.nodes[1].pid
+    future = cluster.submit(die, "SIGKILL", retries=0, node=1)
     with pytest.raises(
         dsm.WorkerLostError, match=r"task \d+ of die\(\).*node 1.*SIGKILL"
     ) as caught:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import linecache
 import sys
-import time
 from concurrent import futures
 
 import pytest
-from processes import run
+from processes import eventually, run
 
 import dsm_native as dsm
 
@@ -163,10 +162,12 @@ def test_callbacks_may_wait_and_exit_and_are_made_before_the_executor_ends(share
         def wait_for_others(_):
             told.append(len(futures.wait([shared.submit(abs, -1)], timeout=20).done))
 
-        future = pool.submit(time.sleep, 0.5)
+        go = shared.event("callbacks are added")
+        future = pool.submit(go.wait)
         for call in (lambda _: sys.exit(1), wait_for_others, lambda done: told.append(done)):
             future.add_done_callback(call)
-        assert future.result(20) is None
+        go.set()
+        assert future.result(20) is True
         for _ in range(20):
             pool.submit(abs, -1).add_done_callback(lambda done: told.append(done.result()))
     assert told == [1, future, *[1] * 20]
@@ -189,7 +190,7 @@ def test_a_finalizer_may_wait_for_tasks(shared):
             del future
             assert pool.submit(abs, -1).result(20) == 1
         assert list(results) == list(range(1, 50))
-    assert told == [3] * 20
+    eventually(lambda: told == [3] * 20, "each has been called, by whichever thread had it last")
 
 
 def test_results_can_be_read_after_the_cluster_has_ended():
