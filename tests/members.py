@@ -17,6 +17,12 @@ def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]
     return [event.kind for event in events if node is None or event.node == node]
 
 
+def beside_the_exit(told: list[str]) -> list[str]:
+    """Kinds of one death but "exited", which the parent records before, between or after others."""
+    assert told.count("exited") == 1, told
+    return [kind for kind in told if kind != "exited"]
+
+
 def failures_of_pid(cluster: dsm.Cluster, pid: int) -> list[dsm.Failure]:
     """What is recorded of that process's end."""
     return [failure for failure in cluster.failures() if failure.pid == pid]

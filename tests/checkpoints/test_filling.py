@@ -73,7 +73,7 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
 
 
 def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
-    with filled(2, 1) as cluster:
+    with filled(2, 1, scrub_bytes_per_s=0) as cluster:
         cluster.checkpoint(tmp_path)
         with cluster.subscribe(
             lambda event: event.kind == "damage_found" and cluster.recover_from(tmp_path)

@@ -10,7 +10,7 @@ import sys
 import time
 
 import pytest
-from members import HASTY, SUSPICIOUS, failures_of_pid, kinds, node_of, serving
+from members import HASTY, SUSPICIOUS, beside_the_exit, failures_of_pid, kinds, node_of, serving
 from processes import environment, eventually, said, started, stop
 from stopped_holder import stop_inside
 
@@ -33,7 +33,7 @@ def test_a_killed_node_is_reported_and_replaced(watched):
     after = node_of(watched, 1)
     assert (after.state, after.incarnation) == ("alive", 2)
     assert after.pid != before.pid
-    assert kinds(watched.events(), 1) == ["joined", "dead", "repaired", "exited", "replaced"]
+    assert beside_the_exit(kinds(watched.events(), 1)) == ["joined", "dead", "repaired", "replaced"]
 
 
 @pytest.mark.parametrize("detection", [SUSPICIOUS])
@@ -55,7 +55,7 @@ def test_a_hung_node_is_fenced_and_replaced(watched):
     assert (failure.node, failure.found) == (2, "heartbeat")
     assert failure.detection_ms >= HASTY.timeout_ms
     told = kinds((event for event in watched.events() if event.pid == before.pid), 2)
-    assert told[-5:] == ["suspected", "fenced", "dead", "repaired", "exited"]
+    assert beside_the_exit(told)[-4:] == ["suspected", "fenced", "dead", "repaired"]
     assert "replaced" in kinds(watched.events(), 2)
     with pytest.raises(ProcessLookupError):
         os.kill(before.pid, 0)

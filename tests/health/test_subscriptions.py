@@ -8,11 +8,13 @@ import threading
 import time
 
 import pytest
-from members import kinds, serving
+from members import beside_the_exit, kinds, serving
 from processes import eventually, said, started
 
 import dsm_native as dsm
 from dsm_native._native.members import report_exit
+
+DEATH = ["dead", "repaired", "replaced"]
 
 
 def test_every_subscriber_gets_every_event_once_and_in_order(watched):
@@ -55,7 +57,7 @@ sys.stdin.readline()
             for event in heard:
                 for process in (one, other):
                     said(process, f"{event.sequence} {event.kind} {event.node}")
-    assert kinds(heard) == ["dead", "repaired", "exited", "replaced"]
+    assert beside_the_exit(kinds(heard)) == DEATH
 
 
 def test_subscribers_on_the_nodes(watched):
@@ -75,7 +77,7 @@ def test_subscribers_on_the_nodes(watched):
     eventually(lambda: watched.default.get("listening") == 2, "they listen")
     watched.faults.kill(1)
     for other in others:
-        assert other.result(30) == ["dead", "repaired", "exited", "replaced"]
+        assert beside_the_exit(other.result(30)) == DEATH
 
 
 def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
@@ -90,7 +92,7 @@ def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
         watched.faults.kill(0)
         eventually(lambda: "replaced" in heard, "delivery goes on")
         assert subscription.active
-    assert heard == ["dead", "repaired", "exited", "replaced"]
+    assert beside_the_exit(heard) == DEATH
     assert [note.exc_value.args for note in noted] == [(kind,) for kind in heard]
     assert "callback" in noted[0].err_msg
 
@@ -136,7 +138,7 @@ def test_a_subscription_may_be_closed_by_its_callback(watched):
     watched.faults.kill(0)
     eventually(lambda: serving(watched, 0, 2), "the node serves again")
     eventually(lambda: not made[0].active, "it has ended")
-    assert kinds(heard) == ["dead"]
+    assert kinds(heard) in (["dead"], ["exited"])
 
 
 def test_since_tells_what_was_before(watched):
@@ -146,7 +148,7 @@ def test_since_tells_what_was_before(watched):
     with watched.subscribe(heard.append, since=1):
         eventually(lambda: len(heard) >= len(watched.events()), "all is told")
     assert heard == watched.events()
-    assert kinds(heard, 2) == ["joined", "dead", "repaired", "exited", "replaced"]
+    assert beside_the_exit(kinds(heard, 2)) == ["joined", *DEATH]
 
 
 def test_a_slow_subscriber_learns_that_it_missed_some(watched):
@@ -210,12 +212,12 @@ def test_a_forked_child_subscribes_itself(watched):
         while "replaced" not in kinds(mine) and time.monotonic() < deadline:
             time.sleep(0.01)
         subscription.close()
-        os.write(write, f"{kinds(mine)} {kinds(heard)}".encode())
+        os.write(write, f"{sorted(kinds(mine))} {kinds(heard)}".encode())
         os._exit(0)
     os.close(write)
     assert os.read(read, 1) == b"1"
     watched.faults.kill(1)
-    assert os.read(read, 1000).decode() == f"{['dead', 'repaired', 'exited', 'replaced']} []"
+    assert os.read(read, 1000).decode() == f"{sorted([*DEATH, 'exited'])} []"
     assert os.waitpid(child, 0)[1] == 0
     os.close(read)
     eventually(lambda: "replaced" in kinds(heard), "the parent has heard, too")
