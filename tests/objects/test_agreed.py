@@ -131,8 +131,7 @@ def test_clients_of_a_hung_node_go_on(cluster, region):
     started = time.monotonic()
     region.at(2).put("x", 2, timeout=20)
     assert time.monotonic() - started < 2.5
-    while cluster.nodes[2].incarnation == before:  # it is replaced after 3 s
-        time.sleep(0.02)
+    eventually(lambda: cluster.nodes[2].incarnation > before, "it is replaced, after 3 s")
 
 
 def test_all_members_see_the_same(region):

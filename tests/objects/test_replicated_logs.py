@@ -52,7 +52,7 @@ def assert_lost(cluster, region, key):
         for call in (copy.get, copy.view, copy.add):
             with pytest.raises(dsm.NoReplicasAvailableError, match=key):
                 call(key)
-    assert cluster.lost().keys == [("feed", key)]
+    eventually(lambda: cluster.lost().keys == [("feed", key)], "who repairs has counted the loss")
 
 
 def everywhere(region, key):
