@@ -6,8 +6,6 @@ import gc
 import itertools
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -18,7 +16,7 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from processes import PATIENCE_S, environment, eventually
+from processes import PATIENCE_S, eventually, started
 
 import dsm_native as dsm
 from dsm_native._native.worker_channel import Task
@@ -326,17 +324,15 @@ else:
 def test_what_a_client_has_sent_and_would_get_goes_with_it(shared, tmp_path, how):
     flag, stored = tmp_path / "go", Payloads(shared._handle)._keys
     eventually(lambda: not stored(), "nothing is left of others")
-    client = subprocess.Popen(
-        [sys.executable, "-c", LEAVES, shared.name, str(flag), how], env=environment()
-    )
-    if how != "closes":
-        eventually(lambda: psutil.Process(client.pid).status() == "stopped", "all is sent")
-        assert len(stored()) >= 9
-        if how == "is killed with results":
-            flag.touch()
-            eventually(lambda: len(stored()) >= 12, "results wait for it")
-        client.kill()
-    client.wait()
+    with started(LEAVES, shared.name, str(flag), how) as client:
+        if how != "closes":
+            eventually(lambda: psutil.Process(client.pid).status() == "stopped", "all is sent")
+            assert len(stored()) >= 9
+            if how == "is killed with results":
+                flag.touch()
+                eventually(lambda: len(stored()) >= 12, "results wait for it")
+            client.kill()
+        client.wait()
     eventually(lambda: not stored(), "all of that is gone")
 
 
