@@ -15,18 +15,22 @@ from processes import said, started, stop
 import dsm_native as dsm
 
 HOLDER = """
-import dsm_native as dsm, sys
+import dsm_native as dsm, select, sys
 cluster = dsm.attach(sys.argv[1])
 value = bytes(32 << 20)
 print("ready", flush=True)
-while True:
+while not select.select([sys.stdin], [], [], 0)[0]:
     cluster["held"] = value
+sys.stdin.read()
 """
 
 
 @contextmanager
 def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
-    """One within a put, with the stripe of "held"; killed at the end. It goes on by SIGCONT."""
+    """One within a put, with the stripe of "held"; killed at the end.
+
+    It goes on by SIGCONT, and rests once it has got a line.
+    """
     with started(HOLDER, cluster.name) as holder:
         said(holder, "ready")
         stop_inside(holder.pid, lambda: cluster.default.put("held", b"probe", timeout=0.05))

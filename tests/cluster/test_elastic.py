@@ -193,6 +193,7 @@ def test_a_stripe_of_a_stopped_process_is_left_named_and_moved_later(name, remov
             # any has moved, and reads go on.
             assert cluster.rebalancing.blocked >= 1
             assert [cluster[number] for number in range(200)] == list(range(200))
+            print(file=holder.stdin, flush=True)  # else it leaves the lock free only for instants
             os.kill(holder.pid, signal.SIGCONT)
             eventually(lambda: home not in ids(cluster), "the removal goes on by itself")
         assert [cluster[number] for number in range(200)] == list(range(200))
