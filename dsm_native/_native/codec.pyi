@@ -1,3 +1,1 @@
-SHOWN_AS_BOOL: int
-
 def without_stamp(codec: int, data: bytes) -> tuple[int, bytes, int] | None: ...
