@@ -34,12 +34,17 @@ def open_array(
         check_count("replication_factor", replicas, 1, handle.replicas)
     sizes = None if shape is None else checked_shape(shape)
     dtype = None if dtype is None else checked_dtype(dtype)
+    wanted: dict[str, Any] = {
+        "order": order,
+        "tile_rows": tile_rows,
+        "replication_factor": replicas,
+    }
+    wanted |= {"undo": undo, "shape": sizes, "dtype": dtype}
     array = Array(handle, name)
     while True:
         if array._find() is not None:
             with suppress(KeyNotFoundError):  # deleted meanwhile
-                _compare(array, order=order, tile_rows=tile_rows, replication_factor=replicas)
-                _compare(array, undo=undo, shape=sizes, dtype=dtype)
+                _compare(array, wanted)
                 return array
         if sizes is None:
             raise KeyNotFoundError(f"no array {name!r}; give a shape to create it")
@@ -52,8 +57,8 @@ def open_array(
             return array
 
 
-def _compare(array: Array, **asked: Any) -> None:
-    for label, value in asked.items():
+def _compare(array: Array, wanted: dict[str, Any]) -> None:
+    for label, value in wanted.items():
         if value is None:
             continue
         has = getattr(array, label)

@@ -15,6 +15,7 @@ from array_holder import HOLDER, in_thread
 from processes import eventually, run, said, segments_of, started
 
 import dsm_native as dsm
+from dsm_native.arrays import opening
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
@@ -130,7 +131,7 @@ def test_makers_at_once_get_one_array(copied):
     assert copied.array("made").snapshot(0)[0] == 3
 
 
-@pytest.mark.usefixtures("sole_sweeper")
+@pytest.mark.usefixtures("exclusive_sweep")
 def test_segments_that_nobody_maps_are_kept_and_those_of_the_dead_are_swept(name):
     source = (
         "import dsm_native as dsm, os, sys, signal\n"
@@ -162,7 +163,7 @@ def damage(path, offset_from_end, data):
 
 
 @pytest.mark.parametrize(("copy", "replicas"), [(0, 3), (1, 2), (2, 3)])
-def test_check_finds_differing_copies_and_mends_them(copied, copy, replicas):
+def test_check_finds_differing_copies_and_repairs_them(copied, copy, replicas):
     array = copied.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
     array.fill(7)
     damage(copies_of(copied)[copy], 100, b"\0")
@@ -175,7 +176,7 @@ def test_check_finds_differing_copies_and_mends_them(copied, copy, replicas):
     assert (array.snapshot() == 7).all()
 
 
-def test_damaged_headers_and_words_are_found_and_mended(copied):
+def test_damaged_headers_and_words_are_found_and_repaired(copied):
     array = copied.array("grid", (64, 512), "u1", tile_rows=8)
     array.fill(7)
     for copy in (0, 2):
@@ -263,8 +264,8 @@ def test_figures_leave_out_an_array_that_is_deleted_meanwhile(copied, monkeypatc
 
 def test_an_array_that_is_deleted_while_it_is_opened_is_made_anew(copied, monkeypatch):
     copied.array("brief", 4).fill(1)
-    compare = dsm.Array._compare
+    compare = opening._compare
     monkeypatch.setattr(
-        dsm.Array, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
+        opening, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
     )
     assert not copied.array("brief", 4).snapshot().any()
