@@ -19,7 +19,7 @@ from rounds import Findings, Measurement, percentiles, quantile
 
 import dsm_native as dsm
 
-SETTLE_S = 0.1
+PAUSE_S = 0.1
 ELECTION_S = 0.3  # the shortest, csrc/agreement/raft_member.c
 IDLE_REGIONS = 5
 ETCD_CONNECTIONS = 64
@@ -138,10 +138,10 @@ def etcd_per_second(count: int) -> float:
         return each * ETCD_CONNECTIONS / (time.perf_counter() - started)
 
 
-def settled_leader(region: dsm.AgreedRegion) -> int:
+def stable_leader(region: dsm.AgreedRegion) -> int:
     while (leader := region.status().leader) is None or region.status().silent:
         time.sleep(0.01)
-    time.sleep(SETTLE_S)
+    time.sleep(PAUSE_S)
     return leader
 
 
@@ -149,7 +149,7 @@ def leaders_killed(cluster: dsm.Cluster, region: dsm.AgreedRegion, count: int) -
     """Nanoseconds from SIGKILL of the leader to the next acknowledged put, sorted."""
     taken = []
     for number in range(count):
-        leader = settled_leader(region)
+        leader = stable_leader(region)
         started = time.perf_counter_ns()
         cluster.faults.kill(leader)
         region.put("after", number, timeout=30)
@@ -159,7 +159,7 @@ def leaders_killed(cluster: dsm.Cluster, region: dsm.AgreedRegion, count: int) -
 
 def leader_cut_off(cluster: dsm.Cluster, region: dsm.AgreedRegion) -> float:
     """Election time-outs until another leads."""
-    leader = settled_leader(region)
+    leader = stable_leader(region)
     started = time.perf_counter()
     cluster.links.partition([leader], {*region.members} - {leader})
     while region.status().leader in (leader, None):
@@ -179,7 +179,7 @@ def idle_share(seconds: float, **settings: str) -> float:
             return sum(sum(process.cpu_times()[:2]) for process in processes)
 
         def share() -> float:
-            time.sleep(SETTLE_S)
+            time.sleep(PAUSE_S)
             before = used()
             time.sleep(seconds)
             return 100 * (used() - before) / seconds

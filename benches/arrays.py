@@ -25,7 +25,7 @@ CENTRES, AXES = 8, 8
 
 
 def twice(contenders: dict) -> dict:
-    """Contenders for `interleave`: a first pass and a settled one, each of which times itself."""
+    """Contenders for `interleave`: a first pass and a warm one, each of which times itself."""
     return {name: lambda once=once: (once(), once()) for name, once in contenders.items()}
 
 

@@ -10,7 +10,7 @@ from peers import OPENERS, PeerAbsentError, open_peer
 from rounds import Findings, histogram, percentiles, timed_each
 from workload import Population, value_of
 
-SETTLE_OPERATIONS = 100
+WARM_UP_OPERATIONS = 100
 
 
 def latencies(population: Population, operations: int, budget_seconds: float, names=None):
@@ -41,11 +41,11 @@ def one_store(store, population: Population, operations: int, budget_seconds: fl
     store.load(population.fresh(list(range(len(population.texts))), kind), value)
     get, put = store.single_get(), store.single_put()
     started = time.perf_counter()
-    asked = population.fresh(population.shuffled(SETTLE_OPERATIONS), kind)
+    asked = population.fresh(population.shuffled(WARM_UP_OPERATIONS), kind)
     timed_each(get, [(key,) for key in asked])
     timed_each(put, [(key, value) for key in asked])
     each = (time.perf_counter() - started) / (2 * len(asked))
-    count = max(SETTLE_OPERATIONS, min(operations, int(budget_seconds / each)))
+    count = max(WARM_UP_OPERATIONS, min(operations, int(budget_seconds / each)))
     taken: dict[str, list[int]] = {"get": [], "put": []}
     while len(taken["get"]) < count:
         left = min(count - len(taken["get"]), len(population.texts))

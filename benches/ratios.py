@@ -112,7 +112,7 @@ def large_puts(single: DsmRegion, rounds: int) -> Findings:
     value = value_of(LARGE_BYTES)
     source = np.frombuffer(value, dtype=np.uint8)
     room = np.ones(LARGE_BYTES + 4096, dtype=np.uint8)
-    names = itertools.cycle(name for name in large_names() for _ in ("first pass", "settled"))
+    names = itertools.cycle(name for name in large_names() for _ in ("first pass", "warm"))
 
     def copy_each(target: np.ndarray, count: int) -> None:
         copyto = np.copyto

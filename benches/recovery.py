@@ -24,7 +24,7 @@ from dsm_native._native.waiting import pidfd_open
 
 KEY = "the key of the killed"
 HOLDER_BYTES = 4 << 20
-SETTLE_SECONDS = 0.002
+WARM_UP_SECONDS = 0.002
 
 
 def overwrite_forever(region, pipe) -> None:
@@ -54,7 +54,7 @@ class PutLoopHolder:
         theirs.close()
         ours.recv()
         ours.close()
-        time.sleep(SETTLE_SECONDS)
+        time.sleep(WARM_UP_SECONDS)
 
     @property
     def pid(self) -> int:
@@ -105,13 +105,13 @@ def kills(region, holder, count: int) -> Findings:
     value = value_of()
     taken: dict[str, list[Kill]] = {"at once": [], "after death": []}
     for number in range(-1, count):
-        for kind, strike in (("at once", kill_then_put), ("after death", kill_await_then_put)):
+        for kind, kill in (("at once", kill_then_put), ("after death", kill_await_then_put)):
             holder.start()
-            struck = strike(holder.pid, region.put, KEY, value)
+            times = kill(holder.pid, region.put, KEY, value)
             holder.reap()
             check(region.get(KEY), value, kind)
             if number >= 0:
-                taken[kind].append(struck)
+                taken[kind].append(times)
     found = Findings(raw={"kills_ns": {k: [vars(s) for s in ss] for k, ss in taken.items()}})
     whole = sorted(kill.put_done_ns / 1e3 for kill in taken["at once"])
     repair = sorted((kill.put_done_ns - kill.died_ns) / 1e3 for kill in taken["after death"])

@@ -7,7 +7,7 @@ turn is reversed every other time, so that coming second helps nobody.
 A round in which the kernel took the processor away is measured anew a few times: it would tell of
 other programs' work, not of ours.
 A turn is two passes over the same operations with new key objects. The first meets caches that the
-other contenders have just filled with their own; the second meets a loop that has settled. The
+other contenders have just filled with their own; the second meets a loop that is warm. The
 second is the figure; the first is kept beside it, and reported for information.
 Latencies are different: one clock reading before and after each single operation, none dropped.
 """
@@ -69,10 +69,10 @@ def one_round(prepare: Callable[[], Sequence], loop: Callable, operations: int) 
 
     def run() -> tuple[float, float]:
         for _ in range(ATTEMPTS):
-            (first, settled), undisturbed = attempt()
+            (first, warm), undisturbed = attempt()
             if undisturbed:
                 break
-        return first, settled
+        return first, warm
 
     return run
 
@@ -85,7 +85,7 @@ def preemptions() -> int:
 def interleave(contenders: Mapping[str, Callable], rounds: int) -> dict[str, list]:
     """Let all contenders take turns; returns ns per operation, one figure per round each.
 
-    The settled pass is under the contender's name, the first one under `first_pass` of it.
+    The warm pass is under the contender's name, the first one under `first_pass` of it.
     """
     names = list(contenders)
     taken: dict[str, list] = {label: [] for name in names for label in (name, first_pass(name))}
@@ -95,10 +95,10 @@ def interleave(contenders: Mapping[str, Callable], rounds: int) -> dict[str, lis
     try:
         for number in range(-WARM_UP_ROUNDS, rounds):
             for name in names if number % 2 == 0 else reversed(names):
-                first, settled = contenders[name]()
+                first, warm = contenders[name]()
                 if number >= 0:
                     taken[first_pass(name)].append(first)
-                    taken[name].append(settled)
+                    taken[name].append(warm)
     finally:
         if was_enabled:
             gc.enable()

@@ -67,14 +67,14 @@ def put_each(ours: DsmRegion) -> Callable:
 def hand_offs_us(ours: DsmRegion, count: int) -> list[float]:
     """Microseconds from a put to the return of a wait for it, in another thread."""
     region, taken = ours.region, []
-    region["bell"] = 0.0
+    region["signal"] = 0.0
     ready = threading.Event()
 
     def wait() -> None:
-        _value, version = region.get_versioned("bell")
+        _value, version = region.get_versioned("signal")
         for _ in range(count):
             ready.set()
-            rung, version = region.wait("bell", newer_than=version, timeout=10)
+            rung, version = region.wait("signal", newer_than=version, timeout=10)
             taken.append((time.perf_counter() - rung) * 1e6)
 
     thread = threading.Thread(target=wait)
@@ -83,7 +83,7 @@ def hand_offs_us(ours: DsmRegion, count: int) -> list[float]:
         ready.wait(10)
         ready.clear()
         time.sleep(0.0005)  # the other side sleeps by now, mostly
-        region["bell"] = time.perf_counter()
+        region["signal"] = time.perf_counter()
     thread.join()
     return taken
 

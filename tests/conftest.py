@@ -62,7 +62,7 @@ def name() -> Iterator[str]:
 
 
 @pytest.fixture
-def sole_sweeper() -> Iterator[None]:
+def exclusive_sweep() -> Iterator[None]:
     """For tests that call `clean`, and those that need what it would remove: they take turns."""
     folder = os.open(FOLDER, os.O_RDONLY)
     fcntl.flock(folder, fcntl.LOCK_EX)

@@ -136,7 +136,7 @@ def test_every_example_has_its_proof() -> None:
 @pytest.mark.parametrize("name", sorted(PROOFS))
 def test_example(name: str, request: pytest.FixtureRequest) -> None:
     if "dsm.clean()" in (EXAMPLES / f"{name}.py").read_text():
-        request.getfixturevalue("sole_sweeper")
+        request.getfixturevalue("exclusive_sweep")
     if name == "two_hosts" and ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
     lines = output_of(name).splitlines()

@@ -114,7 +114,7 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   for (uint32_t i = verify->route.count; i-- > 0;)
     /* A copy that a dead repairer left may look sound, and lack what it had not yet put back. */
     if (unsound >> i & 1 || repair.resumed) repaired |= dsm_repair_copy(&repair, i);
-  DSM_CRASH_POINT("repair.subs");
+  DSM_CRASH_POINT("repair.stripe_copies");
   bool whole = !verify->starved;
   for (uint32_t from = 0; from < verify->route.count; from++)
     for (uint32_t to = 0; to < verify->route.count; to++)

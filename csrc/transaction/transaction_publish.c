@@ -71,12 +71,12 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
   dsm_commit *commit = self->commit;
   const dsm_access_group *group = &commit->accesses[first]->group;
   unsigned node = group->route.nodes[replica];
-  dsm_stripe_copy_shm *sub =
+  dsm_stripe_copy_shm *stripe_copy =
       dsm_space_stripe_copy(commit->call->space, node, commit->accesses[first]->stripe);
   uint32_t end = first + group->members;
   uint64_t used, before, change = 0;
   bool any = false;
-  DSM_TRY(dsm_sealed_read(commit->call, node + 1, &sub->used, &used));
+  DSM_TRY(dsm_sealed_read(commit->call, node + 1, &stripe_copy->used, &used));
   before = used;
   for (uint32_t at = first; at < end; at++) {
     const dsm_access *access = commit->accesses[at];
@@ -89,8 +89,8 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
     used += change;
   }
   if (!any) return DSM_OK;
-  if (used != before) append_sealed(self, node + 1, &sub->used, used);
-  append_sealed(self, node + 1, &sub->gen, group->gen);
+  if (used != before) append_sealed(self, node + 1, &stripe_copy->used, used);
+  append_sealed(self, node + 1, &stripe_copy->gen, group->gen);
   for (uint32_t at = first; at < end; at++) {
     const dsm_access *access = commit->accesses[at];
     if (access->kind != DSM_ACCESS_READ && replica < access->replicas)

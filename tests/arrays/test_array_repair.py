@@ -69,7 +69,7 @@ def whole(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_the_keeper_makes_a_lost_file_anew(name, copy):
+def test_the_coordinator_makes_a_lost_file_anew(name, copy):
     """Nobody touches the array but `check`, which finds what the kernel cannot tell."""
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         for how in HURTS:

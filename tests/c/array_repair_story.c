@@ -19,17 +19,17 @@ dsm_status array_repair_story_make(fixture *by, uint32_t replicas, bool undo) {
   dsm_call *call = &by->call;
   DSM_TRY(dsm_array_reserve_new(call, "grid", 4, &entry, &segment_number));
   dsm_array_geometry_shm geometry = {.segment_number = segment_number,
-                                     .data_bytes = HEAL_WORDS * 8,
+                                     .data_bytes = STORY_WORDS * 8,
                                      .item_bytes = 8,
                                      .tile_bytes = TILE_PAGES * DSM_PAGE_BYTES,
                                      .replicas = replicas,
                                      .undo = undo,
                                      .dimensions = 1,
                                      .description_bytes = 5,
-                                     .shape = {HEAL_WORDS}};
+                                     .shape = {STORY_WORDS}};
   DSM_TRY(dsm_array_create(call, &geometry, "'<u8'", &array));
   uint64_t *words = (uint64_t *)(void *)dsm_array_data(&array, 0);
-  for (unsigned i = 0; i < HEAL_WORDS; i++) words[i] = HEAL_BEFORE;
+  for (unsigned i = 0; i < STORY_WORDS; i++) words[i] = STORY_BEFORE;
   dsm_array_replicate(&array);
   dsm_array_close(&array);
   DSM_TRY(dsm_array_publish(call, entry, segment_number));
@@ -62,13 +62,13 @@ void array_repair_story_write(fixture *by, uint64_t value) {
   uint64_t pages;
   dsm_status status = array_repair_story_open(by, &array);
   fixture_require(status == DSM_OK, "the array can be opened");
-  dsm_array_block block = dsm_array_block_make(&array, 0, HEAL_WORDS * 8);
+  dsm_array_block block = dsm_array_block_make(&array, 0, STORY_WORDS * 8);
   status = dsm_array_write_begin(&by->call, &array, &block);
   fixture_require(status == DSM_OK, "the tiles are taken");
   uint64_t *words = (uint64_t *)(void *)dsm_array_data(&array, 0);
-  for (unsigned i = 0; i < HEAL_WORDS; i++) {
+  for (unsigned i = 0; i < STORY_WORDS; i++) {
     words[i] = value;
-    if (i % (HEAL_WORDS / 2) == 5) DSM_CRASH_POINT("user.store");
+    if (i % (STORY_WORDS / 2) == 5) DSM_CRASH_POINT("user.store");
   }
   status = dsm_array_write_publish(&by->call, &array, &block, &pages);
   fixture_require(status == DSM_OK, "the block is published");
@@ -76,15 +76,15 @@ void array_repair_story_write(fixture *by, uint64_t value) {
 }
 
 uint64_t array_repair_story_shown(fixture *by) {
-  static uint64_t words[HEAL_WORDS];
+  static uint64_t words[STORY_WORDS];
   dsm_array array;
   dsm_status status = array_repair_story_open(by, &array);
   fixture_require(status == DSM_OK, "the array can be opened to be read");
-  status = dsm_array_snapshot_try(&by->call, &array, 0, HEAL_WORDS * 8, words);
+  status = dsm_array_snapshot_try(&by->call, &array, 0, STORY_WORDS * 8, words);
   dsm_array_close(&array);
   if (status == DSM_TORN) return 0;
   fixture_require(status == DSM_OK, "a snapshot waits for nobody");
-  for (unsigned i = 0; i < HEAL_WORDS; i++)
+  for (unsigned i = 0; i < STORY_WORDS; i++)
     fixture_require(words[i] == words[0], "the block is whole");
   return words[0];
 }

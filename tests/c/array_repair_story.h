@@ -1,17 +1,17 @@
 /* An array that loses files, for the crash tests: every element holds one number, so that a torn
  * block is seen.
  */
-#ifndef DSM_TESTS_HEAL_STORY_H
-#define DSM_TESTS_HEAL_STORY_H
+#ifndef DSM_TESTS_ARRAY_REPAIR_STORY_H
+#define DSM_TESTS_ARRAY_REPAIR_STORY_H
 
 #include "../../csrc/array/array.h"
 #include "fixture.h"
 
-#define HEAL_PAGES 8u
-#define HEAL_WORDS (HEAL_PAGES * DSM_PAGE_BYTES / 8)
-#define HEAL_BEFORE 11u
+#define STORY_PAGES 8u
+#define STORY_WORDS (STORY_PAGES * DSM_PAGE_BYTES / 8)
+#define STORY_BEFORE 11u
 
-/* Makes it, every element HEAL_BEFORE. */
+/* Makes it, every element STORY_BEFORE. */
 dsm_status array_repair_story_make(fixture *by, uint32_t replicas, bool undo);
 /* Its place in the directory, and its number. */
 dsm_status array_repair_story_find(fixture *by, uint32_t *entry, uint64_t *number);

@@ -3,8 +3,8 @@
  * Everything is verified on the way, as a reader of a file would: frames, their places, records.
  * What is not as it must be ends the test.
  */
-#ifndef DSM_TESTS_CUT_SINK_H
-#define DSM_TESTS_CUT_SINK_H
+#ifndef DSM_TESTS_CHECKPOINT_SINK_H
+#define DSM_TESTS_CHECKPOINT_SINK_H
 
 #include "../../csrc/checkpoint/scan.h"
 #include "fixture.h"

@@ -5,8 +5,8 @@
  * go on, the next checkpoint takes what there is then, and in the end nothing is kept: no saved
  * memory, no pin, no run in limbo, no page.
  */
-#ifndef DSM_TESTS_CUT_STORY_H
-#define DSM_TESTS_CUT_STORY_H
+#ifndef DSM_TESTS_CHECKPOINT_STORY_H
+#define DSM_TESTS_CHECKPOINT_STORY_H
 
 #include "checkpoint_sink.h"
 #include "fixture.h"

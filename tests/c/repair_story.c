@@ -23,12 +23,12 @@ static dsm_atomic_u64 *words_of(const fixture *by, uint32_t stripe) {
 }
 
 static void flip_tables(fixture *by) {
-  for (uint32_t stripe = 0; stripe < MEND_STRIPES; stripe++)
+  for (uint32_t stripe = 0; stripe < REPAIR_STRIPES; stripe++)
     dsm_store_relaxed_u64(words_of(by, stripe), dsm_load_relaxed_u64(words_of(by, stripe)) ^ 512);
 }
 
-static void zero_subs(fixture *by) {
-  for (uint32_t stripe = 0; stripe < MEND_STRIPES; stripe++)
+static void zero_stripe_copies(fixture *by) {
+  for (uint32_t stripe = 0; stripe < REPAIR_STRIPES; stripe++)
     memset(words_of(by, stripe), 0, sizeof(dsm_stripe_copy_shm));
 }
 
@@ -48,7 +48,7 @@ static void flip_objects(fixture *by) {
 
 static void zero_all(fixture *by) {
   memset(by->call.space->nodes[0].base, 0,
-         by->call.space->layout.stripe_copies + MEND_STRIPES * sizeof(dsm_stripe_copy_shm));
+         by->call.space->layout.stripe_copies + REPAIR_STRIPES * sizeof(dsm_stripe_copy_shm));
   memset(by->call.space->nodes[0].base + by->call.space->layout.pages, 0,
          64 * sizeof(dsm_page_shm) + by->call.space->layout.data_page * sizeof(dsm_page_shm));
 }
@@ -72,19 +72,19 @@ static void flip_parts(fixture *by) {
     dsm_store_relaxed_u64(words[i], dsm_load_relaxed_u64(words[i]) ^ 1024);
 }
 
-const repair_story mend_stories[] = {
-    {"table words", flip_tables, MEND_IN_PLACE, 3, 1},
-    {"subs", zero_subs, MEND_IN_PLACE, 3, 1},
-    {"objects and slots", flip_objects, MEND_IN_PLACE, 3, 2},
-    {"parts", flip_parts, MEND_ADOPT, 3, 1},
-    {"everything", zero_all, MEND_REPLACE, 3, 2},
-    {"unlinked", unlink_it, MEND_REPLACE, 3, 1},
-    {"an only node, unlinked", unlink_it, MEND_REPLACE, 1, 1},
+const repair_story repair_stories[] = {
+    {"table words", flip_tables, REPAIR_IN_PLACE, 3, 1},
+    {"stripe_copies", zero_stripe_copies, REPAIR_IN_PLACE, 3, 1},
+    {"objects and slots", flip_objects, REPAIR_IN_PLACE, 3, 2},
+    {"parts", flip_parts, REPAIR_TAKEOVER, 3, 1},
+    {"everything", zero_all, REPAIR_REPLACE, 3, 2},
+    {"unlinked", unlink_it, REPAIR_REPLACE, 3, 1},
+    {"an only node, unlinked", unlink_it, REPAIR_REPLACE, 1, 1},
 };
-const unsigned repair_story_count = sizeof mend_stories / sizeof *mend_stories;
+const unsigned repair_story_count = sizeof repair_stories / sizeof *repair_stories;
 
 fixture repair_story_begin(const repair_story *self, const char *cluster, uint32_t replicas) {
-  fixture_shape shape = {cluster, self->nodes, replicas, MEND_STRIPES, 1u << 20};
+  fixture_shape shape = {cluster, self->nodes, replicas, REPAIR_STRIPES, 1u << 20};
   fixture owner = fixture_create(&shape);
   for (uint64_t number = 0; number < KEYS; number++)
     fixture_require(fixture_put(&owner, number, number + 7, bytes_of(number)) == DSM_OK, "put");
@@ -110,10 +110,10 @@ static void replace(fixture *by) {
   balance_story_complete(by, false);
 }
 
-void repair_story_mend(const repair_story *self, fixture *by) {
-  if (self->way == MEND_REPLACE) replace(by);
-  if (self->way == MEND_ADOPT) dsm_takeover(&by->call, 0);
-  for (uint32_t stripe = 0; self->way == MEND_IN_PLACE && stripe < MEND_STRIPES; stripe++)
+void repair_story_repair(const repair_story *self, fixture *by) {
+  if (self->way == REPAIR_REPLACE) replace(by);
+  if (self->way == REPAIR_TAKEOVER) dsm_takeover(&by->call, 0);
+  for (uint32_t stripe = 0; self->way == REPAIR_IN_PLACE && stripe < REPAIR_STRIPES; stripe++)
     dsm_stripe_repair(&by->call, stripe);
 }
 
@@ -139,7 +139,7 @@ void repair_story_judge(const repair_story *self, fixture *by) {
   require_keys(by, "reads are right at once");
   /* Reaping the dead raises an epoch that was about to be raised, as service threads do at once. */
   fixture_retire_dead(by);
-  repair_story_mend(self, by);
+  repair_story_repair(self, by);
   dsm_check_report report;
   fixture_require(dsm_check(&by->call, true, NULL, NULL, &report) == DSM_OK, "check runs");
   require_keys(by, "nothing is lost");

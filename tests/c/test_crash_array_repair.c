@@ -72,7 +72,7 @@ static bool try_death(trial *self, unsigned at) {
   repair(self, &owner);
   uint64_t value = array_repair_story_shown(&owner);
   bool torn = wrote && !self->undo && value == 0; /* accept() is for its user */
-  fixture_require(value == HEAL_BEFORE || (wrote && value == AFTER) || torn,
+  fixture_require(value == STORY_BEFORE || (wrote && value == AFTER) || torn,
                   "nothing is lost that was acknowledged");
   if (!torn) {
     array_repair_story_write(&owner, RESCUE);
@@ -86,7 +86,7 @@ static bool try_death(trial *self, unsigned at) {
 }
 
 int main(void) {
-  snprintf(cluster_name, sizeof cluster_name, "ctest.heal.%d", (int)getpid());
+  snprintf(cluster_name, sizeof cluster_name, "ctest.repair.%d", (int)getpid());
   for (hurt how = 0; how < HURT_COUNT; how++)
     for (uint32_t copy = 0; copy < REPLICAS; copy++)
       for (unsigned undo = 0; undo < 2; undo++) {

@@ -20,11 +20,11 @@ static unsigned deaths, second_deaths;
 static void act(void *context, fixture *self) {
   const repair_story *story = context;
   story->damage(self);
-  repair_story_mend(story, self);
+  repair_story_repair(story, self);
 }
 
 static void go_on(void *context, fixture *self) {
-  repair_story_mend(context, self);
+  repair_story_repair(context, self);
 }
 
 static bool try_death(const repair_story *story, uint32_t replicas, unsigned at) {
@@ -56,9 +56,9 @@ int main(void) {
                                       "nodes.",  "takeover.", "balance.", "arena.rebuild"};
   snprintf(cluster_name, sizeof cluster_name, "ctest.recovery.%d", (int)getpid());
   for (unsigned i = 0; i < repair_story_count; i++)
-    for (uint32_t replicas = mend_stories[i].replicas;
-         replicas <= 3 && replicas <= mend_stories[i].nodes; replicas++)
-      try_story(&mend_stories[i], replicas);
+    for (uint32_t replicas = repair_stories[i].replicas;
+         replicas <= 3 && replicas <= repair_stories[i].nodes; replicas++)
+      try_story(&repair_stories[i], replicas);
   for (unsigned i = 0; rounds_all() && i < sizeof parts / sizeof *parts; i++)
     CHECK(crash_child_deaths(parts[i]) > 0);
   CHECK(crash_child_deaths("") == deaths + second_deaths);

@@ -66,12 +66,12 @@ static bool try_death(const sync_story *story, unsigned at, bool by_registry) {
   waitpid(child, &status, 0);
   fixture_require(WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL, "the child is killed");
   const char *last = shared->last[0] ? shared->last : NULL;
-  snprintf(fixture_story, sizeof fixture_story, "%s, killed at %s, buried by %s", story->name,
+  snprintf(fixture_story, sizeof fixture_story, "%s, killed at %s, reaped by %s", story->name,
            last ? last : "the end", by_registry ? "the registry" : "a waiter");
   if (by_registry)
     fixture_retire_dead(&owner);
   else
-    fixture_require(dsm_sync_watch(&owner.call, &world->sync) == DSM_OK, "a waiter buries");
+    fixture_require(dsm_sync_watch(&owner.call, &world->sync) == DSM_OK, "a waiter reaps");
   story->judge(world, &owner, last);
   fixture_close(&owner, true);
   deaths++;

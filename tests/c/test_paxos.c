@@ -134,7 +134,7 @@ static uint64_t count_in(const dsm_paxos_value *value) {
   return count;
 }
 
-static void settle(uint32_t proposer) {
+static void complete(uint32_t proposer) {
   dsm_register *reg = &walk.registers[proposer];
   if (out.change_wanted) {
     uint64_t count = count_in(&reg->round.value) + 1;
@@ -164,13 +164,13 @@ static void deliver(const dsm_paxos_message *message) {
   } else {
     dsm_register_receive(&walk.registers[to - ACCEPTORS], &walk.identities[to - ACCEPTORS], message,
                          walk.now_us, &out);
-    settle(to - ACCEPTORS);
+    complete(to - ACCEPTORS);
   }
 }
 
 static void tick(uint32_t proposer) {
   dsm_register_tick(&walk.registers[proposer], &walk.identities[proposer], walk.now_us, fresh());
-  settle(proposer);
+  complete(proposer);
 }
 
 static void begin(uint32_t proposer) {
@@ -180,7 +180,7 @@ static void begin(uint32_t proposer) {
   walk.begun++;
   DSM_ASSERT(dsm_register_begin(reg, &walk.identities[proposer], false, walk.now_us,
                                 walk.now_us + 2000, fresh()) == DSM_OK);
-  settle(proposer);
+  complete(proposer);
 }
 
 static void step(void) {

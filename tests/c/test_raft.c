@@ -150,7 +150,7 @@ static void start_all(void) {
   }
 }
 
-static void settle(uint32_t rounds) {
+static void run_rounds(uint32_t rounds) {
   for (uint32_t i = 0; i < rounds; i++) {
     now_us += 100;
     for (uint8_t node = 0; node < NODES; node++) {
@@ -163,16 +163,16 @@ static void settle(uint32_t rounds) {
 
 static void nodes_agree_under_loss_and_duplication(void) {
   start_all();
-  settle(100);
+  run_rounds(100);
   CHECK(leader() != NULL);
   uint32_t taken = 0;
   for (uint32_t i = 0; i < COMMANDS * 4 && taken < COMMANDS; i++) {
     taken += propose((uint8_t)i);
-    settle(2);
+    run_rounds(2);
     if (i % 16 == 0) compact((uint8_t)draw(NODES));
   }
   CHECK_EQUAL(taken, COMMANDS);
-  settle(200);
+  run_rounds(200);
   for (uint8_t node = 1; node < NODES; node++) {
     CHECK_EQUAL(machines[node].count, machines[0].count);
     CHECK_EQUAL(machines[node].sum, machines[0].sum);

@@ -12,7 +12,7 @@
 #include "array_repair_story.h"
 #include "leaks_ignored.h"
 
-#define CLUSTER "ctest-heal"
+#define CLUSTER "ctest-array-repair"
 #define NODES 3u
 #define AFTER 22u
 #define RESCUE 33u
@@ -61,7 +61,7 @@ static void hurt_file(trial *self) {
 }
 
 /* Whether something is left to repair from. */
-static bool healable(const trial *self) {
+static bool repairable(const trial *self) {
   return self->replicas > 1 || self->copy > 0 || self->how == HURT_UNLINKED ||
          (self->how == HURT_HEADER && self->undo);
 }
@@ -70,7 +70,7 @@ static void judge(trial *self, fixture *by, uint64_t expected, bool other, bool 
   uint32_t entry;
   uint64_t number;
   dsm_array array;
-  if (!healable(self)) {
+  if (!repairable(self)) {
     fixture_require(array_repair_story_open(by, &array) == DSM_NO_REPLICAS,
                     "a loss is told as such");
     array_repair_story_find(by, &entry, &number);
@@ -104,7 +104,7 @@ static void write_after(void *context) {
   array_repair_story_write(&self->victim, AFTER);
 }
 
-static void try_healers(trial *self, const dsm_sim_picture *picture) {
+static void try_repairers(trial *self, const dsm_sim_picture *picture) {
   bool left = true;
   for (unsigned at = 1; left; at++) {
     dsm_sim_picture_restore(picture);
@@ -113,13 +113,13 @@ static void try_healers(trial *self, const dsm_sim_picture *picture) {
     dsm_sim_process_run(self->victim_pid);
     left = crash_jump(at, repair, self);
     size_t told = strlen(fixture_story);
-    snprintf(fixture_story + told, sizeof fixture_story - told, ", healer %u %s", at,
+    snprintf(fixture_story + told, sizeof fixture_story - told, ", repairer %u %s", at,
              crash_point_name());
     dsm_sim_process_kill(self->victim_pid);
     deaths += left;
     dsm_sim_process_run(self->survivor_pid);
     if (at % 2) fixture_retire_dead(&self->survivor);
-    judge(self, &self->survivor, HEAL_BEFORE, false, false);
+    judge(self, &self->survivor, STORY_BEFORE, false, false);
     fixture_story[told] = 0;
   }
 }
@@ -128,7 +128,7 @@ static void try_healers(trial *self, const dsm_sim_picture *picture) {
  * being published just then; without a file to restore from its tiles are torn. */
 static void try_writers(trial *self, const dsm_sim_picture *picture) {
   bool left = true;
-  for (unsigned at = 1; left && healable(self); at++) {
+  for (unsigned at = 1; left && repairable(self); at++) {
     dsm_sim_picture_restore(picture);
     dsm_sim_process_run(self->victim_pid);
     left = crash_jump(at, write_after, self);
@@ -142,7 +142,7 @@ static void try_writers(trial *self, const dsm_sim_picture *picture) {
     hurt_file(self);
     dsm_sim_process_run(self->survivor_pid);
     bool image_lost = self->copy == 1 && self->replicas < 3;
-    judge(self, &self->survivor, left ? HEAL_BEFORE : AFTER, true,
+    judge(self, &self->survivor, left ? STORY_BEFORE : AFTER, true,
           !self->undo || image_lost || (half && self->copy == 0 && self->replicas == 2));
     writers_deaths += left;
     fixture_story[told] = 0;
@@ -168,7 +168,7 @@ static void try_trial(trial *self) {
   self->victim = attach_new(&self->victim_pid);
   self->survivor = attach_new(&self->survivor_pid);
   dsm_sim_picture *picture = dsm_sim_picture_take();
-  try_healers(self, picture);
+  try_repairers(self, picture);
   try_writers(self, picture);
   dsm_sim_picture_free(picture);
   dsm_sim_stop();

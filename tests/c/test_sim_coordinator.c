@@ -48,7 +48,7 @@ static bool enter(member *self, uint32_t pid, int node) {
   dsm_fault fault;
   dsm_sim_process_run(pid);
   self->pid = pid;
-  if (dsm_cluster_attach("ctest-keeper", node, &self->cluster, &fault) != DSM_OK) return false;
+  if (dsm_cluster_attach("ctest-coordinator", node, &self->cluster, &fault) != DSM_OK) return false;
   self->call = dsm_call_make(&self->cluster->space, 1);
   self->peers = dsm_liveness_open(&self->cluster->space, dsm_os_monotonic_ns());
   CHECK_EQUAL(dsm_watch_open(&self->watch, &self->cluster->space), DSM_OK);
@@ -60,7 +60,7 @@ static bool enter(member *self, uint32_t pid, int node) {
 static void begin(scene *self, uint64_t seed) {
   dsm_sim_start(seed);
   dsm_fault fault;
-  dsm_options options = {.name = "ctest-keeper",
+  dsm_options options = {.name = "ctest-coordinator",
                          .node_count = NODES,
                          .replicas = 1,
                          .stripe_count = 4,
@@ -171,7 +171,7 @@ static void test_from_when_on_beats_are_owed(void) {
   dsm_sim_stop();
 }
 
-static void test_who_is_keeper(void) {
+static void test_who_is_coordinator(void) {
   scene self;
   begin(&self, 4);
   const dsm_space *space = &self.owner->space;
@@ -196,7 +196,7 @@ static void judge_action(void *context) {
 
 /* Node 2 hangs. Coordinator 0 dies at each of its steps; then node 1 judges. The hung one ends by
  * SIGKILL, and is recorded as suspected and as fenced exactly once. */
-static void test_a_keeper_is_killed_while_it_fences(void) {
+static void test_a_coordinator_is_killed_while_it_fences(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {
     scene self;
@@ -208,7 +208,8 @@ static void test_a_keeper_is_killed_while_it_fences(void) {
     CHECK_EQUAL(verdict(&self, 0, 3), DSM_PEER_DEAD);
     dsm_sim_process_run(self.nodes[0].pid);
     left = crash_jump(at, judge_action, &self.nodes[0]);
-    snprintf(fixture_story, sizeof fixture_story, "keeper killed at %u %s", at, crash_point_name());
+    snprintf(fixture_story, sizeof fixture_story, "coordinator killed at %u %s", at,
+             crash_point_name());
     dsm_sim_process_kill(self.nodes[0].pid);
     for (int i = 0; i < 3; i++) {
       round_of(&self, 2, 2);
@@ -268,7 +269,7 @@ static void test_the_beginning_of_an_end_is_told(void) {
 
 /* Node 2 is dead. Coordinator 0 dies at each step of starting its successor; node 1 starts one as
  * well. Whoever of the two comes first is the node; the other is refused. */
-static void test_a_keeper_is_killed_while_it_starts(void) {
+static void test_a_coordinator_is_killed_while_it_starts(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {
     scene self;
@@ -305,9 +306,9 @@ int main(void) {
   test_silence_is_judged_in_steps();
   test_own_absence_is_forgiven();
   test_from_when_on_beats_are_owed();
-  test_who_is_keeper();
-  test_a_keeper_is_killed_while_it_fences();
-  test_a_keeper_is_killed_while_it_starts();
+  test_who_is_coordinator();
+  test_a_coordinator_is_killed_while_it_fences();
+  test_a_coordinator_is_killed_while_it_starts();
   test_the_beginning_of_an_end_is_told();
   return check_result("sim_coordinator");
 }

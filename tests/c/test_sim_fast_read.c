@@ -29,9 +29,9 @@ static bool believed(void) {
 }
 
 static void start(const char *story) {
-  snprintf(fixture_story, sizeof fixture_story, "peek: %s", story);
+  snprintf(fixture_story, sizeof fixture_story, "fast read: %s", story);
   dsm_sim_start(11);
-  self = fixture_create(&(fixture_shape){"ctest-peek", 2, 2, 1, 8u << 20});
+  self = fixture_create(&(fixture_shape){"ctest-fast-read", 2, 2, 1, 8u << 20});
 }
 
 static void stop(void) {

@@ -10,7 +10,7 @@
 #include "check_main.h"
 #include "fixture.h"
 
-static const fixture_shape shape = {"ctest-settle", 3, 2, 128, 8u << 20};
+static const fixture_shape shape = {"ctest-checksum", 3, 2, 128, 8u << 20};
 
 enum { BYTES = 20000 };
 
@@ -24,7 +24,7 @@ static dsm_read read_of(uint64_t key) {
   return read;
 }
 
-static uint64_t settled_word(const dsm_read *read) {
+static uint64_t checksum_word(const dsm_read *read) {
   return dsm_load_relaxed_u64(
       dsm_object_value_hash(dsm_object_at(self.call.space, read->node, read->offset)));
 }
@@ -38,7 +38,7 @@ static dsm_status copy(const dsm_read *read) {
   return dsm_read_copy(&self.call, read, bytes);
 }
 
-static void settle_all_nodes(void) {
+static void fill_all_checksums(void) {
   for (unsigned node = 0; node < shape.nodes; node++) dsm_fill_checksum_node(&self.call, node);
 }
 
@@ -46,11 +46,11 @@ static void test_owed_then_paid(void) {
   for (uint64_t key = 0; key < 40; key++) CHECK_EQUAL(fixture_put(&self, key, key, BYTES), DSM_OK);
   dsm_read read = read_of(1);
   CHECK(read.header.flags & DSM_OBJECT_LAZY);
-  CHECK_EQUAL(settled_word(&read), 0);
-  settle_all_nodes();
+  CHECK_EQUAL(checksum_word(&read), 0);
+  fill_all_checksums();
   for (uint64_t key = 0; key < 40; key++) {
     read = read_of(key);
-    CHECK_EQUAL(settled_word(&read), dsm_value_hash(value_of(&read), BYTES));
+    CHECK_EQUAL(checksum_word(&read), dsm_value_hash(value_of(&read), BYTES));
     CHECK_EQUAL(copy(&read), DSM_OK);
     CHECK_EQUAL(dsm_read_verify(&self.call, &read), DSM_OK);
   }
@@ -62,10 +62,10 @@ static void test_owed_then_paid(void) {
   fixture_check_clean(&self);
 }
 
-static void test_damage_is_noticed_once_settled(void) {
+static void test_damage_is_noticed_once_filled_in(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 99, BYTES), DSM_OK);
   dsm_read read = read_of(1);
-  settle_all_nodes();
+  fill_all_checksums();
   value_of(&read)[BYTES - 1] ^= 16;
   CHECK_EQUAL(copy(&read), DSM_CORRUPT);
   CHECK_EQUAL(dsm_read_verify(&self.call, &read), DSM_CORRUPT);
@@ -109,14 +109,14 @@ static void test_small_values_are_covered_at_once(void) {
 }
 
 /* check() hashes what it meets; replicas that differ are told apart by it. */
-static void test_check_settles(void) {
+static void test_check_fills_in(void) {
   CHECK_EQUAL(fixture_put(&self, 3, 5, BYTES), DSM_OK);
   dsm_read read = read_of(3);
-  CHECK_EQUAL(settled_word(&read), 0);
+  CHECK_EQUAL(checksum_word(&read), 0);
   dsm_check_report report;
   CHECK_EQUAL(dsm_check(&self.call, false, NULL, NULL, &report), DSM_OK);
   CHECK_EQUAL(report.problems, 0);
-  CHECK_EQUAL(settled_word(&read), dsm_value_hash(value_of(&read), BYTES));
+  CHECK_EQUAL(checksum_word(&read), dsm_value_hash(value_of(&read), BYTES));
   CHECK_EQUAL(fixture_put(&self, 3, 6, BYTES), DSM_OK);
   read = read_of(3);
   value_of(&read)[7] ^= 1;
@@ -127,27 +127,27 @@ static void test_check_settles(void) {
 }
 
 /* With no pin left the stripe stays marked. */
-static void test_no_pin_to_settle_with(void) {
+static void test_no_pin_to_fill_in_with(void) {
   CHECK_EQUAL(fixture_put(&self, 4, 5, BYTES), DSM_OK);
   dsm_read read = read_of(4);
   for (uint32_t i = 0; i < DSM_PINS_MAX; i++)
     CHECK(dsm_pin_claim(self.call.space, 0, self.call.space->layout.data_page) != DSM_PIN_NONE);
-  settle_all_nodes();
-  CHECK_EQUAL(settled_word(&read), 0);
+  fill_all_checksums();
+  CHECK_EQUAL(checksum_word(&read), 0);
   dsm_pin_clear(self.call.space, self.call.space->participant);
-  settle_all_nodes();
-  CHECK(settled_word(&read) != 0);
+  fill_all_checksums();
+  CHECK(checksum_word(&read) != 0);
 }
 
 int main(void) {
   dsm_sim_start(51);
   self = fixture_create(&shape);
   test_owed_then_paid();
-  test_damage_is_noticed_once_settled();
+  test_damage_is_noticed_once_filled_in();
   test_damage_before();
   test_small_values_are_covered_at_once();
-  test_check_settles();
-  test_no_pin_to_settle_with();
+  test_check_fills_in();
+  test_no_pin_to_fill_in_with();
   fixture_close(&self, true);
   dsm_sim_stop();
   return check_result("sim_fill_checksum");

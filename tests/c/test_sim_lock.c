@@ -90,7 +90,7 @@ static void test_inherited_until_repaired(void) {
   end(&self, false);
 }
 
-static void test_failed_repair_is_mended(void) {
+static void test_failed_repair_is_repaired(void) {
   two self = begin();
   bool must_repair;
   fixture_key key;
@@ -152,7 +152,7 @@ static void test_repair_waits_for_an_arena(void) {
 int main(void) {
   test_refused_names_the_owner();
   test_inherited_until_repaired();
-  test_failed_repair_is_mended();
+  test_failed_repair_is_repaired();
   test_repair_waits_for_an_arena();
   return check_result("sim_lock");
 }

@@ -65,7 +65,7 @@ static void look_at_segments(scene *self) {
   }
 }
 
-static void bury(void *context, uint32_t participant, uint32_t incarnation, dsm_ending ending,
+static void reap(void *context, uint32_t participant, uint32_t incarnation, dsm_ending ending,
                  uint64_t noticed_ns) {
   (void)context, (void)participant, (void)incarnation, (void)ending, (void)noticed_ns;
   fixture_require(false, "nobody has ended");
@@ -76,8 +76,8 @@ static void look_at_processes(scene *self) {
   dsm_space *space = self->poor.call.space;
   bool retired;
   if (dsm_watch_open(&watch, space) == DSM_OK) {
-    for (int looks = 0; looks < 2; looks++) dsm_watch_refresh(&watch, space, bury, NULL);
-    dsm_watch_wait(&watch, space, 0, bury, NULL);
+    for (int looks = 0; looks < 2; looks++) dsm_watch_refresh(&watch, space, reap, NULL);
+    dsm_watch_wait(&watch, space, 0, reap, NULL);
   }
   dsm_watch_close(&watch);
   for (uint32_t i = 0; i < 4 + DSM_NODES_MAX; i++) {
@@ -135,14 +135,14 @@ static const deed deeds[] = {
     {"joins", join, NULL, 0},
     {"makes a cluster of that name", make_again, NULL, 0},
     {"follows", follow, add_node, 1},
-    {"heals an array", open_array, lose_copy, 0},
+    {"repairs an array", open_array, lose_copy, 0},
 };
 
 static void judge(scene *self, uint32_t segments) {
   dsm_sim_fail_after(UINT64_MAX, 0);
   dsm_sim_process_run(self->witness_pid);
   dsm_nodes_catch_up(&self->witness.call);
-  fixture_require(array_repair_story_shown(&self->witness) == HEAL_BEFORE, "the array is there");
+  fixture_require(array_repair_story_shown(&self->witness) == STORY_BEFORE, "the array is there");
   fixture_require(dsm_sim_named_segments() == segments, "every segment has its name");
   fixture_require(dsm_load_relaxed_u64(&dsm_space_arrays(self->witness.call.space)->lost) == 0,
                   "no array is counted as lost");
@@ -151,7 +151,7 @@ static void judge(scene *self, uint32_t segments) {
   fixture_check_clean(&self->witness);
   /* And who was poor goes on as if nothing had been. */
   dsm_sim_process_run(self->poor_pid);
-  fixture_require(array_repair_story_shown(&self->poor) == HEAL_BEFORE, "it sees the array");
+  fixture_require(array_repair_story_shown(&self->poor) == STORY_BEFORE, "it sees the array");
   fixture_require(fixture_put(&self->poor, 1, 101, 64) == DSM_OK, "it puts");
 }
 

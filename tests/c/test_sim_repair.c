@@ -15,7 +15,7 @@
 #include "leaks_ignored.h"
 #include "repair_story.h"
 
-#define CLUSTER "ctest-mend"
+#define CLUSTER "ctest-repair"
 
 static unsigned deaths;
 
@@ -27,7 +27,7 @@ typedef struct trial {
 
 static void repair(void *context) {
   const trial *self = context;
-  repair_story_mend(self->story, self->by);
+  repair_story_repair(self->story, self->by);
 }
 
 /* What stands in for the control segment's table is what that says. */
@@ -120,9 +120,9 @@ static void test_a_lost_key_comes_back_as_a_whole(void) {
 int main(void) {
   test_a_lost_key_comes_back_as_a_whole();
   for (unsigned i = 0; i < repair_story_count; i++)
-    for (uint32_t replicas = mend_stories[i].replicas;
-         replicas <= 3 && replicas <= mend_stories[i].nodes; replicas++)
-      try_story(&mend_stories[i], replicas);
+    for (uint32_t replicas = repair_stories[i].replicas;
+         replicas <= 3 && replicas <= repair_stories[i].nodes; replicas++)
+      try_story(&repair_stories[i], replicas);
   CHECK(deaths > 100);
   printf("%u deaths\n", deaths);
   return check_result("sim_repair");

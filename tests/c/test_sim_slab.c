@@ -24,8 +24,8 @@ static void test_bits(uint64_t random, unsigned rounds) {
     uint64_t bits = random_below(&random, 1ull << 62);
     if (round % 2) bits &= random_below(&random, 1ull << 62);
     unsigned longest = 0, run = 0, fit = 0;
-    for (unsigned grain = 0; grain < DSM_SLAB_UNITS; grain++) {
-      run = bits >> grain & 1 ? 0 : run + 1;
+    for (unsigned unit = 0; unit < DSM_SLAB_UNITS; unit++) {
+      run = bits >> unit & 1 ? 0 : run + 1;
       if (run > longest) longest = run;
     }
     while (fit + 1 < DSM_FIT_COUNT && 2u << fit <= longest) fit++;

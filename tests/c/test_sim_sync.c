@@ -53,16 +53,16 @@ static void act(void *context) {
   told->act(&world);
 }
 
-static void bury(fixture *by) {
+static void reap(fixture *by) {
   if (by_registry)
     fixture_retire_dead(by);
   else
-    fixture_require(dsm_sync_watch(&by->call, &world.sync) == DSM_OK, "a waiter buries");
+    fixture_require(dsm_sync_watch(&by->call, &world.sync) == DSM_OK, "a waiter reaps");
 }
 
-static void bury_first(void *context) {
+static void reap_first(void *context) {
   (void)context;
-  bury(&world.first);
+  reap(&world.first);
 }
 
 /* What a death leaves, apart from the simulated world. */
@@ -77,12 +77,12 @@ static bool try_second_death(void *context, unsigned at) {
   size_t length = strlen(fixture_story);
   world = self->then;
   dsm_sim_process_run(world.first_pid);
-  bool left = crash_jump(at, bury_first, NULL);
-  snprintf(fixture_story + length, sizeof fixture_story - length, ", burial %u %s", at,
+  bool left = crash_jump(at, reap_first, NULL);
+  snprintf(fixture_story + length, sizeof fixture_story - length, ", reaping %u %s", at,
            crash_point_name());
   if (left) dsm_sim_process_kill(world.first_pid);
   dsm_sim_process_run(world.second_pid);
-  if (left) bury(&world.second);
+  if (left) reap(&world.second);
   told->judge(&world, &world.second, self->last);
   fixture_story[length] = 0;
   return left;
@@ -93,7 +93,7 @@ static bool try_death(void *context, unsigned at) {
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, act, NULL);
   aftermath self = {world, left ? crash_point_name() : NULL};
-  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s, buried by %s", told->name, at,
+  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s, reaped by %s", told->name, at,
            left ? self.last : "(end)", by_registry ? "the registry" : "a waiter");
   dsm_sim_process_kill(world.victim_pid);
   second_deaths += crash_each(1, 1, try_second_death, &self);

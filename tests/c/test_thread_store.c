@@ -136,7 +136,7 @@ static void *scan_all(void *argument) {
   return NULL;
 }
 
-static void *settle_all(void *argument) {
+static void *fill_checksums(void *argument) {
   (void)argument;
   fixture self = own_call();
   while (running())
@@ -194,7 +194,7 @@ static void run(uint32_t stripes, uint32_t replicas) {
   for (uintptr_t i = 0; i < READERS; i++)
     pthread_create(&threads[count++], NULL, read_all, (void *)i);
   pthread_create(&threads[count++], NULL, scan_all, NULL);
-  pthread_create(&threads[count++], NULL, settle_all, NULL);
+  pthread_create(&threads[count++], NULL, fill_checksums, NULL);
   pthread_create(&threads[count++], NULL, open_all, NULL);
   pthread_create(&threads[count++], NULL, check_all, NULL);
   for (unsigned i = 0; i < count; i++) pthread_join(threads[i], NULL);

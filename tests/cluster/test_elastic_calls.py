@@ -21,19 +21,19 @@ HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native.checkpoints.frames")
 
 
 def test_who_deals_with_nodes_is_called_out_of_its_sleep(shared):
-    bell = Wakeup(shared._handle)
-    changes = bell.changes()
-    bell.wait(changes, 1)  # calls from before
-    bell.wake_second()
-    assert bell.wait(changes, 1_000_000)  # a call in between is not lost
-    waiting = threading.Thread(target=bell.wait, args=(changes, 1_000_000), daemon=True)
+    wakeup = Wakeup(shared._handle)
+    changes = wakeup.changes()
+    wakeup.wait(changes, 1)  # calls from before
+    wakeup.wake_second()
+    assert wakeup.wait(changes, 1_000_000)  # a call in between is not lost
+    waiting = threading.Thread(target=wakeup.wait, args=(changes, 1_000_000), daemon=True)
     waiting.start()
-    bell.wake_second()
+    wakeup.wake_second()
     waiting.join(20)
     ended = not waiting.is_alive()
-    bell.over = True
+    wakeup.over = True
     waiting.join()
-    bell.release()
+    wakeup.release()
     assert ended
 
 

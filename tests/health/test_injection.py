@@ -94,7 +94,7 @@ def test_flipped_bits_are_where_they_are_said_to_be(faulty):
 
 
 @pytest.mark.parametrize("area", ["stripe_copies", "pages", "data"])
-def test_damage_is_met_as_damage_and_mended(faulty, area):
+def test_damage_is_met_as_damage_and_repaired(faulty, area):
     """Never a wrong value: the right one, or CorruptError; afterwards a copy repairs it."""
     for seed in range(6):
         faulty.faults.corrupt(0, area=area, flips=3, seed=seed)

@@ -33,8 +33,8 @@
   X(PINS, "pins")                                                                                  \
   X(NODE, "node header")                                                                           \
   X(ARENA, "arena")                                                                                \
-  X(UNSETTLED, "unsettled marks")                                                                  \
-  X(SUBS, "subs")                                                                                  \
+  X(CHECKSUMS_OWED, "checksums owed")                                                              \
+  X(STRIPE_COPIES, "stripe copies")                                                                \
   X(PAGES, "page map")                                                                             \
   X(SLAB, "slab headers")                                                                          \
   X(TABLE, "tables")                                                                               \

@@ -99,7 +99,7 @@ static const char *long_length(damage_world *world, dsm_call *call) {
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
   dsm_store_relaxed_u64(&object->shape, dsm_load_relaxed_u64(&object->shape) ^ 1ull << 17);
-  return all_hold(world, call) ? NULL : "a damaged length was not mended";
+  return all_hold(world, call) ? NULL : "a damaged length was not repaired";
 }
 
 /* A flipped bit in the length: a put over the object must not free its neighbours' memory. */

@@ -81,8 +81,8 @@ static void map_node(damage_world *self, damage_image *image, unsigned node) {
   page_context context = {image, node + 1};
   append(image, AREA_NODE, node + 1, 0, offsetof(dsm_node_shm, arena));
   append(image, AREA_ARENA, node + 1, offsetof(dsm_node_shm, arena), sizeof(dsm_arena_shm));
-  append(image, AREA_UNSETTLED, node + 1, layout->node_checksums_owed, 8);
-  append(image, AREA_SUBS, node + 1, layout->stripe_copies,
+  append(image, AREA_CHECKSUMS_OWED, node + 1, layout->node_checksums_owed, 8);
+  append(image, AREA_STRIPE_COPIES, node + 1, layout->stripe_copies,
          self->owner->space.stripe_count * sizeof(dsm_stripe_copy_shm));
   append(image, AREA_PAGES, node + 1, layout->pages + layout->data_page * sizeof(dsm_page_shm),
          (layout->page_count - layout->data_page) * sizeof(dsm_page_shm));

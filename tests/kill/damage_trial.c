@@ -240,7 +240,7 @@ static void pin(run *self) {
     missed(self, key);
 }
 
-static void settle(run *self) {
+static void fill_checksums(run *self) {
   for (unsigned node = 0; node < self->call.space->node_count; node++)
     dsm_fill_checksum_node(&self->call, node);
 }
@@ -328,7 +328,7 @@ static void one_operation(run *self) {
     pin(self);
     break;
   case 14:
-    settle(self);
+    fill_checksums(self);
     break;
   default:
     check(self, false);

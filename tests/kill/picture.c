@@ -196,20 +196,20 @@ void outside_rename(const outside *self) {
   }
 }
 
-static unsigned bury(dsm_lock_shm *lock, uint32_t thread) {
+static unsigned reap(dsm_lock_shm *lock, uint32_t thread) {
   uint32_t *word = (uint32_t *)(void *)lock->mutex.words;
   if ((*word & THREAD_MASK) != thread) return 0;
   *word = (*word & WAITERS) | OWNER_DIED;
   return 1;
 }
 
-unsigned outside_bury(const outside *self, uint32_t thread, const dsm_layout *layout,
+unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,
                       uint32_t stripe_count) {
   uint8_t *base = self->segment[0].base;
-  unsigned buried = bury(&((dsm_control_shm *)(void *)base)->registry, thread);
+  unsigned reaped = reap(&((dsm_control_shm *)(void *)base)->registry, thread);
   for (uint32_t i = 0; i < stripe_count; i++)
-    buried += bury((dsm_lock_shm *)(void *)(base + layout->locks) + i, thread);
+    reaped += reap((dsm_lock_shm *)(void *)(base + layout->locks) + i, thread);
   for (uint32_t i = 0; i + 1 < self->count; i++)
-    buried += bury((dsm_lock_shm *)(void *)(base + layout->node_locks) + i, thread);
-  return buried;
+    reaped += reap((dsm_lock_shm *)(void *)(base + layout->node_locks) + i, thread);
+  return reaped;
 }

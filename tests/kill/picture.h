@@ -53,7 +53,7 @@ uint8_t *picture_page(const picture *self, unsigned segment, uint64_t page);
 /* Gives the segments their own name after another cluster's picture was laid. */
 void outside_rename(const outside *self);
 /* The kernel's walk over the robust list of a dead thread: what it owned says "owner died". */
-unsigned outside_bury(const outside *self, uint32_t thread, const dsm_layout *layout,
+unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,
                       uint32_t stripe_count);
 
 #endif

@@ -89,7 +89,7 @@ static void lay_dead(const stage *self, const picture *bytes, const outside *cop
                      uint32_t thread) {
   picture_lay(bytes, copy);
   outside_rename(copy);
-  outside_bury(copy, thread, &self->owner->space.layout, self->owner->space.stripe_count);
+  outside_reap(copy, thread, &self->owner->space.layout, self->owner->space.stripe_count);
 }
 
 static survivor_outcome verify_state(stage *self, const outside *copy, const char *phase,

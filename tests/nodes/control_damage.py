@@ -25,7 +25,7 @@ from segments import Segment
 
 PROBE = Path(__file__).with_name("control_probe.py")
 LIMIT_S = 120
-SETTLED_S = 0.3  # a few heartbeats
+PAUSE_S = 0.3  # a few heartbeats
 HOWS = ("zeroed", "ones", "flips")
 FILES = ("truncated", "emptied", "unlinked")
 STRIPES, SEGMENT_BYTES = 64, 16 << 20
@@ -134,10 +134,10 @@ def trial(
         if not owned:
             owner.kill()
             owner.wait()
-            time.sleep(SETTLED_S)
+            time.sleep(PAUSE_S)
         before = set(node_pids(name))
         damage(name, span, how, random.Random(seed))
-        time.sleep(SETTLED_S)
+        time.sleep(PAUSE_S)
         told = {"client": answer(client)}
         told["opener"] = answer(start(name, "opener"))
         if owned:

@@ -36,7 +36,7 @@ def made(name: str) -> dsm.Cluster:
         block[...] = 7.5
     cluster.lock("printer")
     cluster.semaphore("seats", 3)
-    cluster.event("bell").set()
+    cluster.event("ready").set()
     cluster.atomic("cells", "i8", 4)
     cluster.barrier("gate", 2)
     cluster.condition("news")
@@ -93,7 +93,7 @@ def locks(cluster: dsm.Cluster) -> None:
     seats = cluster.semaphore("seats")
     assert seats.acquire(timeout=WAIT_S), "free permit is not had"
     seats.release()
-    assert cluster.event("bell").is_set()
+    assert cluster.event("ready").is_set()
 
 
 def queues(cluster: dsm.Cluster) -> None:

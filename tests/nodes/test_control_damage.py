@@ -76,9 +76,9 @@ def test_check_tells_of_objects_of_synchronisation_by_name(name):
         found = cluster.check()
         assert found.problems == 1
         assert found.texts[0].startswith("semaphore 'seats': ")
-        mended = cluster.check(repair=True)
-        assert mended.repaired == 1
-        assert mended.repairs[0].startswith("semaphore 'seats': ")
+        repaired = cluster.check(repair=True)
+        assert repaired.repaired == 1
+        assert repaired.repairs[0].startswith("semaphore 'seats': ")
         assert cluster.check().clean
         assert cluster.queue("jobs").get(timeout=1) == "work"
 

@@ -75,7 +75,7 @@ def test_where_deaths_are_only_reported_an_added_node_is_started(name):
             cluster._handle.unlink()
 
 
-def test_the_keeper_and_others_die_at_once(ownerless):
+def test_the_coordinator_and_others_die_at_once(ownerless):
     ownerless.faults.kill(0)
     ownerless.faults.kill(1)
     eventually(lambda: serving(ownerless, 0, 2) and serving(ownerless, 1, 2), "both serve again")
@@ -104,7 +104,7 @@ def test_the_coordinator_dies_while_it_replaces(ownerless):
 
 
 @pytest.mark.parametrize("detection", [HASTY])
-def test_a_hung_keeper_is_fenced_by_the_next(ownerless):
+def test_a_hung_coordinator_is_fenced_by_the_next(ownerless):
     pid = ownerless.faults.pause(0)
     eventually(lambda: failures_of_pid(ownerless, pid), "the coordinator is fenced")
     (failure,) = failures_of_pid(ownerless, pid)
@@ -112,7 +112,7 @@ def test_a_hung_keeper_is_fenced_by_the_next(ownerless):
     assert (failure.node, failure.found) == (0, "heartbeat")
 
 
-def test_a_busy_keeper_replaces_all_the_same(name):
+def test_a_busy_coordinator_replaces_all_the_same(name):
     """Its Python computes with the interpreter held; the service thread starts the successor."""
     source = DETACHED.replace(
         'print("ready"',
@@ -157,7 +157,7 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
 
 
 @pytest.mark.parametrize("detection", [HASTY])
-def test_a_keeper_that_hangs_as_soon_as_it_has_joined(ownerless):
+def test_a_coordinator_that_hangs_as_soon_as_it_has_joined(ownerless):
     """Before its service thread has begun, too: its first beat is owed from the joining on."""
     for _ in range(5):
         (before,) = (info.pid for info in ownerless.nodes if info.id == 0)

@@ -54,7 +54,7 @@ def test_nodes_that_nobody_is_left_to_judge_are_suspected(name, ownerless):
     assert node_of(ownerless, 0).pid in pids
 
 
-def test_the_lowest_node_is_cleared_by_others_when_it_is_keeper_again(name, ownerless):
+def test_the_lowest_node_is_cleared_by_others_when_it_is_coordinator_again(name, ownerless):
     pid = node_of(ownerless, 0).pid
     os.kill(pid, signal.SIGSTOP)
     eventually(lambda: node_of(ownerless, 0).state == "suspected", "it is suspected")

@@ -39,7 +39,7 @@ def stats(cluster: dsm.Cluster, node: int) -> dict:
 
 
 @pytest.mark.parametrize("area", ["stripe_copies", "routes", "header"])
-def test_structure_is_mended_before_the_successor_serves(area):
+def test_structure_is_repaired_before_the_successor_serves(area):
     with filled(3, 2, **OPTIONS) as cluster:
         segment, start = Segment(cluster.name, 1), areas(cluster._handle)[area]
         places = {
@@ -63,7 +63,7 @@ def test_structure_is_mended_before_the_successor_serves(area):
         assert is_whole(cluster)
 
 
-def test_the_words_of_the_arena_are_mended():
+def test_the_words_of_the_arena_are_repaired():
     with filled(3, 2, **OPTIONS) as cluster:
         arena = Segment(cluster.name, 1)
         sealed = [at for at in range(320, 1024, 8) if any(arena.bytes[at : at + 8])]
@@ -76,7 +76,7 @@ def test_the_words_of_the_arena_are_mended():
         assert cluster.check().clean
 
 
-def test_nothing_is_mended_where_nothing_is_damaged():
+def test_nothing_is_repaired_where_nothing_is_damaged():
     with filled(3, 2, **OPTIONS) as cluster:
         assert kill(cluster, 2).amount == 0
         eventually(lambda: stats(cluster, 2)["takeover_stripes_left"] == 0, "all is verified")

@@ -87,11 +87,11 @@ def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
 def test_a_table_that_is_gone_is_made_anew_from_its_objects():
     with filled(1, 1, stripes=16) as cluster:
         segment = Segment(cluster.name, 0)
-        subs = 192 * 16
+        stripe_copies = 192 * 16
         start = segment.bytes.find(value_of(1)) // 4096 * 4096  # far behind the stripe copies
         layout = 4096 + 4096 + 4096 + 512 * 256  # header, owed checksums, routes, regions
-        assert start > layout + subs
-        segment.zero(layout, layout + subs)
+        assert start > layout + stripe_copies
+        segment.zero(layout, layout + stripe_copies)
         for index in range(KEYS):
             assert cluster[f"key {index}"] == value_of(index)
         assert cluster.default.get("never put") is None

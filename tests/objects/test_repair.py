@@ -50,7 +50,7 @@ def count_lost(cluster: dsm.Cluster) -> int:
     return lost
 
 
-def test_of_a_stripe_that_cannot_be_mended_no_miss_is_believed():
+def test_of_a_stripe_that_cannot_be_repaired_no_miss_is_believed():
     """One copy, whose memory is not known any more: what is gone is lost, and never absent."""
     with filled(3, 1, recovery="none", scrub_bytes_per_s=0) as cluster:
         segment = Segment(cluster.name, 1)
@@ -79,7 +79,7 @@ def test_repair_leaves_nothing_to_be_repaired(how, copies):
         assert cluster.check().clean
 
 
-def test_with_recovery_none_repair_tells_of_what_is_beyond_mending():
+def test_with_recovery_none_repair_tells_of_what_is_beyond_repair():
     with filled(3, 2, recovery="none", scrub_bytes_per_s=0) as cluster:
         damage(cluster, "zeroed", random.Random(1))
         cluster.check(repair=True)

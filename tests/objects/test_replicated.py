@@ -34,7 +34,7 @@ def region(request, cluster):
     return cluster.region(request.node.name[-60:], consistency=request.param)
 
 
-def settled(region):
+def caught_up(region):
     """Once all copies have everything."""
     for node in region.members:
         region.at(node).catch_up()
@@ -66,7 +66,7 @@ def test_values_of_every_size_reach_every_copy(region, size):
     value = np.arange(size, dtype="u1")
     region["key"] = value
     region["bytes"] = bytes(value)
-    for node in settled(region).members:
+    for node in caught_up(region).members:
         copy = region.at(node)
         assert np.array_equal(copy["key"], value)
         assert copy["bytes"] == bytes(value)
@@ -75,7 +75,7 @@ def test_values_of_every_size_reach_every_copy(region, size):
 
 def test_versions_are_the_same_at_every_copy(region):
     version = region.put("key", 1)
-    found = {region.at(node).get_versioned("key") for node in settled(region).members}
+    found = {region.at(node).get_versioned("key") for node in caught_up(region).members}
     assert found == {(1, version)}
 
 
@@ -83,7 +83,7 @@ def test_additions_are_never_lost(region):
     copies = [region.at(node) for node in region.members]
     for number in range(300):
         copies[number % 3].add("n", number)
-    settled(region)
+    caught_up(region)
     assert [copy["n"] for copy in copies] == [sum(range(300))] * 3
 
 
@@ -93,7 +93,7 @@ def test_additions_that_wait_for_room_in_the_log_count_once(region, cluster):
     for _ in range(2500):
         home.add("n")
     cluster.links.heal()
-    assert [copy["n"] for copy in map(settled(region).at, region.members)] == [2500] * 3
+    assert [copy["n"] for copy in map(caught_up(region).at, region.members)] == [2500] * 3
 
 
 def test_what_no_copy_can_take_is_refused_before_it_is_written(region):
@@ -152,7 +152,7 @@ def test_it_can_be_pickled(region):
 def test_a_cut_off_copy_reads_on_and_says_that_it_is_behind(region, cluster):
     here, there = region.at(0), region.at(2)
     here["key"] = "old"
-    settled(region)
+    caught_up(region)
     cluster.links.partition([0, 1], [2])
     here["key"] = "new"
     assert (here["key"], there["key"]) == ("new", "old")
@@ -259,7 +259,7 @@ def concurrent_writes(cluster, region):
     cluster.links.cut(0, 1)
     a["cart"], b["cart"] = ["apple"], ["pear"]
     cluster.links.heal()
-    settled(region)
+    caught_up(region)
     return a, b
 
 
@@ -272,7 +272,7 @@ def test_concurrent_writes(cluster, conflict, result):
     a, b = concurrent_writes(cluster, region)
     assert a["cart"] == b["cart"] == result
     a["cart"] = [*a["cart"], "plum"]
-    assert settled(region).at(1)["cart"] == [*result, "plum"]
+    assert caught_up(region).at(1)["cart"] == [*result, "plum"]
 
 
 def test_a_conflict_function_that_fails(cluster):

@@ -40,7 +40,7 @@ def hold(region, writes=b""):
 
 
 def lose_long_values(cluster):
-    """Again, if a scrubber has mended one replica from the other meanwhile."""
+    """Again, if a scrubber has repaired one replica from the other meanwhile."""
     segments = [Segment(cluster.name, node) for node in range(3)]
     while sum(segment.flip_all(NEEDLE) for segment in segments):
         pass
@@ -79,14 +79,14 @@ def test_a_value_that_is_lost_before_any_copy_has_it(cluster, region, tmp_path):
 
 
 def test_the_writes_of_a_transaction_are_lost(cluster, region):
-    region.update(report="old", draft="old")
-    writes = region.encode_write("report", LONG) + region.encode_write("draft", None, True)
+    region.update(report="old", note="old")
+    writes = region.encode_write("report", LONG) + region.encode_write("note", None, True)
     commit = hold(region, writes)
     lose_long_values(cluster)
     commit()
     assert_lost(cluster, region, "report")
     cluster.accept_loss()
-    assert everywhere(region, "report") == everywhere(region, "draft") == {None}
+    assert everywhere(region, "report") == everywhere(region, "note") == {None}
 
 
 @contextlib.contextmanager

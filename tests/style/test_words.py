@@ -49,7 +49,7 @@ def test_nothing_is_promised(path):
     assert not re.search(rf"\b(?:{PROMISES})\b", text(path))
 
 
-@each([*core(), *python(), *skins()])
+@each([path for path in everything() if path.name != "test_words.py"])
 def test_names_are_the_terms_of_the_field(path):
     words = set(re.findall(r"[a-z]+", text(path).lower()))
     assert not {word: RETIRED[word] for word in words & RETIRED.keys()}

@@ -73,7 +73,7 @@ def test_large_values_arrive_whole(shared):
         assert (result["a"][0] == array).all()
         big = pool.submit(lambda n: [bytes(n)] * 2, 40_000).result()
         assert big == [bytes(40_000)] * 2
-    eventually(lambda: not list(parcels_of(shared)), "no payload is left")
+    eventually(lambda: not list(payloads_of(shared)), "no payload is left")
     assert "\0payloads" not in shared.regions
 
 
@@ -127,7 +127,7 @@ def test_an_array_arrives_as_a_pickle_of_it_would(shared, kind):
             assert pool.submit(described, array).result() == wanted
             back = pool.submit(lambda value: value, array).result()
             assert described(back) == wanted
-    eventually(lambda: not list(parcels_of(shared)), "no payload is left")
+    eventually(lambda: not list(payloads_of(shared)), "no payload is left")
 
 
 def test_arrays_among_other_arguments(shared):
@@ -154,7 +154,7 @@ def test_arrays_among_other_arguments(shared):
         assert second.tolist() == [2, 3]
         nested = lambda x: dsm.current().submit(np.negative, x).result()  # noqa: E731
         assert (pool.submit(nested, a).result() == -a).all()
-    eventually(lambda: not list(parcels_of(shared)), "no payload is left")
+    eventually(lambda: not list(payloads_of(shared)), "no payload is left")
 
 
 def test_a_changed_array_arrives_as_it_is_at_each_submit(shared):
@@ -183,7 +183,7 @@ def test_a_description_that_is_cut_off_is_refused():
         arrays_again(whole, [stored[0][:-1]])
 
 
-def parcels_of(cluster):
+def payloads_of(cluster):
     return cluster._scheduler.payloads.region
 
 
@@ -262,7 +262,7 @@ def test_tasks_may_wait_for_tasks_on_all_nodes_at_once(shared):
     assert shared.map(through_an_executor, range(4)) == [100_010] * 4
     with pytest.raises(LookupError, match="deep"):
         shared.submit(lambda: dsm.current().submit(fail, "deep").result()).result()
-    eventually(lambda: not list(parcels_of(shared)), "no payload is left")
+    eventually(lambda: not list(payloads_of(shared)), "no payload is left")
 
 
 def test_ends_of_the_cluster_end_everything(name, tmp_path):
