@@ -31,16 +31,12 @@ def test_a_damaged_header_is_written_back_by_who_knows_it(name, how, owned):
         assert {said for steps in told.values() for said in steps.values()} == {"ok"}
 
 
-def test_a_damaged_area_leads_to_no_wrong_value(name):
-    assert AREAS.keys() >= {*REPAIRED}
-    # A node whose mailbox is damaged may end, and is replaced: too long to be awaited here.
-    seed = random.SystemRandom().randrange(10**6)
-    draw = random.Random(seed)
-    area, how = (
-        draw.choice(sorted(AREAS.keys() - {"mailboxes"})),
-        draw.choice(["zeroed", "ones", "flips"]),
-    )
-    label = f"{area} {how}, seed {seed}"
+@pytest.mark.parametrize("area", [*REPAIRED, "events"])
+def test_a_damaged_area_leads_to_no_wrong_value(name, area):
+    """`make crash` tries every area in every way."""
+    draw = random.Random(area)
+    how = draw.choice(["zeroed", "ones", "flips"])
+    label = f"{area} {how}"
     told = trial(name, AREAS[area], how, draw.random() < 0.5, label)
     assert wrong(told, how) == [], label
     if area in REPAIRED:
