@@ -221,6 +221,7 @@ static uint32_t patience_after(uint64_t ns, uint32_t spin_ns) {
 static void test_patience_is_for_what_comes_soon(void) {
   begin();
   CHECK(patience_after(40000, 0) >= 40000);
+  CHECK(patience_after(300000, 0) >= 300000); /* its sender had slept, and has copied an array */
   CHECK_EQUAL(patience_after(900000, 0), 0);
   CHECK_EQUAL(patience_after(900000, 64000), 32000);
   CHECK(patience_after(40000, 32000) >= 40000);
