@@ -90,8 +90,6 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
   DSM_CRASH_POINT("node.made");
   *named = status == DSM_OK;
   if (*named) {
-    for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)
-      dsm_leftovers_remove(space, stripe, 1ull << node);
     dsm_nodes_write(space, node, entry);
     DSM_CRASH_POINT("node.named");
     status = dsm_nodes_follow(call);

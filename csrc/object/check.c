@@ -67,13 +67,10 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
   if (status == DSM_CORRUPT) return DSM_OK; /* reported by the walk over the stripes */
   DSM_TRY(status);
-  dsm_check_tell *tell = verify->tell;
-  dsm_check_report before = *verify->report;
   uint32_t unsound;
-  verify->tell = NULL;
+  dsm_verify_voice voice = dsm_verify_hush(verify);
   dsm_verify_stripe(verify, &unsound);
-  verify->tell = tell;
-  *verify->report = before;
+  dsm_verify_unhush(verify, &voice);
   /* Off the route nobody else gives back what a mover had to leave while the arena was busy. */
   if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
     status = dsm_stripe_release_reserved(verify->call, stripe, node);

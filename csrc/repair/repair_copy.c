@@ -227,8 +227,8 @@ static bool recount(dsm_verify *verify, unsigned node) {
     live += slot > DSM_SLOT_TOMBSTONE;
   }
   uint64_t used = dsm_sealed_load(space, node + 1, &copy->used, &ok);
-  if (!ok || used != (live << 22 | filled)) {
-    dsm_sealed_store(space, node + 1, &copy->used, live << 22 | filled);
+  if (!ok || used != live * DSM_LIVE_ONE + filled) {
+    dsm_sealed_store(space, node + 1, &copy->used, live * DSM_LIVE_ONE + filled);
     repaired = true;
   }
   uint64_t newest = newest_at(verify, node);
@@ -246,12 +246,9 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
                           uint64_t orphan_count) {
   dsm_space *space = verify->call->space;
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
-  dsm_check_tell *tell = verify->tell;
-  dsm_check_report report = *verify->report;
-  verify->tell = NULL;
+  dsm_verify_voice voice = dsm_verify_hush(verify);
   bool sound = dsm_verify_copy(verify, node);
-  verify->tell = tell;
-  *verify->report = report;
+  dsm_verify_unhush(verify, &voice);
   if (sound && orphan_count == 0) return false;
   for (uint64_t i = 0; i < orphan_count; i++)
     if (orphans[i].bytes <= DSM_SMALL_BYTES_MAX)

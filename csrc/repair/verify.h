@@ -43,6 +43,23 @@ void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int6
 /* Reports the fault that the check's call carries. */
 bool dsm_verify_fault(dsm_verify *verify);
 
+/* Between these two nothing is told or counted. */
+typedef struct dsm_verify_voice {
+  dsm_check_tell *tell;
+  dsm_check_report report;
+} dsm_verify_voice;
+
+static inline dsm_verify_voice dsm_verify_hush(dsm_verify *verify) {
+  dsm_verify_voice voice = {verify->tell, *verify->report};
+  verify->tell = NULL;
+  return voice;
+}
+
+static inline void dsm_verify_unhush(dsm_verify *verify, const dsm_verify_voice *voice) {
+  verify->tell = voice->tell;
+  *verify->report = voice->report;
+}
+
 /* A list of `count` items with room for one more: the same, or a larger one. Without memory it
  * stays as it is, *room too, and the check is starved. */
 void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,

@@ -112,8 +112,9 @@ static bool verify_table(dsm_verify *verify, unsigned node) {
   uint64_t used = dsm_log_get_sealed(&log, node + 1, &copy->used);
   if (log.status != DSM_OK)
     sound = dsm_verify_fault(verify);
-  else if (used != (live << 22 | filled))
-    sound = dsm_verify_problem(verify, "counts of slots differ", node, used, live << 22 | filled);
+  else if (used != live * DSM_LIVE_ONE + filled)
+    sound = dsm_verify_problem(verify, "counts of slots differ", node, used,
+                               live * DSM_LIVE_ONE + filled);
   if (!table.slots) return sound;
   if (dsm_load_relaxed_u64(table.slots - 1) == 0)
     sound = dsm_verify_problem(verify, "table is not marked live", node, table.offset, 0);

@@ -93,18 +93,39 @@ static bool empty(const dsm_verify *verify, unsigned node) {
   return true;
 }
 
+static bool verify_leftover(dsm_verify *verify, unsigned node) {
+  uint64_t moving = dsm_leftovers_read(verify->call->space, verify->stripe);
+  bool good = dsm_verify_copy(verify, node);
+  if (moving >> node & 1 || empty(verify, node)) return good;
+  return dsm_verify_problem(verify, "node holds a stripe whose route does not name it", node,
+                            verify->route.word, moving);
+}
+
+/* The stripe's lock does not keep a segment that its route does not name: it may be replaced or
+ * leave during the look. So what is wrong there counts only if it is still the node's afterwards.
+ */
+static bool leftover_damaged(dsm_verify *verify, unsigned node) {
+  uint32_t segment_number = verify->call->space->segment_numbers[node];
+  dsm_verify_voice voice = dsm_verify_hush(verify);
+  dsm_node_entry entry;
+  dsm_fence_acquire();
+  bool good = verify_leftover(verify, node);
+  dsm_verify_unhush(verify, &voice);
+  dsm_fence_acquire();
+  return !good && dsm_nodes_read(verify->call, node, &entry) == DSM_OK &&
+         (entry.state == DSM_NODE_UP || entry.state == DSM_NODE_DRAINING) &&
+         entry.segment_number == segment_number;
+}
+
 bool dsm_verify_leftovers(dsm_verify *verify) {
   const dsm_space *space = verify->call->space;
-  uint64_t moving = dsm_leftovers_read(space, verify->stripe);
   bool sound = true;
   for (unsigned node = 0; node < space->node_count; node++) {
-    if (!dsm_space_present(space, node) || dsm_route_names(&verify->route, node)) continue;
-    bool good = dsm_verify_copy(verify, node);
-    if (!(moving >> node & 1) && !empty(verify, node))
-      good = dsm_verify_problem(verify, "node holds a stripe whose route does not name it", node,
-                                verify->route.word, moving);
-    if (!good && verify->repair) dsm_repair_leftover(verify, node);
-    sound &= good;
+    if (!dsm_space_present(space, node) || dsm_route_names(&verify->route, node) ||
+        !leftover_damaged(verify, node) || verify_leftover(verify, node))
+      continue;
+    if (verify->repair) dsm_repair_leftover(verify, node);
+    sound = false;
   }
   return sound;
 }

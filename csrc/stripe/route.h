@@ -14,7 +14,8 @@
  * taken back once the copy is exact; so whoever resumes knows where to look. Bit 63 is the parity
  * of the others: a damaged word means every node, which costs a look and loses nothing.
  *
- *   I  only the holder of the stripe's lock sets bits; a node that leaves takes its bit with it
+ *   I  only the holder of the stripe's lock changes a bit of a node that is up or drains: one that
+ *      outlives a replaced segment is taken back by the next move. A node that has left has none
  */
 #ifndef DSM_STRIPE_ROUTE_H
 #define DSM_STRIPE_ROUTE_H
