@@ -84,9 +84,10 @@ static uint32_t slice_us(uint64_t left_ns) {
 }
 
 /* Waits until the lock word is no longer `word`: a spin, then a sleep until the deadline. Deals
- * with a dead holder. DSM_OK: look again. */
+ * with a dead holder. DSM_OK: look again. A release wakes one sleeper, who wakes the next by its
+ * own release if it `takes` the lock; otherwise it wakes them here. */
 static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t tile, uint32_t word,
-                             uint64_t until) {
+                             uint64_t until, bool takes) {
   dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
   uint32_t holder = (word & ~DSM_ARRAY_AWAITED) - 1;
   if (holder >= DSM_ARRAY_SESSIONS)
@@ -101,6 +102,8 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
   if (!(word & DSM_ARRAY_AWAITED) && !dsm_cas_acq_rel_u32(lock, &word, word | DSM_ARRAY_AWAITED))
     return DSM_OK;
   dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED, slice_us(until - now));
+  if (!takes && dsm_load_relaxed_u32(lock) != (word | DSM_ARRAY_AWAITED))
+    dsm_os_word_wake(lock, UINT32_MAX);
   return DSM_OK;
 }
 
@@ -113,7 +116,7 @@ static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_ar
     uint32_t word = dsm_load_acquire_u32(&words->lock);
     if ((word & ~DSM_ARRAY_AWAITED) != 0) {
       awaited = DSM_ARRAY_AWAITED;
-      DSM_TRY(await_tile(call, array, tile, word, until));
+      DSM_TRY(await_tile(call, array, tile, word, until, true));
       continue;
     }
     /* Who has slept cannot know whether others still do, so it keeps the mark for the release. */
@@ -203,7 +206,7 @@ static dsm_status look_at_tiles(dsm_call *call, const dsm_array *array, dsm_arra
     uint64_t stamp = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->stamp);
     block->writers_met += stamp != block->stamp_met;
     block->stamp_met = stamp;
-    dsm_status status = await_tile(call, array, tile, word, until);
+    dsm_status status = await_tile(call, array, tile, word, until, false);
     return status == DSM_OK ? DSM_RETRY : status;
   }
   return DSM_OK;

@@ -40,6 +40,29 @@ def test_writers_wait_for_readers_and_their_time_out_names_them(triple, label):
     array.delete()
 
 
+def test_all_readers_go_on_when_the_writer_leaves(triple, label):
+    """A release wakes one sleeper; the others would look again only after 50 ms."""
+    array = triple.array(label, (16, 16))
+
+    def quick():
+        entered = []
+
+        def read():
+            with array.reading():
+                entered.append(time.monotonic())
+
+        with array.writing():
+            readers = [in_thread(read) for _ in range(3)]
+            time.sleep(0.01)  # for them to fall asleep; if they have not, the round is only easier
+            left = time.monotonic()
+        for reader in readers:
+            reader.join()
+        return max(entered) - left < 0.02
+
+    eventually(quick, "a round in which no reader oversleeps")
+    array.delete()
+
+
 class array_of:  # noqa: N801
     """Another thread's reading of another part, which must not matter."""
 
