@@ -331,14 +331,15 @@ class Array(ArrayCore):
 
         New elements are zero. Waits for open blocks. Other handles see the new shape at their next
         use; views of the old memory stay valid, and show it. Raw writes that run meanwhile may be
-        missed. StoreFullError changes nothing; neither does a kill before the last step.
+        missed. StoreFullError changes nothing; neither does a kill before the last step. Tiles keep
+        their rows, but an array that did not fill one gets the default for its new shape.
         """
         sizes = checked_shape(shape)
         while True:
             mapping, old = self._build()
             if len(sizes) != old.ndim:
                 raise UsageError(f"array {self.name!r} has {old.ndim} axes, {shape!r} has others")
-            rows = self.tile_rows if old.size else None
+            rows = self.tile_rows if mapping.tile_bytes <= old.nbytes else None
             asked = geometry_of(sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo)
 
             def fill(made: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:

@@ -78,7 +78,7 @@ def geometry_of(
     rows = rows_of(shape, order)
     row_bytes = data_bytes // rows if rows else dtype.itemsize
     if tile_rows is None:
-        tile_rows = rows_of_tile(row_bytes, rows)
+        tile_rows = rows_of_tile(row_bytes)
     return {
         "shape": shape,
         "description": text_of(dtype),
@@ -97,13 +97,13 @@ def rows_of(shape: tuple[int, ...], order: str) -> int:
     return shape[-1] if order == "F" else shape[0]
 
 
-def rows_of_tile(row_bytes: int, rows: int) -> int:
+def rows_of_tile(row_bytes: int) -> int:
     """About TILE_BYTES, and whole pages where rows permit."""
     count = max(1, round(TILE_BYTES / row_bytes)) if row_bytes else 1
     whole = PAGE_BYTES // math.gcd(PAGE_BYTES, row_bytes or PAGE_BYTES)
     if whole * row_bytes <= TILE_BYTES_MAX:
         count = max(1, round(count / whole)) * whole
-    return max(1, min(count, rows))
+    return count
 
 
 def keeping_axes(index: Any) -> tuple[Any, ...]:

@@ -63,8 +63,8 @@ def _compare(array: Array, wanted: dict[str, Any]) -> None:
             continue
         has = getattr(array, label)
         if label == "tile_rows" and (
-            not array.size or value > has == rows_of(array.shape, array.order)
+            not array.size or min(value, has) >= rows_of(array.shape, array.order)
         ):
-            continue  # no tile has so many rows
+            continue  # one tile either way
         if has != value:
             raise UsageError(f"array {array.name!r} exists with {label}={has}, not {value}")

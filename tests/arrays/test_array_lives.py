@@ -41,6 +41,14 @@ def test_resize_keeps_what_both_shapes_have(triple, label, order, sizes):
         other.delete()
 
 
+@pytest.mark.parametrize(("asked", "kept"), [(None, 4096), (1, 1)])
+def test_an_array_that_began_small_does_not_keep_tiny_tiles(triple, label, asked, kept):
+    array = triple.array(label, (1, 8), "f8", tile_rows=asked)
+    array.resize((10_000, 8))
+    assert array.tile_rows == kept
+    array.delete()
+
+
 def test_resize_and_delete_wait_for_blocks(hasty):
     array = hasty.array("grid", (16, 16), tile_rows=4)
     with started(HOLDER, hasty.name, "writing") as holder:
