@@ -103,6 +103,12 @@ class SavedCheckpoint:
             else:
                 files = open_numbered(stack, source, number)
             self._files = [_File(file, name, entry) for file, name, entry in files]
+            oldest = self._files[-1]
+            if oldest.began["before"]:
+                raise CorruptError(
+                    f"{oldest.name}: holds only what changed since file {oldest.began['before']!r},"
+                    f" which is not given; open their directory"
+                )
             self._stack = stack.pop_all()
         self._began = self._files[0].began
         table = self._files[0].regions

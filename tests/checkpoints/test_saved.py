@@ -48,6 +48,12 @@ def test_every_object_is_found_with_its_version(chain):
                 saved.find(region, key)
 
 
+def test_a_delta_alone_is_not_taken_for_the_whole(chain):
+    delta = max(chain[1].glob("*.delta"))
+    with pytest.raises(dsm.CorruptError, match="open their directory"):
+        dsm.SavedCheckpoint(delta)
+
+
 def test_stripes_hold_each_object_once(chain):
     _, path, held = chain
     with dsm.SavedCheckpoint(path) as saved:
