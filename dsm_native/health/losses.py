@@ -76,6 +76,7 @@ def _is_lost(region: Region, key: Any) -> bool:
     except NoReplicasAvailableError:
         return True
     except Exception as error:  # absent; or there, and its class is not to be had here
-        if isinstance(error, DSMError) and not isinstance(error, KeyNotFoundError):
+        unanswered = isinstance(error, DSMError | MemoryError | OSError)
+        if unanswered and not isinstance(error, KeyNotFoundError):
             raise
     return False
