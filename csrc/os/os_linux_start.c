@@ -15,6 +15,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "os_linux_file.h"
+
 #ifndef SYS_pidfd_send_signal
 #define SYS_pidfd_send_signal 424
 #endif
@@ -124,8 +126,9 @@ dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number
                                   char *const *command, char *const *environment) {
   program next;
   sigset_t all, before;
+  struct stat info;
   int code = 0;
-  if (!program_open(&next, command, environment)) return DSM_OS;
+  if (!ours(segment, &info) || !program_open(&next, command, environment)) return DSM_OS;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
   /* Its end sends no signal, and who waits for any child does not see it. */
