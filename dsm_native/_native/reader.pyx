@@ -10,13 +10,12 @@ from dsm_native._native.codec cimport (
     encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY,
-    DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
-    dsm_copy_out, dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_head,
-    dsm_fast_read_object, dsm_fast_read_slot, dsm_fast_read_table, dsm_fast_read_valid, dsm_key,
-    dsm_read, dsm_read_again, dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin,
-    dsm_read_value, dsm_region_length, dsm_scan_stripe, dsm_space, dsm_status, uint16_t, uint32_t,
-    uint64_t, uint8_t,
+    DSM_CORRUPT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY, DSM_TOO_MANY, dsm_call,
+    dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_copy_out, dsm_fast_read,
+    dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_head, dsm_fast_read_object,
+    dsm_fast_read_slot, dsm_fast_read_table, dsm_fast_read_valid, dsm_key, dsm_read, dsm_read_again,
+    dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin, dsm_read_value, dsm_region_length,
+    dsm_scan_stripe, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -425,8 +424,7 @@ cdef class RegionReader:
                 status = dsm_scan_stripe(&patience.raw, self.index, stripe, buffer, capacity, &used)
             if status == DSM_TOO_MANY:
                 capacity = used * 2
-                status = DSM_LOCK_TIMEOUT
-            if patience.done(status, self.name):
+            elif patience.done(status, self.name):
                 break
         keys = []
         while at < used:
