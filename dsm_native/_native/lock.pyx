@@ -189,6 +189,7 @@ cdef class LockCore(SyncCore):
 
     def take_up(self, uint32_t depth):
         """After acquire(): it counts as taken that often."""
+        handle_ready(self.handle)
         dsm_sync_lock_depth_set(&self.sync, depth)
 
 

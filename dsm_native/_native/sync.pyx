@@ -265,6 +265,7 @@ cdef class SyncCore:
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef uint32_t prepared
         cdef double left = seconds
+        handle_ready(self.handle)
         while True:
             prepared = dsm_sync_prepare(&self.sync, which)
             if self.tries(what):

@@ -185,6 +185,21 @@ def test_a_child_holds_nothing_that_its_parent_took(corner):
     assert queue.join(0)
 
 
+def test_a_close_between_the_steps_of_a_wait_is_told(cluster):
+    # The second steps of Barrier.wait, Queue.join and Condition.wait, as if another thread had
+    # closed the cluster just before: its segments are not mapped any more.
+    with dsm.attach(cluster.name) as other:
+        barrier, queue, condition = other.barrier("b", 2), other.queue("q"), other.condition("c")
+    for step in (
+        lambda: barrier.await_generation(0, None),
+        lambda: queue.await_finished(None),
+        lambda: condition._list.await_entry(0, None),
+        lambda: condition.lock.take_up(1),
+    ):
+        with pytest.raises(dsm.ClosedError):
+            step()
+
+
 def test_who_closes_leaves_nothing_taken(cluster):
     other = dsm.attach(cluster.name)
     lock, permits = other.lock("l"), other.semaphore("s", 2)
