@@ -34,12 +34,8 @@ static dsm_status timed_out(dsm_call *call, const dsm_lock_shm *lock) {
   /* The owner may change while we look: the word only feeds the message. */
   uint32_t owner = dsm_load_relaxed_u32(&lock->owner);
   dsm_fail(call, DSM_LOCK_TIMEOUT, "lock held by another", -1, -1, 0, call->wait_ms);
-  if (owner >= 1 && owner <= DSM_PARTICIPANTS_MAX) {
-    const dsm_participant_shm *holder = dsm_space_participant(call->space, owner - 1);
-    call->fault.process =
-        (dsm_os_process){.pid = dsm_load_relaxed_u32(&holder->pid),
-                         .start_ticks = dsm_load_relaxed_u64(&holder->start_ticks)};
-  }
+  if (owner >= 1 && owner <= DSM_PARTICIPANTS_MAX)
+    call->fault.process = dsm_participant_process(dsm_space_participant(call->space, owner - 1));
   return DSM_LOCK_TIMEOUT;
 }
 

@@ -177,12 +177,17 @@ static inline dsm_link_shm *dsm_space_links(const dsm_space *space) {
   return (dsm_link_shm *)(void *)(space->control.base + space->layout.links);
 }
 
+/* The process that the slot names. */
+static inline dsm_os_process dsm_participant_process(const dsm_participant_shm *slot) {
+  return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
+                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+}
+
 /* Whether a living process has that slot, and which. */
 static inline bool dsm_space_living(const dsm_space *space, uint32_t index, dsm_os_process *out) {
   const dsm_participant_shm *slot = dsm_space_participant(space, index);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  *out = (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
-                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+  *out = dsm_participant_process(slot);
   return kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD && dsm_os_process_alive(out);
 }
 

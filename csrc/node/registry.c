@@ -216,10 +216,9 @@ bool dsm_participant_read(const dsm_space *space, uint32_t index, dsm_participan
   const dsm_participant_shm *slot = dsm_space_participant(space, index);
   *out = (dsm_participant_info){.kind = dsm_load_acquire_u32(&slot->kind),
                                 .incarnation = dsm_load_relaxed_u32(&slot->incarnation),
-                                .pid = dsm_load_relaxed_u32(&slot->pid),
+                                .process = dsm_participant_process(slot),
                                 .node = dsm_load_relaxed_u32(&slot->node),
                                 .ready = dsm_load_relaxed_u32(&slot->ready),
-                                .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks),
                                 .beat_ns = dsm_load_relaxed_u64(&slot->beat_ns),
                                 .died_ns = dsm_load_relaxed_u64(&slot->died_ns)};
   if (out->kind == DSM_PARTICIPANT_FREE) return false;

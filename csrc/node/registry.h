@@ -24,11 +24,6 @@ dsm_status dsm_registry_leave(dsm_call *call);
  * others may learn from it; and, before it ends in good order: not any more. */
 void dsm_registry_lives(const dsm_space *space, unsigned thread);
 void dsm_registry_rests(const dsm_space *space, unsigned thread);
-/* The process that the slot names. */
-static inline dsm_os_process dsm_participant_process(const dsm_participant_shm *slot) {
-  return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
-                          .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
-}
 
 /* Whether the process that the slot names has ended, to its last thread. */
 bool dsm_registry_ended(const dsm_space *space, uint32_t participant);
@@ -43,8 +38,9 @@ void dsm_registry_wake(const dsm_space *space);
 
 /* What a participant's slot says, for listings; every field may be stale by the time it is read. */
 typedef struct dsm_participant_info {
-  uint32_t kind, incarnation, pid, node, ready, pins;
-  uint64_t start_ticks, beat_ns;
+  uint32_t kind, incarnation, node, ready, pins;
+  dsm_os_process process;
+  uint64_t beat_ns;
   uint64_t died_ns; /* of the latest process that served; 0: none of this node has died */
   uint32_t awaits[DSM_AWAITS_MAX]; /* 1 + index of objects of synchronisation; 0: nothing */
 } dsm_participant_info;

@@ -81,8 +81,7 @@ void dsm_sync_lock_holder(const dsm_space *space, const dsm_sync *sync, dsm_sync
   out->thread = (uint32_t)(now >> 32);
   if (dsm_sync_party_make(participant, dsm_load_acquire_u32(&slot->incarnation)) != out->party)
     return;
-  out->pid = dsm_load_relaxed_u32(&slot->pid);
-  out->start_ticks = dsm_load_relaxed_u64(&slot->start_ticks);
+  out->process = dsm_participant_process(slot);
 }
 
 uint32_t dsm_sync_lock_depth(const dsm_sync *sync) {

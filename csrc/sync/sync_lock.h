@@ -22,8 +22,7 @@
 typedef struct dsm_sync_holder {
   dsm_sync_party party; /* 0: nobody */
   uint32_t thread;
-  uint32_t pid; /* 0 if its slot is another's by now */
-  uint64_t start_ticks;
+  dsm_os_process process; /* pid 0 if its slot is another's by now */
 } dsm_sync_holder;
 
 /* DSM_RETRY if it is taken. *died: the previous owner's end freed it, *died_pid: its pid or 0. */

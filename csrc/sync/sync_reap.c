@@ -39,8 +39,7 @@ dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
     /* In this order: identity is stored before incarnation, and that before the kind. */
     uint32_t kind = dsm_load_acquire_u32(&slot->kind);
     uint32_t incarnation = dsm_load_acquire_u32(&slot->incarnation);
-    dsm_os_process process = {.pid = dsm_load_relaxed_u32(&slot->pid),
-                              .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
+    dsm_os_process process = dsm_participant_process(slot);
     if (kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_DEAD) continue;
     if (dsm_os_process_alive(&process)) incarnation--;
     DSM_TRY(dsm_sync_reap(call, sync, i, incarnation, true));

@@ -326,12 +326,11 @@ cdef extern from "node/registry.h" nogil:
     ctypedef struct dsm_participant_info:
         uint32_t kind
         uint32_t incarnation
-        uint32_t pid
+        dsm_os_process process
         uint32_t node
         uint32_t ready
         uint32_t pins
         uint64_t died_ns
-        uint64_t start_ticks
         uint64_t beat_ns
         uint32_t awaits[13]
     cbool dsm_participant_read(const dsm_space *space, uint32_t index,

@@ -11,10 +11,10 @@ from dsm_native._native.core cimport (
     dsm_cluster_fork_end, dsm_cluster_fork_join, dsm_cluster_fork_prepare, dsm_cluster_forked,
     dsm_cluster_leave, dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
     dsm_cluster_stopping, dsm_cluster_unlink_own, dsm_fault, dsm_node_objects, dsm_nodes_catch_up,
-    dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive,
-    dsm_os_process_state, dsm_participant_info, dsm_participant_read, dsm_region_name,
-    dsm_region_open, dsm_region_settings, dsm_service_start, dsm_space_present, dsm_status,
-    dsm_sync_hold, uint32_t, uint64_t,
+    dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process_alive, dsm_os_process_state,
+    dsm_participant_info, dsm_participant_read, dsm_region_name, dsm_region_open,
+    dsm_region_settings, dsm_service_start, dsm_space_present, dsm_status, dsm_sync_hold, uint32_t,
+    uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.members cimport dsm_lifetime_bequeath
@@ -327,7 +327,6 @@ cdef class Handle:
         """
         self.refuse()
         cdef dsm_participant_info info
-        cdef dsm_os_process process
         cdef uint32_t i
         cdef uint64_t now = dsm_os_monotonic_ns()
         kinds = {DSM_PARTICIPANT_OWNER: "owner", DSM_PARTICIPANT_NODE: "node",
@@ -336,16 +335,14 @@ cdef class Handle:
         for i in range(DSM_PARTICIPANTS_MAX if clients else 1 + DSM_NODES_MAX):
             if not dsm_participant_read(self.space, i, &info):
                 continue
-            process.pid = info.pid
-            process.start_ticks = info.start_ticks
             kind = kinds.get(info.kind, "client")
             if kind == "dead":
                 kind = "owner" if i == 0 else "node"
+            alive = info.kind != DSM_PARTICIPANT_DEAD and dsm_os_process_alive(&info.process)
             found.append({
-                "index": i, "kind": kind, "pid": info.pid, "incarnation": info.incarnation,
-                "node": info.node if kind == "node" else None,
-                "alive": info.kind != DSM_PARTICIPANT_DEAD and bool(dsm_os_process_alive(&process)),
-                "process_state": chr(dsm_os_process_state(&process)), "pins": info.pins,
+                "index": i, "kind": kind, "pid": info.process.pid, "incarnation": info.incarnation,
+                "node": info.node if kind == "node" else None, "alive": bool(alive),
+                "process_state": chr(dsm_os_process_state(&info.process)), "pins": info.pins,
                 "ready": bool(info.ready), "unserved": not info.ready and info.died_ns == 0,
                 "awaits": [word - 1 for word in info.awaits if word],
                 "beat_age_s": max(0, <double>now - <double>info.beat_ns) / 1e9,

@@ -1,7 +1,6 @@
 # The lock: the fast path of taking and giving back is one call of the core each, with the GIL.
 from dsm_native._native.core cimport (
-    cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process, dsm_os_process_state, dsm_status,
-    uint32_t,
+    cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process_state, dsm_status, uint32_t,
 )
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -116,11 +115,12 @@ cdef class LockCore(SyncCore):
     cdef object not_mine(self, str what):
         cdef dsm_sync_holder holder
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
+        pid = holder.process.pid
         if holder.party and holder.party == self.held_as != dsm_sync_party_self(self.handle.space):
             return ForkedError(
-                f"lock {self.name!r} is held by process {holder.pid}, which forked this one; a "
+                f"lock {self.name!r} is held by process {pid}, which forked this one; a "
                 f"child holds nothing that its parent took")
-        who = f"thread {holder.thread:#x} of process {holder.pid}" if holder.party else "nobody"
+        who = f"thread {holder.thread:#x} of process {pid}" if holder.party else "nobody"
         return NotOwnerError(f"cannot {what}: lock {self.name!r} is held by {who}, not by thread "
                              f"{thread_self():#x} of this process")
 
@@ -168,14 +168,11 @@ cdef class LockCore(SyncCore):
     def holder_fields(self):
         """(pid, thread, letter of the process's state) of who holds it, or None."""
         cdef dsm_sync_holder holder
-        cdef dsm_os_process process
         handle_ready(self.handle)
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         if not holder.party:
             return None
-        process.pid = holder.pid
-        process.start_ticks = holder.start_ticks
-        return holder.pid, holder.thread, chr(dsm_os_process_state(&process))
+        return holder.process.pid, holder.thread, chr(dsm_os_process_state(&holder.process))
 
     def give_up(self, str what):
         """Gives the lock back however often it was taken; returns how often. Owner only."""

@@ -147,8 +147,8 @@ cdef class Mailbox:
                 word = dsm_load_relaxed_u64(&box.claims[slot])
                 if word & DSM_CLAIM_STARTED:
                     started = dsm_load_relaxed_u64(&box.started_ns[slot]) & ~DSM_STARTED_PREPARES
-                    found.append((info.pid, word & ~(DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED),
-                                  started * 1e-9))
+                    serial = word & ~(DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED)
+                    found.append((info.process.pid, serial, started * 1e-9))
         return found
 
     def counts(self):
@@ -184,7 +184,7 @@ def progress(Handle handle):
         items = dsm_load_relaxed_u32(&wakeup.map_items)
         if items and dsm_participant_read(handle.space, sender, &info):
             if info.kind != DSM_PARTICIPANT_DEAD:
-                found[info.pid] = (dsm_load_relaxed_u32(&wakeup.map_done), items)
+                found[info.process.pid] = (dsm_load_relaxed_u32(&wakeup.map_done), items)
     return found
 
 

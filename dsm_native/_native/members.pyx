@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_call, dsm_call_make, dsm_clearing, dsm_cluster, dsm_cluster_clear, dsm_cluster_enter,
     dsm_cluster_exit, dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_config_shm,
     dsm_detection_shm, dsm_fast_read, dsm_fast_read_find, dsm_fault, dsm_key, dsm_layout,
-    dsm_os_process, dsm_os_segment_alone, dsm_os_segment_sweep, dsm_os_user, dsm_participant_info,
+    dsm_os_segment_alone, dsm_os_segment_sweep, dsm_os_user, dsm_participant_info,
     dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
@@ -237,7 +237,6 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     """
     handle_ready(handle)
     cdef dsm_participant_info info
-    cdef dsm_os_process process
     cdef dsm_os_signal number = {"kill": DSM_OS_SIGNAL_KILL, "stop": DSM_OS_SIGNAL_STOP,
                                  "continue": DSM_OS_SIGNAL_CONTINUE,
                                  "interrupt": DSM_OS_SIGNAL_INTERRUPT}[what]
@@ -246,16 +245,15 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     if (not dsm_participant_read(handle.space, 1 + node, &info)
             or info.kind != DSM_PARTICIPANT_NODE):
         raise NodeLostError(f"node {node} has no living process to {what}")
-    process.pid = info.pid
-    process.start_ticks = info.start_ticks
-    cdef int descriptor = dsm_os_process_watch(&process)
+    cdef int descriptor = dsm_os_process_watch(&info.process)
     if injected and number == DSM_OS_SIGNAL_KILL:
         dsm_report_kill(handle.space, 1 + node, DSM_FINDING_INJECTED)
-    cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&process, descriptor, number)
+    cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&info.process, descriptor, number)
     dsm_os_close(descriptor)
     if not sent:
-        raise NodeLostError(f"node {node}: pid {info.pid} has ended before it got the signal")
-    return info.pid
+        raise NodeLostError(
+            f"node {node}: pid {info.process.pid} has ended before it got the signal")
+    return info.process.pid
 
 
 cdef const char **list_of(entries) except NULL:

@@ -1,5 +1,5 @@
 from dsm_native._native.core cimport (
-    dsm_call, dsm_space, dsm_status, cbool, int64_t, uint8_t, uint32_t, uint64_t,
+    dsm_call, dsm_space, dsm_status, cbool, int64_t, uint8_t, uint32_t, uint64_t, dsm_os_process,
 )
 from dsm_native._native.handle cimport Handle
 
@@ -49,8 +49,7 @@ cdef extern from "sync/sync_lock.h" nogil:
     ctypedef struct dsm_sync_holder:
         uint32_t party
         uint32_t thread
-        uint32_t pid
-        uint64_t start_ticks
+        dsm_os_process process
     dsm_status dsm_sync_lock_try(dsm_call *call, const dsm_sync *sync, uint32_t thread,
                                  cbool *died, uint32_t *died_pid) noexcept
     cbool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync) noexcept

@@ -8,7 +8,7 @@ from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
     dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_forked,
-    dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_state, dsm_space,
+    dsm_os_monotonic_ns, dsm_os_process_state, dsm_space,
 )
 from dsm_native._native.faults cimport fault_error, fault_text, raise_for
 from dsm_native._native.handle cimport handle_ready
@@ -365,10 +365,7 @@ def named_objects(Handle handle):
 
 cdef object holder_of(Handle handle, dsm_sync *sync):
     cdef dsm_sync_holder holder
-    cdef dsm_os_process process
     dsm_sync_lock_holder(handle.space, sync, &holder)
     if not holder.party:
         return None
-    process.pid = holder.pid
-    process.start_ticks = holder.start_ticks
-    return holder.pid, chr(dsm_os_process_state(&process))
+    return holder.process.pid, chr(dsm_os_process_state(&holder.process))

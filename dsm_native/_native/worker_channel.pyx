@@ -177,7 +177,7 @@ cdef class WorkerChannel(Mailbox):
             return False
         cdef dsm_participant_info info
         dsm_participant_read(self.handle.space, 1 + self.node, &info)
-        self.pid = info.pid
+        self.pid = info.process.pid
         self.incarnation = incarnation
         return True
 
