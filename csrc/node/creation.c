@@ -65,9 +65,7 @@ static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
   dsm_store_relaxed_u32(&control->detached, options->ownerless ? DSM_DETACHED : DSM_OWNED);
   dsm_lifetime_init(space, options->ownerless ? options->linger_ms : DSM_LINGER_SERVED);
   dsm_store_relaxed_u64(&control->epoch, 1);
-  dsm_store_relaxed_u64(
-      &control->region_count,
-      dsm_seal(0, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &control->region_count)));
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &control->region_count, 0);
   dsm_sync_names_init(space);
   dsm_array_directory_init(space);
   dsm_nodes_init(space, config->node_count);

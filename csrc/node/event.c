@@ -9,15 +9,6 @@
 
 #define EVENT_SALT 0x45564E54ull
 
-static uint64_t unsealed(const dsm_space *space, const dsm_atomic_u64 *word, bool *ok) {
-  return dsm_unseal(dsm_load_acquire_u64(word), dsm_space_locator(space, DSM_CONTROL_SEGMENT, word),
-                    ok);
-}
-
-static void store_sealed(const dsm_space *space, dsm_atomic_u64 *word, uint64_t value) {
-  dsm_store_release_u64(word, dsm_seal(value, dsm_space_locator(space, DSM_CONTROL_SEGMENT, word)));
-}
-
 static dsm_event_record_shm *record_of(const dsm_space *space, uint64_t sequence) {
   return &dsm_space_events(space)->ring[sequence % DSM_EVENTS_MAX];
 }
@@ -58,7 +49,7 @@ static uint64_t search_head(const dsm_space *space) {
 
 uint64_t dsm_event_latest(const dsm_space *space) {
   bool ok;
-  uint64_t head = unsealed(space, &dsm_space_events(space)->head, &ok);
+  uint64_t head = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &dsm_space_events(space)->head, &ok);
   return ok ? head : search_head(space);
 }
 
@@ -70,17 +61,18 @@ uint64_t dsm_event_oldest(const dsm_space *space) {
 dsm_status dsm_event_init(const dsm_space *space) {
   dsm_events_shm *events = dsm_space_events(space);
   DSM_TRY(dsm_os_mutex_init(&events->lock.mutex));
-  store_sealed(space, &events->head, 0);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &events->head, 0);
   for (unsigned fact = 0; fact < DSM_FACTS_MAX; fact++)
     for (unsigned subject = 0; subject < DSM_PARTICIPANTS_MAX; subject++)
-      store_sealed(space, &events->facts[fact][subject], 0);
+      dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &events->facts[fact][subject], 0);
   return DSM_OK;
 }
 
 uint64_t dsm_event_known(const dsm_space *space, dsm_fact fact, uint32_t subject) {
   bool ok;
   /* A damaged word is no fact: better recorded twice than never. */
-  return unsealed(space, &dsm_space_events(space)->facts[fact][subject], &ok);
+  return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &dsm_space_events(space)->facts[fact][subject],
+                         &ok);
 }
 
 static bool has_fact(const dsm_event *event) {
@@ -91,7 +83,8 @@ static bool has_fact(const dsm_event *event) {
 static void note_fact(const dsm_space *space, const dsm_event *event) {
   if (!has_fact(event) || dsm_event_known(space, event->fact, event->subject) >= event->value)
     return;
-  store_sealed(space, &dsm_space_events(space)->facts[event->fact][event->subject], event->value);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT,
+                   &dsm_space_events(space)->facts[event->fact][event->subject], event->value);
 }
 
 static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
@@ -103,7 +96,7 @@ static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
   event->by = space->participant;
   write_record(record_of(space, sequence), event);
   DSM_CRASH_POINT("event.written");
-  store_sealed(space, &events->head, sequence);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &events->head, sequence);
   DSM_CRASH_POINT("event.published");
   note_fact(space, event);
   DSM_CRASH_POINT("event.noted");

@@ -39,10 +39,8 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   if (status == DSM_STORE_FULL)
     return dsm_fail(call, status, "no room for a region's counters", -1, -1, bytes, 0);
   DSM_TRY(status);
-  for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
-    dsm_atomic_u64 *count = dsm_space_region_count(space, region, stripe);
-    dsm_store_relaxed_u64(count, dsm_seal(0, dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
-  }
+  for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)
+    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, dsm_space_region_count(space, region, stripe), 0);
   DSM_CRASH_POINT("region.counted");
   dsm_region_shm *record = dsm_space_region(space, region);
   *record = (dsm_region_shm){.replicas = settings->replicas,
@@ -77,8 +75,7 @@ static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint
   }
   DSM_TRY(fill(call, region, name, name_bytes, settings));
   dsm_atomic_u64 *count = &dsm_space_control(space)->region_count;
-  dsm_store_release_u64(
-      count, dsm_seal(region + 1 + behind, dsm_space_locator(space, DSM_CONTROL_SEGMENT, count)));
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, region + 1 + behind);
   if (settings->protocol) dsm_registry_wake(space); /* its members are to be driven */
   return DSM_OK;
 }

@@ -239,8 +239,7 @@ uint64_t dsm_node_objects(const dsm_space *space, unsigned node) {
         !dsm_route_names(&route, node))
       continue;
     const dsm_atomic_u64 *used = &dsm_space_stripe_copy(space, node, stripe)->used;
-    objects +=
-        dsm_unseal(dsm_load_relaxed_u64(used), dsm_space_locator(space, node + 1, used), &ok) >> 22;
+    objects += dsm_sealed_load(space, node + 1, used, &ok) >> 22;
   }
   return objects;
 }

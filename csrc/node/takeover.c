@@ -24,7 +24,7 @@ static bool arena_words_hold(const dsm_space *space, unsigned node) {
   const dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
   bool ok = true;
   for (const dsm_atomic_u64 *word = arena->bins; word <= &arena->limbo_pages && ok; word++)
-    dsm_unseal(dsm_load_relaxed_u64(word), dsm_space_locator(space, node + 1, word), &ok);
+    dsm_sealed_load(space, node + 1, word, &ok);
   return ok;
 }
 
@@ -51,8 +51,7 @@ static bool copy_words_hold(const dsm_space *space, unsigned node, uint32_t stri
   bool ok = true;
   for (size_t i = 0; i < sizeof *copy / sizeof *words && ok; i++)
     if (&words[i] < copy->inline_slots || &words[i] >= &copy->gen)
-      dsm_unseal(dsm_load_relaxed_u64(&words[i]), dsm_space_locator(space, node + 1, &words[i]),
-                 &ok);
+      dsm_sealed_load(space, node + 1, &words[i], &ok);
   uint64_t word = dsm_load_acquire_u64(&copy->table);
   if (!ok || !dsm_table_decode(space, node, stripe, word, &table)) return false;
   if (!table.slots || table.size == DSM_TABLE_INLINE) return true;

@@ -7,7 +7,7 @@ void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
   dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)copy;
   for (size_t i = 0; i < sizeof *copy / sizeof *words; i++)
-    dsm_store_relaxed_u64(&words[i], dsm_seal(0, dsm_space_locator(space, node + 1, &words[i])));
+    dsm_sealed_store(space, node + 1, &words[i], 0);
   for (size_t i = 0; i < DSM_INLINE_SLOTS; i++) dsm_store_relaxed_u64(&copy->inline_slots[i], 0);
 }
 

@@ -189,9 +189,7 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
   if (size != DSM_TABLE_INLINE) dsm_store_relaxed_u64(mark, 0);
   DSM_TRY(fill(call, node, stripe, old, mark + 1, dsm_table_capacity(size), &live));
   if (size != DSM_TABLE_INLINE)
-    dsm_log_set(
-        &log, node + 1, mark,
-        dsm_seal((uint64_t)stripe << 8 | size, dsm_space_locator(call->space, node + 1, mark)));
+    dsm_log_set_sealed(&log, node + 1, mark, (uint64_t)stripe << 8 | size);
   dsm_log_set_sealed(&log, node + 1, &copy->table, offset / DSM_ALLOC_UNIT_BYTES << 6 | size);
   dsm_log_set_sealed(&log, node + 1, &copy->used, live * DSM_LIVE_ONE + live);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,

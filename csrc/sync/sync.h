@@ -103,13 +103,11 @@ static inline bool dsm_sync_up_to(uint32_t incarnation, uint32_t last, unsigned 
 }
 
 static inline uint64_t dsm_sync_get(const dsm_space *space, const dsm_atomic_u64 *word, bool *ok) {
-  return dsm_unseal(dsm_load_acquire_u64(word), dsm_space_locator(space, DSM_CONTROL_SEGMENT, word),
-                    ok);
+  return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, word, ok);
 }
 
 static inline void dsm_sync_set(const dsm_space *space, dsm_atomic_u64 *word, uint64_t value) {
-  dsm_store_release_u64(word, dsm_seal(value & DSM_SEAL_VALUE_MASK,
-                                       dsm_space_locator(space, DSM_CONTROL_SEGMENT, word)));
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, word, value & DSM_SEAL_VALUE_MASK);
 }
 
 static inline dsm_status dsm_sync_damaged(dsm_call *call, const dsm_sync *sync, const char *what) {
