@@ -73,6 +73,12 @@ static inline dsm_status dsm_fail(dsm_call *call, dsm_status status, const char 
   return status;
 }
 
+/* The status of asking the kernel for so many bytes; if it has none, the fault says what for. */
+static inline dsm_status dsm_fail_if_full(dsm_call *call, dsm_status status, const char *what,
+                                          int node, uint64_t bytes) {
+  return status == DSM_STORE_FULL ? dsm_fail(call, status, what, node, -1, bytes, 0) : status;
+}
+
 static inline dsm_control_shm *dsm_space_control(const dsm_space *space) {
   return (dsm_control_shm *)(void *)space->control.base;
 }

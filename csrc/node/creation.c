@@ -21,9 +21,7 @@
 #define TIMEOUT_MS 3000u
 
 static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) {
-  return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for the cluster's tables", -1, -1, bytes, 0)
-             : status;
+  return dsm_fail_if_full(call, status, "no room for the cluster's tables", -1, bytes);
 }
 
 static dsm_status back(dsm_call *call, uint64_t offset, uint64_t bytes) {

@@ -18,9 +18,7 @@
 #include "../object/stripe_lock.h"
 
 static dsm_status store_full(dsm_call *call, dsm_status status, unsigned node, uint64_t bytes) {
-  return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for the node's tables", (int)node, -1, bytes, 0)
-             : status;
+  return dsm_fail_if_full(call, status, "no room for the node's tables", (int)node, bytes);
 }
 
 static dsm_status fill(dsm_call *call, unsigned node, uint32_t segment_number) {

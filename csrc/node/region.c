@@ -36,9 +36,7 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   dsm_status status =
       dsm_room_take(call, &space->control, space->layout.region_counts + region * bytes, bytes);
   if (status == DSM_OK) status = dsm_region_record_back(call, region);
-  if (status == DSM_STORE_FULL)
-    return dsm_fail(call, status, "no room for a region's counters", -1, -1, bytes, 0);
-  DSM_TRY(status);
+  DSM_TRY(dsm_fail_if_full(call, status, "no room for a region's counters", -1, bytes));
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, dsm_space_region_count(space, region, stripe), 0);
   DSM_CRASH_POINT("region.counted");

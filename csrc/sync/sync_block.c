@@ -81,9 +81,7 @@ static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
   uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
   uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
   dsm_status status = dsm_room_take(call, &space->control, offset, bytes);
-  return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for the items of a queue", -1, -1, bytes, 0)
-             : status;
+  return dsm_fail_if_full(call, status, "no room for the items of a queue", -1, bytes);
 }
 
 /* Near the end of memory less than was asked for may do. What has got none is free again by its

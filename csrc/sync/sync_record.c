@@ -39,9 +39,7 @@ void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out) {
 
 dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
   dsm_status status = dsm_room_take(call, &call->space->control, offset, bytes);
-  return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for an object of synchronisation", -1, -1, bytes, 0)
-             : status;
+  return dsm_fail_if_full(call, status, "no room for an object of synchronisation", -1, bytes);
 }
 
 /* Memory for a record, if it is the first to reach into its 16 KiB. */
