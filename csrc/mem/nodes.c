@@ -62,6 +62,12 @@ dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) {
                   0);
 }
 
+bool dsm_nodes_has_left(dsm_call *call, unsigned node) {
+  dsm_node_entry entry;
+  return dsm_nodes_read(call, node, &entry) == DSM_OK &&
+         (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE);
+}
+
 void dsm_nodes_copy(const dsm_space *space, unsigned node) {
   const dsm_node_table_shm *table = dsm_space_node_table(space);
   dsm_node_table_shm *copy = dsm_space_node_table_copy(space, node);

@@ -43,6 +43,8 @@ typedef struct dsm_node_entry {
 
 /* DSM_CORRUPT if the word does not verify. */
 dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out);
+/* Whether the node leaves, or there is none of that id; false if its word does not verify. */
+bool dsm_nodes_has_left(dsm_call *call, unsigned node);
 /* Changes the word, the epoch, and the copies in the segments of all nodes that we have. */
 void dsm_nodes_write(dsm_space *space, unsigned node, const dsm_node_entry *entry);
 /* Writes the first table, of so many nodes; for the making of a cluster. */

@@ -113,13 +113,9 @@ dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant) {
 
 /* A node that ends while the cluster wants it has failed, however orderly its process ends. */
 static bool deserts(dsm_call *call, const dsm_participant_shm *slot) {
-  dsm_node_entry entry;
-  uint32_t node = dsm_load_relaxed_u32(&slot->node);
-  if (dsm_load_relaxed_u32(&slot->kind) != DSM_PARTICIPANT_NODE ||
-      dsm_load_relaxed_u32(&dsm_space_control(call->space)->state) != DSM_STATE_RUNNING)
-    return false;
-  return dsm_nodes_read(call, node, &entry) != DSM_OK ||
-         (entry.state != DSM_NODE_LEAVING && entry.state != DSM_NODE_FREE);
+  return dsm_load_relaxed_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
+         dsm_load_relaxed_u32(&dsm_space_control(call->space)->state) == DSM_STATE_RUNNING &&
+         !dsm_nodes_has_left(call, dsm_load_relaxed_u32(&slot->node));
 }
 
 dsm_status dsm_registry_leave(dsm_call *call) {

@@ -35,10 +35,8 @@ static void find(const dsm_participant_shm *slot, uint64_t noticed_ns, dsm_event
 
 /* A node that was removed ends without having failed. */
 static bool has_left(dsm_call *call, uint32_t participant) {
-  dsm_node_entry entry;
   return participant >= 1 && participant <= DSM_NODES_MAX &&
-         dsm_nodes_read(call, participant - 1, &entry) == DSM_OK &&
-         (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE);
+         dsm_nodes_has_left(call, participant - 1);
 }
 
 #define CLOSED 2u /* in `ready` of a client */

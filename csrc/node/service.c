@@ -100,9 +100,7 @@ static bool wait_for_news(struct dsm_service *self) {
 static bool dismissed(const struct dsm_service *self) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = dsm_call_make(space, 0);
-  dsm_node_entry entry;
-  if (self->node < 0 || dsm_nodes_read(&call, (unsigned)self->node, &entry) != DSM_OK) return false;
-  return (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE) &&
+  return self->node >= 0 && dsm_nodes_has_left(&call, (unsigned)self->node) &&
          dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind) != DSM_PARTICIPANT_OWNER;
 }
 
