@@ -102,20 +102,12 @@ static dsm_status arrive_locked(dsm_call *call, const dsm_sync *sync, bool acts,
   return last ? DSM_OK : DSM_RETRY;
 }
 
-dsm_status dsm_sync_barrier_arrive(dsm_call *call, const dsm_sync *sync, uint32_t *index,
+dsm_status dsm_sync_barrier_arrive(dsm_call *call, const dsm_sync *sync, bool acts, uint32_t *index,
                                    uint32_t *generation) {
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = arrive_locked(call, sync, false, index, generation);
+  dsm_status status = arrive_locked(call, sync, acts, index, generation);
   dsm_lock_drop(&sync->record->lock);
-  if (status == DSM_OK) dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
-  return status;
-}
-
-dsm_status dsm_sync_barrier_arrive_acting(dsm_call *call, const dsm_sync *sync, uint32_t *index,
-                                          uint32_t *generation) {
-  DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = arrive_locked(call, sync, true, index, generation);
-  dsm_lock_drop(&sync->record->lock);
+  if (status == DSM_OK && !acts) dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
   return status;
 }
 

@@ -25,13 +25,11 @@ typedef struct dsm_sync_barrier_state {
 
 /* *index: how many came before. DSM_OK for the last one, which lets all pass; DSM_RETRY: wait for
  * the generation by dsm_sync_barrier_poll, and if the index is that of no party, since all are here
- * and one of them acts, arrive anew after that; DSM_BROKEN; DSM_TOO_MANY threads of one process. */
-dsm_status dsm_sync_barrier_arrive(dsm_call *call, const dsm_sync *sync, uint32_t *index,
-                                   uint32_t *generation);
-/* The same, but DSM_OK asks the last one to do what is to be done before the others go on, and then
+ * and one of them acts, arrive anew after that; DSM_BROKEN; DSM_TOO_MANY threads of one process.
+ * With `acts`, DSM_OK asks the last one to do what is to be done before the others go on, and then
  * to call dsm_sync_barrier_pass, or dsm_sync_barrier_break. */
-dsm_status dsm_sync_barrier_arrive_acting(dsm_call *call, const dsm_sync *sync, uint32_t *index,
-                                          uint32_t *generation);
+dsm_status dsm_sync_barrier_arrive(dsm_call *call, const dsm_sync *sync, bool acts, uint32_t *index,
+                                   uint32_t *generation);
 /* Lets all pass; DSM_BROKEN if the barrier was broken or reset meanwhile. */
 dsm_status dsm_sync_barrier_pass(dsm_call *call, const dsm_sync *sync, uint32_t generation);
 /* DSM_RETRY while the generation waits, DSM_OK once it has passed, DSM_BROKEN. No lock. */

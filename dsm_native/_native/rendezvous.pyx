@@ -7,11 +7,10 @@ from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.sync cimport (
     Attempt, DSM_SYNC_BARRIER, DSM_SYNC_BARRIER_HEAP_BYTES, DSM_SYNC_CONDITION,
     DSM_SYNC_CONDITION_HEAP_BYTES, DSM_SYNC_EVENT, DSM_SYNC_EVERYONE, DSM_SYNC_PARTIES_MAX,
-    SyncCore, attempt_at, dsm_sync_barrier_arrive, dsm_sync_barrier_arrive_acting,
-    dsm_sync_barrier_break, dsm_sync_barrier_pass, dsm_sync_barrier_poll, dsm_sync_barrier_read,
-    dsm_sync_barrier_reset, dsm_sync_barrier_state, dsm_sync_condition_enlist,
-    dsm_sync_condition_leave, dsm_sync_condition_notify, dsm_sync_condition_poll,
-    dsm_sync_event_change, dsm_sync_event_read, seconds_of,
+    SyncCore, attempt_at, dsm_sync_barrier_arrive, dsm_sync_barrier_break, dsm_sync_barrier_pass,
+    dsm_sync_barrier_poll, dsm_sync_barrier_read, dsm_sync_barrier_reset, dsm_sync_barrier_state,
+    dsm_sync_condition_enlist, dsm_sync_condition_leave, dsm_sync_condition_notify,
+    dsm_sync_condition_poll, dsm_sync_event_change, dsm_sync_event_read, seconds_of,
 )
 
 PARTIES_MAX = DSM_SYNC_PARTIES_MAX
@@ -38,12 +37,9 @@ cdef class BarrierCore(SyncCore):
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
         cdef uint32_t index = 0
         cdef dsm_status status
-        if what.action == ARRIVE:
-            status = dsm_sync_barrier_arrive(call, &self.sync, &index, &what.number)
-            what.word = index
-            return status
-        if what.action == ARRIVE_ACTING:
-            status = dsm_sync_barrier_arrive_acting(call, &self.sync, &index, &what.number)
+        if what.action == ARRIVE or what.action == ARRIVE_ACTING:
+            status = dsm_sync_barrier_arrive(call, &self.sync, what.action == ARRIVE_ACTING, &index,
+                                             &what.number)
             what.word = index
             return status
         if what.action == LET_PASS:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from dsm_native._native.handle import Handle
@@ -66,10 +67,7 @@ class Barrier(BarrierCore):
             if last:
                 self._act(generation)
                 return int(index)
-
-            def passed(generation: int = generation) -> bool:
-                return self.passed(generation)
-
+            passed = partial(self.passed, generation)
             with self._broken_by_exceptions(generation):
                 if not await waiting.until(self, 0, passed, self._left(end)):
                     return self._given_up(index, generation)

@@ -87,7 +87,7 @@ static void judge_released_more(sync_world *world, fixture *by, const char *last
 static void prepare_first_arrives(sync_world *world) {
   uint32_t index;
   sync_story_run_as(world->owner_pid);
-  must(dsm_sync_barrier_arrive(&world->owner.call, &world->sync, &index, &world->number) ==
+  must(dsm_sync_barrier_arrive(&world->owner.call, &world->sync, false, &index, &world->number) ==
            DSM_RETRY,
        "the first to arrive waits");
 }
@@ -95,14 +95,14 @@ static void prepare_first_arrives(sync_world *world) {
 static void act_arrive(sync_world *world) {
   uint32_t index, generation;
   dsm_status status =
-      dsm_sync_barrier_arrive(&world->victim.call, &world->sync, &index, &generation);
+      dsm_sync_barrier_arrive(&world->victim.call, &world->sync, false, &index, &generation);
   must(status == DSM_OK || status == DSM_RETRY, "arrived");
 }
 
 static uint32_t arrive_acting(sync_world *world) {
   uint32_t index, generation;
   dsm_call *call = &world->victim.call;
-  must(dsm_sync_barrier_arrive_acting(call, &world->sync, &index, &generation) == DSM_OK,
+  must(dsm_sync_barrier_arrive(call, &world->sync, true, &index, &generation) == DSM_OK,
        "the last to arrive is to act");
   return generation;
 }
@@ -138,10 +138,11 @@ static void judge_passed(sync_world *world, fixture *by, const char *last) {
 
 static void judge_broken(sync_world *world, fixture *by, const char *last) {
   uint32_t index;
-  dsm_status status = dsm_sync_barrier_arrive(&by->call, &world->sync, &index, &world->number);
+  dsm_status status =
+      dsm_sync_barrier_arrive(&by->call, &world->sync, false, &index, &world->number);
   must(status == (is(last, "lock.taken") ? DSM_RETRY : DSM_BROKEN), "a dead party breaks it");
   must(dsm_sync_barrier_reset(&by->call, &world->sync) == DSM_OK, "reset");
-  must(dsm_sync_barrier_arrive(&by->call, &world->sync, &index, &world->number) == DSM_RETRY,
+  must(dsm_sync_barrier_arrive(&by->call, &world->sync, false, &index, &world->number) == DSM_RETRY,
        "it is whole again, and the dead are not missed twice");
 }
 
