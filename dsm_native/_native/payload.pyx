@@ -9,9 +9,8 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from libc.string cimport memcpy
 from dsm_native._native.codec cimport CODEC_BYTES, encode_key
 from dsm_native._native.core cimport (
-    DSM_ANY_VERSION, DSM_LOCK_SLICE_MS, DSM_OK, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_enter, dsm_cluster_exit, dsm_condition, dsm_key, dsm_key_stripe, dsm_part, dsm_put,
-    dsm_status, dsm_value, uint16_t, uint32_t, uint64_t, uint8_t,
+    DSM_ANY_VERSION, DSM_OK, dsm_call, dsm_call_make, dsm_condition, dsm_key, dsm_key_stripe,
+    dsm_part, dsm_put, dsm_status, dsm_value, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -105,23 +104,15 @@ cdef int put(Handle handle, uint16_t region, object key, const dsm_value *value)
     cdef dsm_condition condition
     cdef uint64_t version = 0
     cdef dsm_status status
-    cdef dsm_cluster *cluster
-    cdef dsm_call call
-    cdef Patience patience = Patience(handle, None)
-    handle_ready(handle)
+    cdef Patience patience = Patience(handle)
     _keep = encode_key(key, scratch, handle, region, &encoded)
     condition.replicas = 1
     condition.if_version = DSM_ANY_VERSION
     while True:
-        cluster = handle.cluster
-        call = dsm_call_make(&cluster.space, DSM_LOCK_SLICE_MS)
-        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_put(&call, &encoded, value, condition, &version)
-            dsm_cluster_exit(cluster)
-        if status == DSM_OK:
+            status = dsm_put(&patience.raw, &encoded, value, condition, &version)
+        if patience.done(status, "a task's data"):
             return 0
-        patience.again(status, &call.fault, "a task's data")
 
 
 def checksum(data):

@@ -155,19 +155,17 @@ cdef class TransactionCore:
 
     cdef int await_commit(self, uint32_t stripe, Access access, uint64_t start) except -1:
         # Another's commit is passing: it takes microseconds, or its process was killed or stopped.
-        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef dsm_status status
-        dsm_cluster_enter(cluster)
         with nogil:
-            status = dsm_read_set_wait(&call, stripe)
-            dsm_cluster_exit(cluster)
+            status = dsm_read_set_wait(&call.raw, stripe)
+        call.leave()
         PyErr_CheckSignals()
         self.ready()
         if status == DSM_OK:
             return 0
         if status != DSM_LOCK_TIMEOUT or (dsm_os_monotonic_ns() - start) * 1e-9 >= self.limit:
-            raise fault_error(status, &call.fault, access.key, self.limit)
+            raise fault_error(status, &call.raw.fault, access.key, self.limit)
         return 0
 
     cdef int note_read(self, Access latest) except -1:
