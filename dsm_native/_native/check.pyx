@@ -32,10 +32,10 @@ cdef extern from "mem/repair_counts.h" nogil:
     ctypedef struct dsm_repair_counts:
         uint64_t stripes_repaired
         uint64_t objects_copied
-        uint64_t objects_attached
+        uint64_t objects_found_again "objects_attached"
         uint64_t objects_lost
         uint64_t objects_filled
-        uint64_t copies_repaired
+        uint64_t array_copies_repaired "copies_repaired"
         uint64_t arrays_lost
     ctypedef struct dsm_scrubbed:
         uint64_t rounds
@@ -156,10 +156,7 @@ def counters(Handle handle):
     cdef dsm_repair_counts counts
     handle_ready(handle)
     dsm_repair_counts_read(handle.space, &counts)
-    return {"stripes_repaired": counts.stripes_repaired, "objects_copied": counts.objects_copied,
-            "objects_found_again": counts.objects_attached, "objects_lost": counts.objects_lost,
-            "objects_filled": counts.objects_filled,
-            "array_copies_repaired": counts.copies_repaired, "arrays_lost": counts.arrays_lost}
+    return counts
 
 
 def scrubbed(Handle handle, unsigned node):

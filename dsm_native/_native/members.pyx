@@ -89,7 +89,7 @@ cdef class Reader:
             dsm_cluster_unref(cluster)
 
     def take(self):
-        """The next event as a tuple of its fields; an int: so many are gone; None: not yet."""
+        """The next event as a dict of its fields; an int: so many are gone; None: not yet."""
         cdef dsm_event event
         cdef dsm_event_outcome outcome
         cdef uint64_t oldest
@@ -106,11 +106,8 @@ cdef class Reader:
         self.next += 1
         if outcome == DSM_EVENT_DAMAGED:
             return 1
-        return (event.sequence, event.realtime_ns, event.monotonic_ns, event.kind,
-                None if event.node < 0 else event.node, event.incarnation, event.pid, event.found,
-                None if event.status == DSM_STATUS_UNKNOWN else event.status, event.amount,
-                event.bytes, event.detection_ns, event.recovery_ns, event.stripes, event.checkpoint,
-                event.checkpoint_ns)
+        return dict(event, node=None if event.node < 0 else event.node,
+                    status=None if event.status == DSM_STATUS_UNKNOWN else event.status)
 
     def begin(self):
         """By the thread that will wait here: it is to run soon after it is woken."""

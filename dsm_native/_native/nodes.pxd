@@ -29,8 +29,6 @@ cdef extern from "node/node_lifecycle.h" nogil:
 cdef extern from "node/balance.h" nogil:
     ctypedef struct dsm_balance_report:
         cbool done
-        uint64_t epoch
-        uint64_t copies
         uint64_t stripes_left
         uint64_t moved_stripes
         uint64_t moved_objects

@@ -91,14 +91,8 @@ def balance_state(Handle handle):
     blocked_by = None
     if report.blocked and report.blocked_by.pid:
         blocked_by = (report.blocked_by.pid, chr(dsm_os_process_state(&report.blocked_by)))
-    return {
-        "done": bool(report.done), "epoch": report.epoch, "copies": report.copies,
-        "stripes_left": report.stripes_left, "moved_stripes": report.moved_stripes,
-        "moved_objects": report.moved_objects, "moved_bytes": report.moved_bytes,
-        "blocked": report.blocked, "blocked_stripe": report.blocked_stripe,
-        "blocked_why": dsm_status_name(report.blocked_status).decode() if report.blocked else "",
-        "blocked_by": blocked_by,
-    }
+    why = dsm_status_name(report.blocked_status).decode() if report.blocked else ""
+    return dict(report, blocked_why=why, blocked_by=blocked_by)
 
 
 def set_pace(Handle handle, bytes_per_s):

@@ -117,30 +117,23 @@ class Failure:
         )
 
 
-def event_of(entry: tuple[Any, ...] | int, sequence: int) -> NodeEvent:
+def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
     """A record as the core gives it; a number stands for so many events that are gone."""
     if isinstance(entry, int):
         return NodeEvent(sequence, 0.0, MISSED, amount=entry)
-    number, real, monotonic, kind, node, incarnation, pid, found, exitcode, *rest = entry
-    amount, size, detection, recovery, stripes, checkpoint, taken = rest
-    used = KINDS.get(kind) == "filled"
+    kind = KINDS.get(entry["kind"], f"kind {entry['kind']}")
+    as_they_are = ("sequence", "node", "incarnation", "pid", "amount", "bytes", "stripes")
     return NodeEvent(
-        sequence=number,
-        when=real / 1e9,
-        kind=KINDS.get(kind, f"kind {kind}"),
-        node=node,
-        incarnation=incarnation,
-        pid=pid,
-        found=FINDINGS[found],
-        exitcode=exitcode,
-        amount=amount,
-        bytes=size,
-        detection_ms=detection / 1e6,
-        recovery_ms=recovery / 1e6,
-        monotonic=monotonic / 1e9,
-        stripes=stripes,
-        checkpoint=checkpoint if used else None,
-        checkpoint_at=taken / 1e9 if used else None,
+        when=entry["realtime_ns"] / 1e9,
+        kind=kind,
+        found=FINDINGS[entry["found"]],
+        exitcode=entry["status"],
+        detection_ms=entry["detection_ns"] / 1e6,
+        recovery_ms=entry["recovery_ns"] / 1e6,
+        monotonic=entry["monotonic_ns"] / 1e9,
+        checkpoint=entry["checkpoint"] if kind == "filled" else None,
+        checkpoint_at=entry["checkpoint_ns"] / 1e9 if kind == "filled" else None,
+        **{name: entry[name] for name in as_they_are},
     )
 
 
