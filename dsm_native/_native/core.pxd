@@ -39,7 +39,6 @@ cdef extern from "base/limits.h" nogil:
         DSM_NODES_MAX
         DSM_PARTICIPANTS_MAX
         DSM_REGIONS_MAX
-        DSM_CLUSTER_NAME_BYTES
         DSM_ARENA_PAGE_BYTES
         DSM_LOCK_SLICE_MS
 

@@ -4,7 +4,6 @@ from weakref import WeakSet
 
 from typing_extensions import disjoint_base
 
-NAME_BYTES_MAX: int
 VISITOR: int
 FOREVER_MS: int
 

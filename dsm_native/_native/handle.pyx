@@ -3,10 +3,10 @@
 # The handle holds one reference on the C cluster; views hold others, so mappings outlive close().
 # All methods run under the GIL but for waits; a handle may be used by any number of threads.
 from dsm_native._native.core cimport (
-    DSM_ARENA_PAGE_BYTES, DSM_CLUSTER_NAME_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY,
-    DSM_NODES_MAX, DSM_OK, DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING,
-    DSM_PARTICIPANT_NODE, DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX, DSM_RETRY, DSM_VISITOR,
-    dsm_arena_usage, dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
+    DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY, DSM_NODES_MAX, DSM_OK,
+    DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
+    DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX, DSM_RETRY, DSM_VISITOR, dsm_arena_usage,
+    dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
     dsm_cluster_create, dsm_cluster_detach, dsm_cluster_enter, dsm_cluster_exit,
     dsm_cluster_fork_end, dsm_cluster_fork_join, dsm_cluster_fork_prepare, dsm_cluster_forked,
     dsm_cluster_leave, dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
@@ -378,9 +378,6 @@ def close_all():
     for handle in list(handles):
         if handle.detached or not handle.owner:
             handle.close()
-
-
-NAME_BYTES_MAX = DSM_CLUSTER_NAME_BYTES - 1
 
 
 def _for_each(method):

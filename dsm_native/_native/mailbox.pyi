@@ -6,7 +6,6 @@ from dsm_native._native.handle import Handle
 
 SEEN: str
 RECORD_BYTES_MAX: int
-SLOTS: int
 HELLO: int
 SETTING: int
 DEFINE: int

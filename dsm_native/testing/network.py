@@ -49,7 +49,8 @@ class Network:
 
     def mend(self, source: int, target: int) -> None:
         """The former name of `heal`."""
-        getattr(self, present("mend"))(source, target)
+        present("mend")  # warns
+        self.heal(source, target)
 
     def delays(self, message: AnyMessage) -> tuple[int, ...]:
         """After how many microseconds the message arrives: not at all, once or twice."""
