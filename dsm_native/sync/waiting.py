@@ -1,9 +1,9 @@
 """Waiting in an event loop for what changes in shared memory, without a thread per waiter.
 
 Whoever awaits tries, and if it is not yet its turn waits for the object's word to change. That
-sleep is done by a few threads (objects/shared_wait.py), in slices; all tasks of a process that wait
-for the same change share one sleep. The trying is done in the loop's own thread, so that what a
-cancelled task was waiting for is never taken in its name.
+sleep is done by a few threads (objects/shared_wait.py), in slices; all tasks that wait for the same
+change through one handle share one sleep. The trying is done in the loop's own thread, so that what
+a cancelled task was waiting for is never taken in its name.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from collections.abc import Callable
 from dsm_native._native.sync import SyncCore
 from dsm_native.objects.shared_wait import SLICE_S, sleep
 
-_sleeps: dict[tuple[str, int, int, int], concurrent.futures.Future[None]] = {}
+_sleeps: dict[tuple[int, int, int, int], concurrent.futures.Future[None]] = {}
 os.register_at_fork(after_in_child=_sleeps.clear)
 
 
 def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Future[None]:
-    key = (core.handle.name, core.index, which, prepared)
+    key = (id(core.handle), core.index, which, prepared)  # a sleep under way keeps its handle
     known = _sleeps.get(key)
     if known is None or known.done():
         for old in [old for old, under_way in list(_sleeps.items()) if under_way.done()]:

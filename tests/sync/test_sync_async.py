@@ -188,3 +188,18 @@ with dsm.Cluster(nodes=1, name={name!r}, stripes=64) as cluster:
 """
     result = run(source)
     assert (result.stdout.split(), result.stderr) == (["True", "400"], "")
+
+
+def test_a_close_ends_the_waits_of_its_own_attachment_only(cluster):
+    async def main(other):
+        first = asyncio.create_task(other.event("e").wait_async())
+        second = asyncio.create_task(cluster.event("e").wait_async())
+        await asyncio.sleep(0)  # both have begun to wait, for the same change
+        other.close()
+        with pytest.raises(dsm.ClosedError):
+            await first
+        cluster.event("e").set()
+        assert await second
+
+    with dsm.attach(cluster.name) as other:
+        asyncio.run(main(other))
