@@ -180,7 +180,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
       self->steps.latest.number >= self->steps.asking.number)
     dsm_steps_answer(member, &self->steps);
   unsigned leader = leader_of(member);
-  if (leader != self->leader) dsm_member_show(member, self->acceptor.promised.counter, leader);
+  dsm_member_show(member, self->acceptor.promised.counter, leader);
   self->leader = leader;
   member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
   if (self->latest.busy && self->latest.wake_us < member->wake_us)

@@ -119,8 +119,7 @@ static void apply(dsm_member *member, raft_state *self, const dsm_raft_outputs *
 }
 
 static void serve_reads(dsm_member *member, raft_state *self, const dsm_raft_state *state) {
-  if (self->read_index == 0 || self->read_index > state->commit) return;
-  self->read_index = 0;
+  if (!self->read_upto || !self->read_index || self->read_index > state->commit) return;
   dsm_member_answer(member, self->read_upto);
   self->read_upto = 0;
 }
@@ -326,10 +325,12 @@ static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->read_upto && now_us - self->read_us < ELECTION_US)
     return; /* its answer may be on its way */
-  self->read_context++;
+  if (!self->read_upto) { /* else the same is asked again, so that a late answer counts */
+    self->read_context++;
+    self->read_upto = upto;
+    self->read_index = 0;
+  }
   self->read_us = now_us;
-  self->read_upto = upto;
-  self->read_index = 0;
   if (dsm_raft_read_index(self->raft, self->read_context, now_us) == DSM_OK)
     carry_out(member, now_us);
   else

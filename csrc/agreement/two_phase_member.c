@@ -23,7 +23,8 @@
 #include "../proto/two_phase_commit.h"
 #include "steps.h"
 
-#define VOTE_US 60000u
+#define VOTE_US 60000u /* doubled while no majority votes in that time: links may be slow */
+#define DOUBLINGS_MAX 4u
 #define RESEND_US 25000u
 #define REMIND_US 100000u /* who leads tells again what was decided, and finds out who answers */
 #define OWN_MAX 8u
@@ -49,12 +50,11 @@ typedef struct two_phase_state {
   uint64_t missed; /* seats that did not vote in time */
   uint64_t remind_us;
   uint16_t serial;
+  unsigned doublings;
   unsigned leader;
   unsigned own_count;
   dsm_two_phase_message own[OWN_MAX]; /* to ourselves */
 } two_phase_state;
-
-static const dsm_two_phase_options OPTIONS = {VOTE_US, RESEND_US};
 
 static bool is_preparing(const two_phase_state *self) {
   return self->coordinator.state == DSM_COORDINATOR_PREPARING;
@@ -126,7 +126,10 @@ static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
     dsm_coordinator_decided(&self->coordinator, decide(member), out);
   }
   say(member, out->messages, out->message_count);
-  if (out->outcome == DSM_OUTCOME_COMMITTED) self->missed &= ~self->coordinator.participants;
+  if (out->outcome == DSM_OUTCOME_COMMITTED) {
+    self->missed &= ~self->coordinator.participants;
+    if (self->doublings) self->doublings--;
+  }
   bool taken =
       out->outcome == DSM_OUTCOME_ABORTED && self->steps.latest.number >= self->proposed.number;
   if (taken && leader_of(member) != member->seat) dsm_steps_yield(member, &self->steps);
@@ -177,7 +180,8 @@ static void begin(dsm_member *member, uint64_t now_us) {
   self->proposed = dsm_steps_next(member, &self->steps);
   uint64_t transaction = self->proposed.number << 19 | (uint64_t)++self->serial << 3 | member->seat;
   dsm_two_phase_outputs_clear(&out);
-  dsm_coordinator_init(&self->coordinator, transaction, member->seat, seats, &OPTIONS);
+  dsm_two_phase_options options = {VOTE_US << self->doublings, RESEND_US};
+  dsm_coordinator_init(&self->coordinator, transaction, member->seat, seats, &options);
   dsm_coordinator_begin(&self->coordinator, now_us, &out);
   coordinate(member, &out);
 }
@@ -210,7 +214,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
   if (dsm_steps_told(member, &self->steps) && look(member, &version) == DSM_OK)
     dsm_steps_answer(member, &self->steps);
   unsigned leader = leader_of(member);
-  if (leader != self->leader) dsm_member_show(member, self->steps.latest.number, leader);
+  dsm_member_show(member, self->steps.latest.number, leader);
   self->leader = leader;
   member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
   if (is_preparing(self) && self->coordinator.resend_at_us < member->wake_us)
@@ -244,7 +248,11 @@ static void two_phase_tick(dsm_member *member, uint64_t now_us) {
   if (is_preparing(self)) {
     uint64_t asked = self->coordinator.participants, silent = asked & ~self->coordinator.yes;
     dsm_coordinator_tick(&self->coordinator, now_us, &out);
-    if (out.outcome) self->missed = (self->missed & ~asked) | silent;
+    if (out.outcome) {
+      self->missed = (self->missed & ~asked) | silent;
+      if (!dsm_is_majority(member, asked & ~silent) && self->doublings < DOUBLINGS_MAX)
+        self->doublings++;
+    }
     coordinate(member, &out);
   }
   if (self->leader == member->seat && now_us >= self->remind_us) remind(member, now_us);
