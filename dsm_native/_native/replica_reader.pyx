@@ -131,7 +131,7 @@ cdef class ReplicaReader(RegionReader):
     def views(self):
         """Of an agreed region, for each seat: (term, the seat that leads in it or None, whether its
         node drives its member, requests that wait for a decision)."""
-        cdef uint64_t view, tail = 0
+        cdef uint64_t view, ordered, tail = 0
         cdef unsigned seat
         cdef dsm_call call
         handle_ready(self.handle)
@@ -146,9 +146,10 @@ cdef class ReplicaReader(RegionReader):
             if view == DSM_MEMBER_SILENT:
                 view = 0
             call = dsm_call_make(self.handle.space, 0)
+            ordered = dsm_requests_ordered(self.handle.space, &self.group, seat)
             dsm_oplog_tail(&call, &self.group.logs[1 + seat], &tail)
             found.append((view >> 8, (view & 255) - 1 if view & 255 else None, driven,
-                          tail - dsm_requests_ordered(self.handle.space, &self.group, seat)))
+                          tail - min(ordered, tail)))
         return found
 
     def progress(self):
