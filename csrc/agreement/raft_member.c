@@ -325,7 +325,8 @@ static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->read_upto && now_us - self->read_us < ELECTION_US)
     return; /* its answer may be on its way */
-  if (!self->read_upto) { /* else the same is asked again, so that a late answer counts */
+  /* One that is open is asked for again as it was, so that a late answer counts. */
+  if (!self->read_upto) {
     self->read_context++;
     self->read_upto = upto;
     self->read_index = 0;

@@ -82,7 +82,7 @@ static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t b
  * find room when it is applied, and so must the deletions that make some. Looked at for each large
  * value, and now and then for small ones. */
 static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
-                             const dsm_op *record) {
+                             uint64_t waiting, const dsm_op *record) {
   const dsm_space *space = call->space;
   uint64_t bytes_more = 0, at = 0, free_bytes = 0;
   dsm_op write;
@@ -92,6 +92,7 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     return DSM_OK;
   uint64_t spare = space->layout.node_bytes / 16, copies = group->seat_count + 1u;
   if (spare > SPARE_BYTES) spare = SPARE_BYTES;
+  spare += waiting * copies;
   uint64_t wanted = spare + copies * (record->value.length + bytes_more + DSM_ARENA_PAGE_BYTES);
   for (unsigned node = 0; node < space->node_count; node++) {
     dsm_arena_usage usage;
@@ -159,7 +160,7 @@ dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log
 }
 
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
-                             const dsm_op *record) {
+                             uint64_t waiting, const dsm_op *record) {
   DSM_TRY(can_be_applied(call, group, record));
-  return has_memory(call, group, tail, record);
+  return has_memory(call, group, tail, waiting, record);
 }

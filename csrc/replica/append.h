@@ -14,9 +14,10 @@ dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned lo
                              uint64_t *position, unsigned *who);
 /* DSM_RETRY if the log is full. */
 dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
-/* Whether the record can become an object of every copy, and all nodes have memory for it. */
+/* Whether the record can become an object of every copy, and all nodes have memory for it; and for
+ * so many bytes of values that are `waiting` for a decision. */
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
-                             const dsm_op *record);
+                             uint64_t waiting, const dsm_op *record);
 /* Writes it, with a payload if it is long. */
 dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                             dsm_op *record);

@@ -5,6 +5,7 @@
 #include "../mem/lock.h"
 #include "append.h"
 #include "outcome.h"
+#include "payload.h"
 #include "prepared.h"
 
 #define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that few answers have to be set aside */
@@ -79,6 +80,22 @@ bool dsm_requests_fit(dsm_call *call, const dsm_group *group) {
          tail - position + waiting <= DSM_OPLOG_SLOTS;
 }
 
+/* The seat's requests that wait will need memory in every copy too. They are taken to be as long as
+ * this one, and measured only if it is short then. DSM_RETRY: their end will tell. */
+static dsm_status acceptable(dsm_call *call, const dsm_group *group, uint64_t ordered,
+                             uint64_t tail, const dsm_op *record) {
+  uint64_t bytes = (tail - ordered) * record->value.length;
+  dsm_status status = dsm_op_acceptable(call, group, tail, bytes, record);
+  if (DSM_LIKELY(status != DSM_STORE_FULL)) return status;
+  for (bytes = 0; ordered < tail; ordered++) {
+    dsm_op_shm *slot = dsm_oplog_slot(group, DSM_REQUESTS(record->home), ordered);
+    uint64_t payload = dsm_load_relaxed_u64(&slot->payload);
+    if (payload) bytes += dsm_payload_bytes(call, group, payload);
+  }
+  status = dsm_op_acceptable(call, group, tail, bytes, record);
+  return status == DSM_STORE_FULL && bytes ? DSM_RETRY : status;
+}
+
 /* With the home's lock held. */
 static dsm_status append(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record) {
   uint64_t tail;
@@ -90,7 +107,7 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned home, 
     return DSM_RETRY;
   }
   if (tail - ordered >= OUTSTANDING_MAX) return DSM_RETRY;
-  DSM_TRY(dsm_op_acceptable(call, group, tail, record));
+  DSM_TRY(acceptable(call, group, ordered, tail, record));
   return dsm_oplog_append(call, group, log, tail, record);
 }
 
@@ -106,9 +123,7 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
     if (status == DSM_OK) break;
     record->flags = flags;
     record->stamp = 0;
-    if (status != DSM_RETRY) return status;
-    if (dsm_os_monotonic_ns() >= until_ns)
-      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room for a request", -1, -1, home, 0);
+    if (status != DSM_RETRY || dsm_os_monotonic_ns() >= until_ns) return status;
     dsm_os_pause(BUSY_US);
   }
   wake_driver(call->space, group, home);

@@ -25,7 +25,8 @@
  * who move them would wait, and they serve other groups too. For anybody. */
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group);
 
-/* Writes the request. DSM_LOCK_TIMEOUT, DSM_STORE_FULL …: nothing was changed. */
+/* Writes the request. DSM_LOCK_TIMEOUT, DSM_STORE_FULL …: nothing was changed. DSM_RETRY: the same,
+ * as too much of that seat waits for a decision. */
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record);
 
 /* Waits until it is in the ordered log; the record is then that log's. DSM_RETRY: not yet.

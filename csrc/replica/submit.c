@@ -110,7 +110,7 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
 static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, dsm_op *record) {
   uint64_t tail;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
-  DSM_TRY(dsm_op_acceptable(call, group, tail, record));
+  DSM_TRY(dsm_op_acceptable(call, group, tail, 0, record));
   DSM_TRY(dsm_oplog_has_room(call, group, log, tail));
   return dsm_oplog_append(call, group, log, tail, record);
 }

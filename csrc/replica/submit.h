@@ -18,9 +18,9 @@
 /* The record has operation, key, value with its spare parts, flags CONDITION and argument.
  *
  * DSM_OK: its home has applied it; *result is the version or, of an addition, the sum. DSM_RETRY:
- * it is in the log, and dsm_submit_done will tell. DSM_NOT_FOUND, DSM_VERSION_CONFLICT,
- * DSM_WRONG_TYPE, DSM_OVERFLOW; DSM_UNREACHABLE, DSM_BEHIND, DSM_LOCK_TIMEOUT: nothing was changed.
- */
+ * with a stamp it is in the log, and dsm_submit_done will tell; else see dsm_request.
+ * DSM_NOT_FOUND, DSM_VERSION_CONFLICT, DSM_WRONG_TYPE, DSM_OVERFLOW; DSM_UNREACHABLE, DSM_BEHIND,
+ * DSM_LOCK_TIMEOUT: nothing was changed. */
 dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                       uint64_t *result);
 

@@ -106,7 +106,6 @@ cdef extern from "replica/submit.h" nogil:
                          const uint64_t *stamps, uint64_t *due_ns) noexcept
 
 cdef extern from "replica/request.h" nogil:
-    bint dsm_requests_fit(dsm_call *call, const dsm_group *group) noexcept
     dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group,
                                     const dsm_op *record) noexcept
     uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group,
@@ -120,7 +119,7 @@ cdef extern from "replica/outcome.h" nogil:
 
 cdef extern from "replica/append.h" nogil:
     dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
-                                 const dsm_op *record) noexcept
+                                 uint64_t waiting, const dsm_op *record) noexcept
 
 cdef extern from "replica/prepared.h" nogil:
     const uint64_t DSM_PREPARED_BLOCKING

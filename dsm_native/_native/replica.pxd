@@ -6,7 +6,7 @@ from dsm_native._native.replica_reader cimport ReplicaReader
 cdef class ReplicaCore(ReplicaReader):
     cdef bint posts   # changes are left as requests, and waited for together
     cdef dsm_op last  # the latest of them; stamp 0: there is none
-    cdef list posted  # (position, stamp) of all since await_posted()
+    cdef list posted  # the positions of all
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0
@@ -15,7 +15,6 @@ cdef class ReplicaCore(ReplicaReader):
     cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0
     cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,
                             object timeout, object consistency) except? 0
-    cdef uint64_t post(self, dsm_op *record, object key, object timeout) except? 0
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
                         double limit)
     cdef bint withdraw(self, const dsm_op *record)

@@ -19,8 +19,8 @@ from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
-    dsm_request_withdraw, dsm_requests_fit, dsm_seat_is_whole, dsm_submit, dsm_submit_done,
-    dsm_sync_party_self, dsm_write_shm,
+    dsm_request_withdraw, dsm_seat_is_whole, dsm_submit, dsm_submit_done, dsm_sync_party_self,
+    dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
@@ -88,8 +88,8 @@ cdef class ReplicaCore(ReplicaReader):
                 raise
             if (dsm_os_monotonic_ns() - start) * 1e-9 < limit:
                 continue
-            if self.withdraw(record):
-                stored = "Some may be stored" if self.posts else "Nothing was changed"
+            stored = "Some may be stored" if self.posts else "Nothing was changed"
+            if self.withdraw(record) or (status == DSM_RETRY and not written):
                 raise UnreachableError(
                     f"{key!r}: no majority of the members of region {self.name!r} agreed within "
                     f"{limit:.3g} s. {stored}; "
@@ -99,25 +99,24 @@ cdef class ReplicaCore(ReplicaReader):
             if not written and record.sent_ns > DSM_OP_ARRIVED:
                 raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
             raise self.behind(key, self.seat, limit, "The change is in the log, and will be seen"
-                              if written else "Nothing was changed")
+                              if written else stored)
 
     cdef bint withdraw(self, const dsm_op *record):
         # Gives up. A request that waits for a decision is taken back: True if it will never be one.
         if self.handle.cluster == NULL:  # closed by a signal's handler
             return False
         dsm_outcome_forget(self.handle.space, &self.group, record)
-        if not self.group.protocol or record.stamp == 0 or record.log == 0:
-            return False
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef dsm_op earlier = record[0]
-        cdef dsm_status status = dsm_request_withdraw(&call, &self.group, record)
-        if self.posts:  # the latest first, so that what is stored is the beginning
-            for position, stamp in reversed(self.posted):
-                earlier.position, earlier.stamp = position, stamp
-                dsm_request_withdraw(&call, &self.group, &earlier)
-            self.posted.clear()
-            self.last.stamp = 0
-        return status == DSM_OK
+        cdef bint taken = (self.group.protocol and record.stamp != 0 and record.log != 0
+                           and dsm_request_withdraw(&call, &self.group, record) == DSM_OK)
+        dsm_outcome_forget(self.handle.space, &self.group, &self.last)
+        self.last.stamp = 0
+        # The latest first, and none before one that stays: what is stored is the beginning.
+        while self.posted and self.last.log != 0 and (taken or record.stamp == 0):
+            self.last.position = self.posted.pop()
+            if dsm_request_withdraw(&call, &self.group, &self.last) != DSM_OK:
+                break
+        return taken
 
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
                         double limit):
@@ -140,43 +139,24 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef uint64_t result = 0
         record.stamp = record.sent_ns = 0
-        if self.posts:
-            return self.post(record, key, timeout)
-        if record.value.length < UNLOCKED_GIL_BYTES:
+        if record.value.length < UNLOCKED_GIL_BYTES or self.posts:
             call = dsm_call_make(self.handle.space, 0)
             status = dsm_submit(&call, &self.group, self.seat, record, &result)
             if status == DSM_OK:
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
                 raise self.failure(status, &call, record, key, 0)
-        return self.submit_patiently(record, key, timeout)
-
-    cdef uint64_t post(self, dsm_op *record, object key, object timeout) except? 0:
-        # Leaves the request; where there is no room, the earlier ones are waited for.
-        cdef uint64_t result = 0
-        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        cdef dsm_status status = dsm_submit(&call, &self.group, self.seat, record, &result)
-        if status == DSM_LOCK_TIMEOUT and record.stamp == 0:
-            if not dsm_requests_fit(&call, &self.group):  # else somebody had the seat in hand
-                self.await_posted(timeout)
-                handle_ready(self.handle)
-            call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-            status = dsm_submit(&call, &self.group, self.seat, record, &result)
-        if status != DSM_OK and record.stamp == 0:
-            if status == DSM_LOCK_TIMEOUT:
-                return self.submit_patiently(record, key, timeout)
-            raise self.failure(status, &call, record, key, 0)
+        if not self.posts or record.stamp == 0:
+            return self.submit_patiently(record, key, timeout)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
-        self.posted.append((record.position, record.stamp))
+        self.posted.append(record.position)
         return record.stamp
 
     def await_posted(self, timeout=None):
-        """Blocks until what was left as requests is decided, and the home has it."""
+        """Blocks until what was left as requests is decided, and the home has it. Once."""
         if self.last.stamp:
             self.submit_patiently(&self.last, self.name, timeout)
-            self.last.stamp = 0
-            self.posted.clear()
 
     def posting(self, ReplicaReader other):
         """From now on changes through this handle are left as requests at the other's home, until
@@ -333,7 +313,7 @@ cdef class ReplicaCore(ReplicaReader):
         record.key = name
         record.value.length = <uint64_t>len(data)
         record.operation = DSM_OP_PUT
-        raise_for(dsm_op_acceptable(&call, &self.group, 1, &record), &call, key)
+        raise_for(dsm_op_acceptable(&call, &self.group, 1, 0, &record), &call, key)
         memset(&head, 0, sizeof(head))
         head.key_bytes = name.length
         head.key_kind = name.kind & DSM_KEY_KINDS if removes else name.kind

@@ -89,15 +89,16 @@ class AgreedRegion(ReplicatedRegion):
 
         Some hundred are decided together, which makes each a hundred times cheaper than a put.
 
-        UnreachableError, ReplicaBehindError: some are stored, in their order.
+        After any error some are stored, in their order.
         """
         batch = type(self)(
             self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
         )
         batch.posting(self)
-        for key, value in list(items.items()) if isinstance(items, Mapping) else items:
-            batch.put(key, value, timeout=timeout, consistency=consistency)
-        batch.await_posted(timeout)
+        try:
+            ReplicatedRegion.put_many(batch, items, timeout=timeout, consistency=consistency)
+        finally:  # what was left as requests would else be decided after later changes
+            batch.await_posted(timeout)
 
     async def put_async(self, key: Any, value: Any, *, timeout: float | None = None) -> None:
         """put() for asyncio: what coroutines store meanwhile is decided together, as by put_many.
@@ -149,7 +150,7 @@ class AgreedRegion(ReplicatedRegion):
         raise UsageError(f"transaction {transaction} is not undecided; see region.status()")
 
     def trace(self, seconds: float | None = None) -> Iterator[PassedMessage]:
-        """The members' messages from now on, as they pass; without `seconds` until you stop.
+        """The members' messages as they pass, once you iterate; without `seconds` until you stop.
 
         Each message costs its members some µs more while somebody listens. `dsm trace` prints them,
         or draws a chart.
@@ -216,6 +217,8 @@ def protocol_number(protocol: Any) -> int:
     if protocol in PROTOCOLS:
         return PROTOCOLS.index(protocol)
     if type(protocol) is str and ":" in protocol:
+        if protocol.startswith(("__main__:", "__mp_main__:")):
+            raise UsageError(f"protocol={protocol!r} must be in a module that nodes can import")
         named("protocol", protocol)
         return CUSTOM
     raise UsageError(
