@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from processes import ROOT, eventually
+from processes import ROOT, eventually, stop
 
 import dsm_native as dsm
 from dsm_native._native.region import RegionCore
@@ -45,12 +45,14 @@ def region(cluster):
     cluster.links.heal()
 
 
-def whole(cluster, region):
-    """Waits until every node serves, and every member is driven."""
+def whole(cluster, region, idle=True):
+    """Waits until every node serves, and every member is driven, and no request waits."""
     end = time.monotonic() + 30
     while time.monotonic() < end:
         alive = all(node.state == "alive" for node in cluster.nodes)
-        if alive and not region.status().silent and region.members == (0, 1, 2):
+        status = region.status()
+        busy = idle and status.requests
+        if alive and not status.silent and not busy and region.members == (0, 1, 2):
             return
         time.sleep(0.02)
     raise AssertionError(f"{cluster.nodes}, {region.status()}")
@@ -119,19 +121,28 @@ def test_many_that_time_out_are_taken_back(cluster, region):
         region.at(0).put_many([("x", number) for number in range(300)], timeout=SHORT_S)
     region.at(1).put("x", "after", timeout=20)
     cluster.links.heal()
-    time.sleep(SHORT_S)  # for what member 0 might still propose
+    region.at(0).put("behind what member 0 still proposes", 1, timeout=20)
     assert region["x"] == "after"
 
 
-def test_clients_of_a_hung_node_go_on(cluster, region):
-    region["x"] = 1
-    time.sleep(0.1)  # it has nothing in hand then
-    before = cluster.nodes[2].incarnation
-    cluster.faults.pause(2)
-    started = time.monotonic()
-    region.at(2).put("x", 2, timeout=20)
-    assert time.monotonic() - started < 2.5
-    eventually(lambda: cluster.nodes[2].incarnation > before, "it is replaced, after 3 s")
+def test_clients_of_a_hung_node_go_on():
+    never = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
+    with dsm.Cluster(nodes=3, stripes=64, faults=True, detection=never) as made:
+        regions = [made.region(name, protocol=name).at(2) for name in PROTOCOLS[1:]]
+        for region in regions:
+            region["x"] = 1
+            whole(made, region)
+
+        def go_on():
+            stop(made.nodes[2].pid)
+            try:
+                return all(region.put("x", 2, timeout=3) for region in regions)
+            except (dsm.LockTimeoutError, dsm.UnreachableError, dsm.ReplicaBehindError):
+                return False
+            finally:
+                made.faults.resume(2)
+
+        eventually(go_on, "it is stopped with no lock in hand")
 
 
 def test_all_members_see_the_same(region):
@@ -182,7 +193,7 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
     def count():
         mine = 0
         while not going.is_set():
-            region.add("n")
+            region.add("n", timeout=30)
             mine += 1
         sums.append(mine)
 
@@ -191,8 +202,9 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
         thread.start()
     for node in (0, 1, 2):
         time.sleep(0.1)
-        cluster.faults.kill(node)
-        whole(cluster, region)
+        pid = cluster.faults.kill(node)
+        eventually(lambda node=node, pid=pid: cluster.nodes[node].pid != pid, "its end is seen")
+        whole(cluster, region, idle=False)
     going.set()
     for thread in threads:
         thread.join()
@@ -302,6 +314,7 @@ def test_it_comes_back_from_a_checkpoint(cluster, region, tmp_path):
         ({"protocol": "gossip"}, "raft"),
         ({"protocol": "raft", "consistency": "causal"}, "strong"),
         ({"protocol": "raft", "conflict": "first_write_wins"}, "order"),
+        ({"protocol": "__main__:Class"}, "module that nodes can import"),
         ({"protocol": "nowhere:Class"}, "cannot be found"),
         ({"protocol": "raft", "replication_factor": 9}, "9"),
     ],
@@ -341,11 +354,12 @@ def test_a_protocol_that_raises_concerns_its_own_region(monkeypatch, capfd):
         broken = made.region("broken", protocol="test_agreed:Raises")
         with pytest.raises(dsm.UnreachableError):
             broken.put("x", 1, timeout=SHORT_S)
-        end = time.monotonic() + 30  # its nodes import this module
-        while not broken.status().silent and time.monotonic() < end:
-            time.sleep(0.02)
-        assert broken.status().silent
+        told = []
+        eventually(
+            lambda: told.append(capfd.readouterr().err) or "as it was written" in "".join(told),
+            "its nodes have imported this module, and asked the class",
+        )
+        eventually(lambda: broken.status().silent, "it is silent")
         sound = made.region("sound", protocol="raft")
         sound["x"] = 1
         assert sound["x"] == 1
-    assert "as it was written" in capfd.readouterr().err

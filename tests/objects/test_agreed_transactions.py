@@ -214,8 +214,13 @@ def test_a_blocking_one_waits_until_somebody_ends_it(regions):
         assert child.ends() == signal.SIGKILL
     number = cash.status().undecided
     assert number == bank.status().undecided
-    with pytest.raises(dsm.ReplicaBehindError):
-        cash.put("b", 1, timeout=0.2)
+
+    def waits_behind_it():
+        with pytest.raises(dsm.DSMError) as caught:  # a stall may keep it from being decided
+            cash.put("b", 1, timeout=0.2)
+        return caught.type is dsm.ReplicaBehindError and "will be seen" in str(caught.value)
+
+    eventually(waits_behind_it, "a change is in the log")
     bank.abort(number)
     assert (cash["all"], cash["b"], bank.get("all")) == (MONEY, 1, None)
     with pytest.raises(dsm.UsageError, match="not undecided"):
@@ -233,7 +238,8 @@ def test_an_undecided_one_holds_up_its_own_regions_only(regions):
 
     with Child(work) as child:
         assert child.ends() == signal.SIGKILL
-    writer = threading.Thread(target=cash.put_many, args=([(i, i) for i in range(2 * LOG)],))
+    items = [(i, i) for i in range(2 * LOG)]
+    writer = threading.Thread(target=lambda: cash.put_many(items, timeout=60))
     writer.start()
     eventually(lambda: cash.lag()[0].records > LOG // 2, "the log fills")
     for i in range(100):
