@@ -51,6 +51,7 @@ from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
 from dsm_native.threads import Thread
 
+IMPORT_POLL_S = 0.01
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
 EXIT_S = 4.0  # for what libraries that tasks have used do at the end of a process
 FLUSH_S = 1.0  # for whoever reads what tasks have printed, to take it
@@ -228,15 +229,30 @@ class Tasks:
 def _obey(endpoint: WorkerEndpoint) -> None:
     """From now on SIGINT ends the task that nobody wants, if it still runs, and nothing else.
 
-    Not that of a terminal: nodes are in process groups of their own.
+    Not that of a terminal: nodes are in process groups of their own. An import is finished first,
+    for the tasks that follow: half of numpy's, say, can neither be undone nor repeated.
     """
-    node = os.getpid()
+    node, main = os.getpid(), threading.get_ident()
+
+    def again() -> None:
+        time.sleep(IMPORT_POLL_S)
+        signal.pthread_kill(main, signal.SIGINT)
 
     def end_task(number: int, frame: FrameType | None) -> None:
-        if os.getpid() != node or endpoint.unwanted():
+        if os.getpid() == node and not endpoint.unwanted():
+            return
+        if os.getpid() != node or not _imports(frame):
             signal.default_int_handler(number, frame)
+        with contextlib.suppress(RuntimeError):  # no thread can be had: the kill will come
+            Thread(again).start()
 
     signal.signal(signal.SIGINT, end_task)
+
+
+def _imports(frame: FrameType | None) -> bool:
+    while frame and frame.f_code.co_filename != "<frozen importlib._bootstrap>":
+        frame = frame.f_back
+    return frame is not None
 
 
 def _flush() -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
+import sys
 import time
 
 import pytest
@@ -68,6 +70,39 @@ def test_ctrl_c_ends_the_tasks_of_the_call_and_the_next_one_begins(tmp_path):
     result = run(INTERRUPTED, str(tmp_path))
     assert (result.stderr, result.returncode) == ("", 0)
     assert result.stdout == "True " * 6  # what began was interrupted, and most never began
+
+
+ONCE = """
+import sys, time
+assert not hasattr(sys, __name__), "like numpy, it cannot be loaded twice in one process"
+setattr(sys, __name__, True)
+open(__file__ + ".began", "w").close()
+time.sleep(0.2)
+"""
+
+
+def test_an_import_is_finished_before_its_task_is_interrupted(tmp_path):
+    def load(module, seconds):
+        sys.path.insert(0, str(module.parent))
+        importlib.invalidate_caches()
+        importlib.import_module(module.stem)
+        time.sleep(seconds)
+        return os.getpid()
+
+    def spared():
+        """On a busy machine the half second may be over first, and the node killed."""
+        module = tmp_path / f"once_{time.monotonic_ns()}.py"
+        module.write_text(ONCE)
+        results = pool.map(
+            lambda seconds: load(module, seconds) if seconds else os.getpid(), [0, LONG_S]
+        )
+        pid = next(results)
+        eventually(module.with_suffix(".py.began").exists, "the import has begun")
+        results.close()
+        return pool.submit(load, module, 0).result(QUICK_S) == pid
+
+    with dsm.Cluster(nodes=1) as cluster, cluster.executor() as pool:
+        eventually(spared, "the task is interrupted, and its node lives on")
 
 
 def first_quick_then_long(number):

@@ -323,9 +323,6 @@ else:
 @pytest.mark.parametrize("how", ["closes", "is killed", "is killed with results"])
 def test_what_a_client_has_sent_and_would_get_goes_with_it(shared, tmp_path, how):
     flag, stored = tmp_path / "go", Payloads(shared._handle)._keys
-    # Its tasks will be interrupted, and not while a new process imports numpy, which breaks that.
-    for future in [shared.submit(make, 0, node=node.id) for node in shared.nodes]:
-        future.result()
     eventually(lambda: not stored(), "nothing is left of others")
     with started(LEAVES, shared.name, str(flag), how) as client:
         if how != "closes":
