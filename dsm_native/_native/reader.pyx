@@ -413,6 +413,10 @@ cdef class RegionReader:
 
     def stripe_keys(self, uint32_t stripe):
         """List of the keys in one stripe, as of one instant."""
+        return self._stripe_keys(stripe, False)
+
+    def _stripe_keys(self, uint32_t stripe, bint encoded):
+        """encoded: as bytes that begin with their kind, for who may not have their classes."""
         cdef uint64_t capacity = 1024, used = 0, at = 0, word, length
         cdef dsm_status status
         cdef unsigned char *buffer
@@ -430,7 +434,10 @@ cdef class RegionReader:
         while at < used:
             word = (<uint64_t *>(buffer + at))[0]
             length = word & 0xFFFFFFFF
-            keys.append(decode_key(<uint8_t>(word >> 32), buffer + at + 8, length))
+            if encoded:
+                keys.append(bytes([<uint8_t>(word >> 32)]) + (buffer + at + 8)[:length])
+            else:
+                keys.append(decode_key(<uint8_t>(word >> 32), buffer + at + 8, length))
             at += 8 + ((length + 7) & ~<uint64_t>7)
         return keys
 

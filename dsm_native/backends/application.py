@@ -356,11 +356,10 @@ def see_all(seen: list[tuple[str, int]]) -> None:
     """What this process reads from now on is no older."""
     for url, revision in seen:
         with _opening:
-            if revision > _handed.get(url, 0):
-                _handed[url] = revision
-                for each in _open.values():
-                    if each.url == url:
-                        each.see(revision)
+            _handed[url] = max(revision, _handed.get(url, 0))
+            for each in _open.values():  # a lower one, too: etcd may have been put back
+                if each.url == url:
+                    each.see(revision)
 
 
 def _end() -> None:

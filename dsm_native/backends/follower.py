@@ -21,8 +21,8 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark, encoded_key
-from dsm_native.backends.gateway import CompactedError, LostError, Watch
+from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark
+from dsm_native.backends.gateway import REQUEST_S, CompactedError, LostError, Watch
 from dsm_native.backends.keyspace import (
     ENGINE_ID,
     after,
@@ -36,6 +36,7 @@ from dsm_native.exceptions import (
     ClosedError,
     DSMError,
     OutcomeUnknownError,
+    StoreFullError,
     UnreachableError,
     UsageError,
 )
@@ -49,7 +50,7 @@ PAUSE_S, PAUSE_MAX_S = 0.05, 5.0
 TURN_S = 0.2  # how often a process looks whether nobody follows
 AWAY_S = 3 * TURN_S  # for who could not reach etcd, so that another process takes the turn
 REACH_S = 3.0  # for an answer before that: more than the gateway gives one member
-QUIET_S = 2.0  # after such a time without a change another member is asked
+QUIET_S = 2.0  # after such a time without a change the member is asked whether it is there
 HELP_S = 0.2
 BEHIND_MAX = 1000  # revisions, by changes of others; etcd forgets what is too old
 PAGE, PAGE_BYTES = 16, 1 << 22
@@ -97,7 +98,7 @@ class Follower:
 
     def forked(self) -> None:
         """In a forked child: another thread of the parent may have held it."""
-        self._starting = threading.Lock()
+        self._starting = threading.RLock()  # a signal's handler may close
 
     def start(self) -> None:
         """Begins to follow, unless this process does."""
@@ -130,13 +131,14 @@ class Follower:
 
     def end(self) -> None:
         """Leaves it to other processes."""
-        if self._pid != os.getpid():
-            return
-        self._pid = 0
-        self._ended.set()
-        if self._watch is not None:
-            self._watch.end()
-        self._thread.join()
+        with self._starting:  # or a reader's `start` would take the thread's sign away
+            if self._pid != os.getpid():
+                return
+            self._pid = 0
+            self._ended.set()
+            if (watch := self._watch) is not None:
+                watch.end()
+            self._thread.join()
 
     def opened(self, region: str) -> tuple[int, int, bool]:
         """Number and copies of the region of the host that is the copy of this one."""
@@ -215,11 +217,8 @@ class Follower:
         pause = PAUSE_S
         while not self._ended.is_set():
             try:
-                ahead = self._compare(REACH_S) - self.mark.applied
-                if not self.mark.applied or self.mark.torn == LOADING or ahead < 0:
+                if not self._can_go_on():
                     self._load()
-                elif ahead > BEHIND_MAX:
-                    self.tick(REACH_S)
                 # Not from the next one on: if that deletes a key, and older ones were forgotten,
                 # etcd may leave it out.
                 self._follow_from(self.mark.applied)
@@ -242,13 +241,24 @@ class Follower:
                 self._ended.wait(pause)
                 pause = min(2 * pause, PAUSE_MAX_S)
 
+    def _can_go_on(self) -> bool:
+        """Whether etcd's changes are all that the copy lacks."""
+        ahead = self._compare(REACH_S) - self.mark.applied
+        if not self.mark.applied or self.mark.torn == LOADING or ahead < 0:
+            return False
+        # Who was killed may have left it torn after a change: the next one makes it whole.
+        if ahead > BEHIND_MAX or self.mark.torn:
+            with contextlib.suppress(StoreFullError):
+                self.tick(REACH_S)
+        return True
+
     def _follow_from(self, revision: int) -> None:
         request = {
             "key": coded(self._prefix),
             "range_end": coded(after(self._prefix)),
             "start_revision": str(revision),
         }
-        with self._gateway.watching({"create_request": request}, QUIET_S) as watch:
+        with self._gateway.watching({"create_request": request}, QUIET_S, self._can_go_on) as watch:
             self._watch = watch
             try:
                 for told in watch:
@@ -301,7 +311,14 @@ class Follower:
         there: dict[str, set[bytes]] = {}
         self.mark.begin(self.mark.begun, LOADING)
         while not self._ended.is_set():
-            answer = self._gateway.read("/v3/kv/range", {**body, "limit": limit})
+            try:
+                page = {**body, "limit": limit}
+                answer = self._gateway.read("/v3/kv/range", page, REQUEST_S if limit > 1 else None)
+            except UnreachableError:
+                if limit == 1:
+                    raise
+                limit = 1  # etcd counts keys, not bytes, and these may be larger than the last
+                continue
             body.setdefault("revision", str(revision_of(answer)))
             size = 1
             for kv in answer.get("kvs", ()):
@@ -325,6 +342,6 @@ class Follower:
                 writer = MirrorWriter(
                     self._handle, name, *self._handle.open_region(name, 1, True, False)
                 )
-                for key in map(encoded_key, writer):
-                    if key not in there.get(name, ()):
+                for stripe in range(self._handle.stripes):
+                    for key in set(writer._stripe_keys(stripe, True)) - there.get(name, set()):
                         writer.delete_encoded(key)

@@ -19,7 +19,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from dsm_native.chance import chance
@@ -34,6 +34,7 @@ from dsm_native.settings import check_lock_timeout
 
 REQUEST_S = 2.0  # about as long as the members take to choose a new leader
 PAUSE_S = 0.05
+SILENCE_S = 60.0  # of a watch whose member answers: its connection alone may have been lost
 HEADERS = {"Content-Type": "application/json"}
 # As gRPC numbers the errors of which the member says that nothing was done.
 INVALID, NOT_FOUND, EXHAUSTED, PRECONDITION, OUT_OF_RANGE = 3, 5, 8, 9, 11
@@ -65,6 +66,7 @@ class _Thread(threading.local):
     """A thread's connection, of this process."""
 
     pid = 0
+    at = 0  # the member that it goes to
     connection: http.client.HTTPConnection | None = None
     step_end = 0.0  # no socket's time is over before
 
@@ -132,7 +134,8 @@ class Gateway:
                 return found
             found.close()
         own.pid, own.connection = os.getpid(), None  # a parent's is closed by nobody but itself
-        made = http.client.HTTPConnection(self.members[self._at], timeout=self._step(end))
+        own.at = self._at
+        made = http.client.HTTPConnection(self.members[own.at], timeout=self._step(end))
         made.connect()
         made.sock.settimeout(self._step(end))
         own.connection = made
@@ -145,7 +148,7 @@ class Gateway:
         return seconds
 
     def _exchange(self, path: str, text: bytes, end: float) -> dict[str, Any]:
-        sent, at = False, self._at
+        sent = False
         try:
             connection = self._connected(end)
             sock = connection.sock
@@ -160,28 +163,30 @@ class Gateway:
             response.close()  # so that the connection can be used again
             answer = json.loads(b"".join(parts))
         except (OSError, http.client.HTTPException, ValueError) as error:
-            self._leave(at)
+            member = self._leave()
             early = time.monotonic() < self._own.step_end
             if early and isinstance(error, TimeoutError) and error.errno is None:
                 raise  # a signal's handler has raised it
-            raise LostError(f"{self.members[at]}: {error or type(error).__name__}", sent) from error
+            raise LostError(f"{member}: {error or type(error).__name__}", sent) from error
         except BaseException:  # Ctrl-C: the answer would be taken for the next one's
-            self._leave(at)
+            self._leave()
             raise
         if response.status != 200:
-            self._refuse(at, answer)
+            self._refuse(answer)
         found: dict[str, Any] = answer
         return found
 
-    def _leave(self, at: int) -> None:
+    def _leave(self) -> str:
         """The thread's connection is of no use; others do not try that member next, either."""
-        if self._own.connection is not None:
-            self._own.connection.close()
-            self._own.connection = None
-        if self._at == at:
-            self._at = (at + 1) % len(self.members)
+        own = self._own
+        if own.connection is not None:
+            own.connection.close()
+            own.connection = None
+        if self._at == own.at:
+            self._at = (own.at + 1) % len(self.members)
+        return self.members[own.at]
 
-    def _refuse(self, at: int, answer: Any) -> NoReturn:
+    def _refuse(self, answer: Any) -> NoReturn:
         code, text = answer.get("code", 0), str(answer.get("error", answer))
         if code == OUT_OF_RANGE and "revision" in text:
             raise CompactedError(text)
@@ -196,39 +201,51 @@ class Gateway:
             text += " (by default it takes 1.5 MiB at once)"
         if code in REFUSED:
             raise LimitError(f"etcd refused it: {text}. Nothing was changed")
-        self._leave(at)
-        raise LostError(f"{self.members[at]}: {text}", sent=True)
+        raise LostError(f"{self._leave()}: {text}", sent=True)
 
     @contextlib.contextmanager
-    def watching(self, request: Any, quiet_s: float) -> Iterator[Watch]:
-        """A stream of changes, on a connection of its own, from the first member that begins one.
+    def watching(self, request: Any, quiet_s: float, look: Callable[[], bool]) -> Iterator[Watch]:
+        """A stream of changes, on a connection of its own, from the member that has answered this
+        thread last. UnreachableError if that begins none; LostError when it breaks.
 
-        UnreachableError if none does; LostError when it breaks, or nothing came for `quiet_s`.
+        Silence alone does not break it: a member gathers all that was missed before it tells any.
+        `look` is called after each `quiet_s` of it, asks that member something, and says whether
+        to go on.
         """
         # A member that has no leader ends the stream, rather than fall silent.
         headers = {**HEADERS, "Grpc-Metadata-hasleader": "true"}
-        reason: Exception | None = None
-        for _ in self.members:
-            at, watch = self._at, None
-            connection = http.client.HTTPConnection(self.members[at], timeout=REQUEST_S)
+        beside, watch = self._own.connection, None
+        connection = http.client.HTTPConnection(self.members[self._own.at], timeout=REQUEST_S)
+        try:
+            connection.connect()
+            connection.sock = _Patient(fileno=connection.sock.detach())
+            connection.sock.goes_on = lambda: look() and self._own.connection is beside
+            connection.sock.settimeout(REQUEST_S)
+            connection.request("POST", "/v3/watch", json.dumps(request), headers)
+            connection.sock.settimeout(quiet_s)
+            watch = Watch(connection)
+            yield watch
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            if watch is not None:
+                raise LostError(error, sent=True) from error
+            raise UnreachableError(f"etcd at {self._leave()} tells no changes ({error})") from error
+        finally:
+            connection.close()
+
+
+class _Patient(socket.socket):
+    """Its time for receiving begins anew while `goes_on` says so, for up to SILENCE_S."""
+
+    goes_on: Callable[[], bool]
+
+    def recv_into(self, *arguments: Any, **more: Any) -> int:
+        end = time.monotonic() + SILENCE_S
+        while True:
             try:
-                connection.connect()
-                connection.sock.settimeout(quiet_s)
-                connection.request("POST", "/v3/watch", json.dumps(request), headers)
-                watch = Watch(connection)
-                yield watch
-                return
-            except (OSError, http.client.HTTPException, ValueError) as error:
-                if self._at == at:
-                    self._at = (at + 1) % len(self.members)
-                if watch is not None:
-                    raise LostError(error, sent=True) from error
-                reason = error
-            finally:
-                connection.close()
-        raise UnreachableError(
-            f"no member of etcd at {', '.join(self.members)} tells its changes ({reason})"
-        ) from reason
+                return super().recv_into(*arguments, **more)
+            except TimeoutError:
+                if not left(end) or not self.goes_on():
+                    raise
 
 
 class Watch:

@@ -10,6 +10,7 @@ so they hold no "/". The gateway's JSON has all bytes in base64, and numbers of 
 
 from __future__ import annotations
 
+import re
 from binascii import a2b_base64, b2a_base64
 from typing import Any
 from urllib.parse import quote, unquote
@@ -22,6 +23,8 @@ ENGINE_ID = b"dsm_native.id"
 VALUE_BYTES_MAX = 1 << 20  # etcd takes requests of 1.5 MiB
 KEY_BYTES_MAX = 1 << 16  # of kind and key, as in shared memory
 OPERATIONS_MAX = 128  # of one transaction, as etcd is set by default
+# Keys that may name a class (_native/keys.py), which not every process has, or should import.
+_OF_A_CLASS = re.compile(rb"[\x04\x06].*(Enum|Flag|datetime64|timedelta64) ", re.DOTALL)
 
 
 def coded(data: bytes) -> str:
@@ -53,7 +56,9 @@ def parts_of(application: bytes, place: bytes) -> tuple[str, bytes] | None:
     """(region, encoded key) of an object's place; None if another program has put it there."""
     region, _, key = place[len(application) :].partition(b"/")
     try:
-        ours = len(key) <= KEY_BYTES_MAX and encoded_key(key_from(key)) == key
+        ours = len(key) <= KEY_BYTES_MAX and (
+            _OF_A_CLASS.match(key) or encoded_key(key_from(key)) == key
+        )
         return (unquote(region.decode()), key) if ours else None
     except Exception:  # it can be anything
         return None

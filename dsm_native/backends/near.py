@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+import math
 
 from dsm_native._native.mirror import MirrorReader
-from dsm_native.backends.gateway import left
 from dsm_native.backends.region import EtcdRegion
-from dsm_native.exceptions import ReplicaBehindError, WaitTimeoutError
 from dsm_native.objects.region import Region
 from dsm_native.objects.stamped_wait import StampedWait
 
@@ -33,22 +31,7 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
     def _place(self) -> str:
         return "on this host"
 
-    def wait(
-        self,
-        key: Any,
-        *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
-        consistency: str | None = None,
-    ) -> tuple[Any, int]:
-        """Until the host's copy has a version above `newer_than`; as in a region of this host."""
-        if timeout is not None:
-            end = self._application.gateway.end_of(timeout)
-            try:
-                self.catch_up(timeout)
-            except ReplicaBehindError as error:
-                raise WaitTimeoutError(str(error)) from error
-            timeout = left(end)
-        return StampedWait.wait(
-            self, key, newer_than=newer_than, timeout=timeout, consistency=consistency
-        )
+    def _await_copy(self, level: str | None, seconds: float | None) -> None:
+        region = self if level is None else self._at_level(level)
+        if isinstance(region, NearRegion):
+            region.catch_up(math.inf if seconds is None else seconds)

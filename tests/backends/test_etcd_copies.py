@@ -87,10 +87,13 @@ def test_a_thread_that_has_died_is_replaced(application, other, monkeypatch):
 
 
 FULL = """
-import dsm_native as dsm, resource, sys
+import dsm_native as dsm, resource, sys, time
 shop = dsm.open(sys.argv[1], host=sys.argv[2])
 shop.region("full", consistency="eventual")
+while not (watch := shop._follower._watch):
+    time.sleep(0.01)
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+watch.end()
 print("no descriptor is left")
 sys.stdin.read()
 """
