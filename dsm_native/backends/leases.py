@@ -13,7 +13,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from dsm_native.backends.gateway import REQUEST_S, GoneError, left
-from dsm_native.exceptions import DSMError, NotOwnerError
+from dsm_native.exceptions import DSMError, NotOwnerError, UnreachableError
 from dsm_native.settings import check_seconds
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Leases:
 
     def grant(self, ttl: float, timeout: float | None = None) -> str:
         """A new one, for so many seconds; its number. One that nobody uses ends by itself."""
-        seconds = math.ceil(check_seconds("ttl", ttl))
+        seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd names its limit
         answer = self._gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, timeout)
         return str(answer["ID"])
 
@@ -87,6 +87,10 @@ class Leases:
                     return
                 self._woken.clear()
             for lease in kept:
-                with contextlib.suppress(DSMError):  # there is another time before it ends
+                try:
                     self._gateway.read("/v3/lease/keepalive", {"ID": lease}, min(kept.values()) / 3)
+                except UnreachableError:
+                    self._woken.set()  # after a pause it would be too late
+                except DSMError:
+                    pass
             self._woken.wait(min(kept.values()) / RENEWALS)

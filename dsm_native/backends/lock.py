@@ -15,7 +15,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.completion import Taken
-from dsm_native.backends.gateway import REQUEST_S, left
+from dsm_native.backends.gateway import REQUEST_S, GoneError, left
 from dsm_native.backends.keyspace import coded, place_of, value_bytes
 from dsm_native.exceptions import (
     LockTimeoutError,
@@ -41,8 +41,8 @@ class EtcdLock(Taken):
     thread.
 
     It excludes who takes the same lock, on whatever machine, and nothing else. Who holds it keeps
-    it alive from a thread of his process; ten seconds after that has ended, was stopped or cut off,
-    the next one gets it. Not re-entrant.
+    it alive from a thread of his process; seven to ten seconds after that has ended, was stopped or
+    cut off, the next one gets it. Not re-entrant.
     """
 
     def __init__(self, region: EtcdRegion, key: Any) -> None:
@@ -103,6 +103,8 @@ class EtcdLock(Taken):
                     self._held[self._place] = os.getpid(), lease, taken
                     kept = True
                     return True
+            except GoneError:  # this process was stopped for as long as the lease lasts
+                continue
             except UnreachableError:
                 if end == math.inf:
                     raise

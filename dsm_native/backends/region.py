@@ -140,10 +140,10 @@ class EtcdRegion(EtcdReader):
         try:
             for key, value in items.items() if isinstance(items, Mapping) else items:
                 place, data = place_of(self._prefix, key), value_bytes(key, value, self._pickles)
-                size += len(data)
+                size += len(place) + len(data)
                 if len(batch) == OPERATIONS_MAX or size > VALUE_BYTES_MAX:
                     # First forgotten, then sent: it may have been stored even if this raises.
-                    ready, batch, size = batch, {}, len(data)
+                    ready, batch, size = batch, {}, len(place) + len(data)
                     self._put_batch(ready, timeout)
                 batch[place] = data
         finally:

@@ -9,11 +9,13 @@ import signal
 import socket
 import threading
 import time
+from unittest import mock
 
 import pytest
-from processes import fresh_name
+from processes import eventually, fresh_name
 
 import dsm_native as dsm
+from dsm_native.backends.leases import Leases
 
 
 def test_the_last_close_gives_locks_back(application):
@@ -23,6 +25,37 @@ def test_the_last_close_gives_locks_back(application):
             pass
         assert application.lock("closed").locked()
     assert not application.lock("closed").locked()
+
+
+def test_a_renewal_that_has_failed_is_tried_again_at_once():
+    """After the usual pause the lease would be over."""
+    gateway = mock.Mock(**{"read.side_effect": [dsm.UnreachableError("cut off"), {}]})
+    leases = Leases(gateway)
+    leases.keep("1", 3000)
+    eventually(lambda: gateway.read.call_count == 2, "it is renewed")
+    leases.drop("1")
+    leases._woken.set()
+
+
+def test_a_lease_that_ends_before_the_lock_is_taken(application, monkeypatch):
+    """As to a process that was stopped just then."""
+
+    def ended(*settings):
+        monkeypatch.undo()
+        lease = application.leases.grant(*settings)
+        application.leases.revoke(lease)
+        return lease
+
+    monkeypatch.setattr(application.leases, "grant", ended)
+    with application.lock("stopped") as held:
+        assert held.locked()
+
+
+def test_keys_count_for_the_size_of_a_batch(application):
+    region = application.region("long keys")
+    region.put_many({f"{number:060000}": 1 for number in range(30)})
+    assert len(region) == 30
+    region.clear()
 
 
 def test_what_expires_still_does_after_it_was_changed(application):
@@ -110,6 +143,8 @@ def test_what_is_too_large_is_a_limit_and_no_full_store(application):
         transaction.commit()
     with pytest.raises(dsm.LimitError, match="TTL"):
         region.put("a", 1, ttl=1e12)
+    with pytest.raises(dsm.LimitError, match="TTL"):
+        region.put("a", 1, ttl=float("inf"))
     assert len(region) == 0
 
 
