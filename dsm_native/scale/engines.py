@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from dsm_native.exceptions import UsageError, WorkerLostError
 
 SHARED_BYTES = 65536  # from here on, what several chunks need is sent to each host once
+RUNS_KEPT = 100_000  # beyond so many, Dask's scheduler forgets counts of runs that are over
 WITHDRAWN = 1 << 40  # in the place of how often a call has begun
 Run = Callable[..., bytes]
 
@@ -48,10 +49,13 @@ def _begin_counting(dask_scheduler: Any = None) -> None:
     begun: dict[str, int] = {}
 
     async def begin(run: str, withdraw: bool = False) -> int:
-        begun[run] = begun.get(run, WITHDRAWN) if withdraw else begun.get(run, 0) + 1
-        if len(begun) > 100_000:  # the oldest are over
-            del begun[next(iter(begun))]
-        return begun[run]
+        count = begun[run] = begun.get(run, WITHDRAWN) if withdraw else begun.get(run, 0) + 1
+        if len(begun) > RUNS_KEPT:
+            oldest = next(iter(begun))
+            its = begun.pop(oldest)
+            if oldest in dask_scheduler.tasks:  # it is not over
+                begun[oldest] = its
+        return count
 
     dask_scheduler.handlers.setdefault("dsm_begin", begin)
 
@@ -84,9 +88,9 @@ class DaskEngine:
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
         where = {} if host is None else {"workers": [host], "allow_other_workers": True}
-        name = uuid.uuid4().hex
+        name = f"dsm-{uuid.uuid4().hex}"
         future: futures.Future[bytes] = self._executor.submit(
-            _run_counted, name, retries, run, *arguments, **where
+            _run_counted, name, retries, run, *arguments, key=name, **where
         )
         self._names[future] = name
         return future

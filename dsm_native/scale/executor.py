@@ -7,6 +7,7 @@ So the engine's milliseconds are paid once for many calls, and each host works a
 from __future__ import annotations
 
 import itertools
+import os
 import pickle
 import threading
 import time
@@ -42,7 +43,8 @@ class HostsExecutor(futures.Executor):
     `dsm.current()` returns in them. retries: how often a call begins again whose process, or host,
     was lost (WorkerLostError); those that ran beside it on a lost host begin again with it.
     task_timeout: seconds after which the process that runs a call is killed.
-    `initializer(*initargs)` runs once in each node before its first call.
+    `initializer(*initargs)` runs once in each node before its first call; again only if more than
+    four executors with initializers take turns on a host.
     """
 
     def __init__(
@@ -68,9 +70,10 @@ class HostsExecutor(futures.Executor):
         self._client, self._options, self._retries = client, options, retries
         self._engine = engine_of(client)
         began = None if initializer is None else pickled((initializer, initargs))
-        self._settings = pickled(Settings(cluster, options, retries, task_timeout, began))
+        own = b"" if initializer is None else os.urandom(16)
+        self._settings = pickled(Settings(cluster, options, retries, task_timeout, began, own))
         self._running: set[futures.Future[Any]] = set()  # chunks, and what `submit` returned
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._shut = False
         # What calls return is unpickled here, and not in the engine's thread.
         self._reader = futures.ThreadPoolExecutor(1, "dsm hosts")
@@ -111,6 +114,8 @@ class HostsExecutor(futures.Executor):
     def _ended(self, future: futures.Future[Any]) -> None:
         with self._lock:
             self._running.discard(future)
+            if not self._running:
+                self._lock.notify_all()
 
     def _outcomes(self, chunk: futures.Future[bytes], end: float | None) -> list[bytes]:
         try:
@@ -248,6 +253,12 @@ class HostsExecutor(futures.Executor):
             if not isinstance(future, _HostFuture):  # which goes with its chunk
                 future.cancel()
 
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Ends as shutdown() does. After Ctrl-C in the block it waits for no call."""
+        if kind is not None and issubclass(kind, KeyboardInterrupt):
+            self.abandon()
+        self.shutdown()
+
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """No more calls. With `wait`, returns when all others are done. The hosts stay."""
         with self._lock:
@@ -257,9 +268,8 @@ class HostsExecutor(futures.Executor):
             if self._engine.withdraw(future):
                 future.cancel()
         if wait:
-            with self._lock:
-                running = list(self._running)
-            futures.wait(running)
+            with self._lock:  # `futures.wait` is not told of a chunk that is cancelled meanwhile
+                self._lock.wait_for(lambda: not self._running)
             self._reader.shutdown()
 
 

@@ -22,16 +22,22 @@ from dsm_native.tasks.pickling import Pickled, pickled
 
 NAME = "DSM_HOST"  # variable that names the host's cluster; for several "hosts" on one machine
 LINGER_S = 60  # a cluster outlives the workers that engines end between two chunks
+INITIALIZED_MAX = 4  # executors whose initializers' globals the nodes keep for a worker
 
 
 class Settings(NamedTuple):
-    """Of the host's cluster and its executor. initializer: pickled, with its arguments."""
+    """Of the host's cluster and its executor.
+
+    initializer: pickled, with its arguments. own: tells it from other executors with the same one,
+    which may have been undone by now.
+    """
 
     cluster: str
     options: dict[str, Any]
     retries: int
     task_timeout: float | None
     initializer: bytes | None
+    own: bytes
 
 
 def call(function: Any, arguments: Any) -> bytes:
@@ -57,9 +63,13 @@ _opening = threading.Lock()
 
 def _pool(settings: bytes) -> ClusterExecutor:
     with _opening:
-        found = _pools.get(settings)
+        found = _pools.pop(settings, None)
         if found is None or found._broken or found._backend.foreign or found._backend.gave_up:
-            found = _pools[settings] = _opened(*pickle.loads(settings))
+            found = _opened(*pickle.loads(settings)[:-1])
+            initialized = [each for each in (*_pools, settings) if pickle.loads(each).own]
+            for each in initialized[:-INITIALIZED_MAX]:
+                del _pools[each]
+        _pools[settings] = found  # the last is the latest
         return found
 
 

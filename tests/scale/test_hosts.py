@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import sys
 import threading
 import time
 from concurrent import futures
+from types import SimpleNamespace
 
 import pytest
 from etcd_members import etcd
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.scale import HostsExecutor
+from dsm_native.scale import HostsExecutor, engines
 
 
 @pytest.fixture
@@ -27,7 +29,7 @@ def host(_=None):
     return dsm.current().name
 
 
-def test_an_executor_like_others(pool):
+def test_an_executor_like_others(pool, tmp_path):
     assert pool.submit(divmod, 7, 2).result() == (3, 1)
     assert pool.submit(sorted, [1, 3, 2], reverse=True).result() == [3, 2, 1]
     assert list(pool.map(pow, range(5), [2] * 5)) == [0, 1, 4, 9, 16]
@@ -37,7 +39,8 @@ def test_an_executor_like_others(pool):
     assert list(pool.map(abs, range(100), progress=done.append)) == list(range(100))
     assert sum(done) == 100
     with pytest.raises(futures.TimeoutError):
-        list(pool.map(time.sleep, [0.5], timeout=0.01))
+        list(pool.map(eventually, [(tmp_path / "go on").exists], ["it goes on"], timeout=0.01))
+    (tmp_path / "go on").touch()
     with pytest.raises(dsm.UsageError):
         HostsExecutor(object())
 
@@ -86,6 +89,36 @@ def test_what_has_not_begun_can_be_cancelled(idle):
     assert future.cancelled()
 
 
+def test_a_shutdown_ends_when_what_it_waits_for_is_abandoned(idle):
+    idle.share = bytes
+    pool = HostsExecutor(None)
+    pool.map(abs, [1], chunksize=1)
+    ending = threading.Thread(target=pool.shutdown, daemon=True)
+    ending.start()
+    ending.join(0.1)  # until it waits, as a rule
+    assert ending.is_alive()
+    pool.abandon()
+    ending.join(20)
+    assert not ending.is_alive()
+
+
+def test_ctrl_c_ends_the_block(idle):
+    with pytest.raises(KeyboardInterrupt), HostsExecutor(None) as pool:  # noqa: PT012
+        future = pool.submit(abs, 1)
+        raise KeyboardInterrupt
+    assert future.cancelled()
+
+
+def test_a_call_that_runs_long_is_known_to_have_begun(monkeypatch):
+    """However many others have come and gone."""
+    monkeypatch.setattr(engines, "RUNS_KEPT", 2, raising=False)
+    scheduler = SimpleNamespace(handlers={}, tasks={"long": "runs"})
+    engines._begin_counting(scheduler)
+    runs = ["long", *"abcdefg", "long", "a"]
+    counts = [asyncio.run(scheduler.handlers["dsm_begin"](run)) for run in runs]
+    assert counts[-2:] == [2, 1]
+
+
 def test_errors_come_with_their_trace(pool):
     class WrongError(Exception):
         pass
@@ -125,6 +158,17 @@ def test_initializers_and_time_outs(pool):
         with pytest.raises(dsm.WorkerLostError):
             prepared.submit(time.sleep, 60).result()
         assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
+
+
+def test_each_executor_runs_its_initializer(hosts):
+    def prepare(word):
+        os.environ["PREPARED"] = word
+
+    for word in "aba":
+        settings = {"initializer": prepare, "initargs": (word,), "linger": 0, "nodes": 2}
+        with HostsExecutor(hosts.client, **settings) as prepared:
+            at = prepared.at(host=prepared.hosts[0])
+            assert {at.submit(os.getenv, "PREPARED").result() for _ in range(3)} == {word}
 
 
 def test_calls_and_results_carry_what_was_seen_in_etcd(pool):
