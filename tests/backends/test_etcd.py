@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import pickle
 import socket
 import subprocess
@@ -42,7 +43,7 @@ def test_etcd_that_is_not_there():
 
 
 def test_a_lost_answer_is_an_unknown_outcome():
-    """A change is sent once, a read until its time is over."""
+    """A change is sent once, a read until it has an answer."""
     asked = []
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -50,20 +51,22 @@ def test_a_lost_answer_is_an_unknown_outcome():
             with contextlib.suppress(OSError):
                 while True:
                     connection, _ = server.accept()
-                    asked.append(connection.recv(1 << 16))
-                    connection.close()
+                    with connection, connection.makefile("rb") as request:
+                        asked.append(request.readline())
+                        request.read(int(http.client.parse_headers(request)["Content-Length"]))
+                        if len(asked) > 2:
+                            connection.sendall(b'HTTP/1.0 200 OK\r\n\r\n{"header":{"revision":1}}')
 
         thread = threading.Thread(target=hang_up, daemon=True)
         thread.start()
-        with dsm.open(f"etcd://127.0.0.1:{server.getsockname()[1]}/shop", lock_timeout=0.5) as shop:
+        with dsm.open(f"etcd://127.0.0.1:{server.getsockname()[1]}/shop") as shop:
             region = shop.region("pages")
             for change in (lambda: region.put("a", 1), lambda: region.delete("a", if_version=1)):
                 asked.clear()
                 with pytest.raises(dsm.OutcomeUnknownError, match="may have been made"):
                     change()
                 assert len(asked) == 1
-            with pytest.raises(dsm.UnreachableError):
-                region.get("a")
+            assert region.get("a") is None
             assert len(asked) > 2
         server.shutdown(socket.SHUT_RDWR)
     thread.join()
@@ -87,8 +90,8 @@ def test_large_values_and_pickles_are_refused(application):
 
 def test_values_expire(application):
     region = application.region("expiring")
-    region.put("a", 1, ttl=1)
-    assert region.wait("a", timeout=20) == (None, 0)
+    version = region.put("a", 1, ttl=1)
+    assert region.wait("a", newer_than=version, timeout=20) == (None, 0)
 
 
 def test_what_stays_on_a_host_says_so(application):
@@ -211,8 +214,7 @@ def test_a_lock_is_lost_by_time(application, monkeypatch):
     monkeypatch.setattr(leases.Leases, "keep", lambda *_: None)
     region = application.region("lost locks")
     lost = region.lock("a")
-    lost.acquire()
-    assert region.lock("a").locked()
+    assert lost.acquire()
     done = []
     thread = threading.Thread(target=lambda: done.append(region.lock("a").acquire(timeout=20)))
     thread.start()

@@ -43,7 +43,8 @@ def test_histories_while_the_leader_is_killed(tmp_path):
         for each in clients:
             assert each.stdout.readline() == "ready\n", each.communicate()[1]
         work(tmp_path)
-        leader = members.leader(0)
+        while (leader := members.leader(0)) is None:  # they are choosing one
+            work(tmp_path)
         members.kill(leader)
         clients[0].kill()  # which may be the one that its host's copy is fed by
         clients[0].communicate()
