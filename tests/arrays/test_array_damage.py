@@ -28,8 +28,9 @@ def overwrite(path: str, offset: int, data: bytes) -> None:
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("copy", [0, 1])
 def test_a_zeroed_copy_is_filled_again(name, copies, copy):
-    with dsm.Cluster(nodes=3, name=name) as cluster:
-        grid = cluster.array("grid", SHAPE, "i4", replication_factor=min(copies, 2))
+    # Otherwise the coordinator may be there before the check.
+    with dsm.Cluster(3, copies, name=name, recovery="none") as cluster:
+        grid = cluster.array("grid", SHAPE, "i4", replication_factor=copies)
         expected = np.arange(grid.size, dtype="i4").reshape(SHAPE)
         with grid.writing() as block:
             block[:] = expected

@@ -184,20 +184,27 @@ def test_check_finds_differing_copies_and_repairs_them(copied, copy, replicas):
     assert (array.snapshot() == 7).all()
 
 
-def test_damaged_headers_and_words_are_found_and_repaired(copied):
-    array = copied.array("grid", (64, 512), "u1", tile_rows=8)
+@pytest.fixture
+def unattended(name):
+    """Three copies, whose damage no coordinator repairs before the test has seen it."""
+    with dsm.Cluster(3, 3, name=name, stripes=64, recovery="none") as opened:
+        yield opened
+
+
+def test_damaged_headers_and_words_are_found_and_repaired(unattended):
+    array = unattended.array("grid", (64, 512), "u1", tile_rows=8)
     array.fill(7)
     for copy in (0, 2):
-        with open(copies_of(copied)[copy], "r+b") as file:
+        with open(copies_of(unattended)[copy], "r+b") as file:
             file.seek(100)
             file.write(b"\xff")
         assert array.check()[0] == 1
         opened = "import dsm_native as dsm, sys; dsm.attach(sys.argv[1]).array('grid')"
-        assert run(opened, copied.name).returncode == 0
+        assert run(opened, unattended.name).returncode == 0
         assert array.check() == (0, 0, [])
-    size = os.path.getsize(copies_of(copied)[0])
+    size = os.path.getsize(copies_of(unattended)[0])
     tiles = size - 64 * 512 - 4096  # eight tiles of 64 bytes in a page of their own
-    with open(copies_of(copied)[0], "r+b") as file:
+    with open(copies_of(unattended)[0], "r+b") as file:
         file.seek(tiles + 64)
         file.write(b"\xff\xff\xff\x7f")
         file.seek(tiles + 128 + 8)

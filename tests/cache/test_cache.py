@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import os
 import pickle
@@ -42,9 +43,9 @@ def test_threads_that_ask_for_a_cold_key_load_it_once(shared, label):
 
 
 def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
-    """Best of several, since the machine may be busy: far below the slice in which waits look."""
+    """In some round, since the machine may be busy: below the slice in which waits look."""
     cache = shared.cache(label)
-    delays = []
+    keys = itertools.count()
 
     def hang(key, say):
         cache.get_or_load(key, lambda _: say("loading") or time.sleep(60))
@@ -53,7 +54,8 @@ def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
         say("asks")
         say(cache.get_or_load(key, lambda _: time.monotonic()))
 
-    for key in range(8):
+    def at_once():
+        key = next(keys)
         with Child(partial(hang, key)) as loader:
             assert loader.hears() == "loading"
             with Child(partial(next_one, key)) as other:
@@ -61,8 +63,9 @@ def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
                 assert other.silent(0.03)
                 killed = time.monotonic()
                 loader.kill()
-                delays.append(other.hears() - killed)
-    assert min(delays) < 0.04, delays
+                return other.hears() - killed < 0.04
+
+    eventually(at_once, "a round in which the next one does not wait")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import os
 import random
 
 import pytest
+from processes import eventually
 from segments import KEYS, Segment, filled, is_whole, value_of
 
 import dsm_native as dsm
@@ -68,10 +69,13 @@ def test_of_a_stripe_that_cannot_be_repaired_no_miss_is_believed():
 def test_repair_leaves_nothing_to_be_repaired(how, copies):
     """Nor a segment that is beyond repair: it is replaced before the call returns."""
     with filled(3, copies, scrub_bytes_per_s=0) as cluster:
-        damage(cluster, how, random.Random(copies))
-        report = cluster.check(repair=True)
-        assert report.problems
-        assert report.repaired
+
+        def repaired_by_the_check():
+            damage(cluster, how, random.Random(copies))
+            report = cluster.check(repair=True)
+            return report.problems and report.repaired
+
+        eventually(repaired_by_the_check, "the check is there before the coordinator")
         assert cluster.check().texts == []
         assert count_lost(cluster) == 0 or copies == 1
         cluster.accept_loss()
