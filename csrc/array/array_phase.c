@@ -83,9 +83,7 @@ static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_a
     uint64_t bytes = geometry->data_bytes - offset;
     if (bytes > geometry->tile_bytes) bytes = geometry->tile_bytes;
     dsm_status status = dsm_room_take(call, &array->segments[1], array->data + offset, bytes);
-    if (status == DSM_STORE_FULL)
-      return dsm_fail(call, status, "no room for the undo image of a tile", -1, -1, bytes, 0);
-    DSM_TRY(status);
+    DSM_TRY(dsm_fail_if_full(call, status, "no room for the undo image of a tile", -1, bytes));
     DSM_CRASH_POINT("array.image_backed");
     dsm_store_release_u32(imaged, 1);
   }

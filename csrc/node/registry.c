@@ -7,6 +7,7 @@
 #include "../mem/arena.h"
 #include "../mem/nodes.h"
 #include "../mem/pin.h"
+#include "../stripe/table.h"
 #include "../stripe/change_notify.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
@@ -235,7 +236,7 @@ uint64_t dsm_node_objects(const dsm_space *space, unsigned node) {
         !dsm_route_names(&route, node))
       continue;
     const dsm_atomic_u64 *used = &dsm_space_stripe_copy(space, node, stripe)->used;
-    objects += dsm_sealed_load(space, node + 1, used, &ok) >> 22;
+    objects += dsm_sealed_load(space, node + 1, used, &ok) / DSM_LIVE_ONE;
   }
   return objects;
 }
