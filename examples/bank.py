@@ -39,7 +39,7 @@ def main():
         cluster.map(transfer, range(4))  # what the killed worker was doing runs again elsewhere
         with accounts.transaction() as tx:
             balances = [tx[number] for number in range(ACCOUNTS)]
-        print("workers killed:", sum(node.state == "dead" for node in cluster.nodes))
+        print("workers killed:", len(cluster.failures()))
         print(f"{len(journal)} transfers; lowest balance is negative: {min(balances) < 0}")
         print(f"sum of all accounts: {sum(balances)}, expected {ACCOUNTS * EACH}")
         print("problems in shared memory:", cluster.check().problems)

@@ -52,8 +52,7 @@ def main():
             old, new = grids[step % 2], grids[(step + 1) % 2]
             cluster.map(work, [(step, band, old, new) for band in bands])
         shared = grids[STEPS % 2].snapshot()
-        killed = [node.pid for node in cluster.nodes if node.state == "dead"]
-        print(f"workers killed with SIGKILL inside a block: {len(killed)}")
+        print(f"workers killed with SIGKILL inside a block: {len(cluster.failures())}")
         print("problems in shared memory:", cluster.check().problems)
 
     grid, other = start(), start()
