@@ -44,9 +44,7 @@ bool dsm_array_lay_out(dsm_array *array, uint64_t *bytes) {
 }
 
 static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) {
-  return status == DSM_STORE_FULL
-             ? dsm_fail(call, status, "no room for the array's elements", -1, -1, bytes, 0)
-             : status;
+  return dsm_fail_if_full(call, status, "no room for the array's elements", -1, bytes);
 }
 
 static void fill_header(dsm_array *array, uint32_t copy, const char *description) {
