@@ -111,7 +111,7 @@ def test_ctrl_c_ends_the_block(idle):
 
 def test_a_call_that_runs_long_is_known_to_have_begun(monkeypatch):
     """However many others have come and gone."""
-    monkeypatch.setattr(engines, "RUNS_KEPT", 2, raising=False)
+    monkeypatch.setattr(engines, "RUNS_KEPT", 2)
     scheduler = SimpleNamespace(handlers={}, tasks={"long": "runs"})
     engines._begin_counting(scheduler)
     runs = ["long", *"abcdefg", "long", "a"]
