@@ -39,10 +39,10 @@ demo: build
 # The heart of every part, within some minutes.
 HEART := tests/style tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
 	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
-	tests/objects/test_codecs.py tests/objects/test_key_lock.py tests/objects/test_region.py \
-	tests/objects/test_transactions.py tests/protocols/test_protocol_bugs.py \
+	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
+	tests/regions/test_transactions.py tests/protocols/test_protocol_bugs.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
-	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/objects/test_levels.py
+	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
 test: build
 	$(MAKE) -C tests/kill -j$(PROCESSORS) put
 	DSM_LEVEL_ROUNDS=10 $(BIN)/python -m pytest -q -n $(PROCESSORS) $(HEART)
@@ -102,7 +102,7 @@ ctest asan tsan:
 
 # What the skins hand to the core, under Valgrind.
 memcheck: build
-	$(BIN)/python tests/objects/memcheck.py
+	$(BIN)/python tests/regions/memcheck.py
 
 # Every instruction of put and delete, and some thousands of damaged segments.
 kill:
@@ -111,7 +111,7 @@ kill:
 crash: build
 	$(MAKE) -C tests/c crash
 	$(MAKE) -C tests/kill crash
-	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/objects/test_kills.py \
+	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/regions/test_kills.py \
 	  tests/tasks/test_executor_kills.py --timeout 900
 	PYTHONPATH=tests $(BIN)/python tests/nodes/control_damage.py
 	DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q tests/cli/test_chaos.py \
@@ -119,7 +119,7 @@ crash: build
 
 # A million operations at each weaker level, under faults, judged by its checker.
 levels: build
-	DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/objects/test_levels.py \
+	DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
 	  -k 'sequential or causal or eventual'
 
 # Minutes of simulated clusters of every protocol, over many seeds.

@@ -4,7 +4,7 @@ import inspect
 import re
 
 import dsm_native
-from dsm_native.objects.region import DirectRegion
+from dsm_native.regions.region import DirectRegion
 
 project = "dsm_native"
 author = "the dsm_native authors"

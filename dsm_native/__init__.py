@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import typing
 
+from dsm_native._base.stale_segments import clean
 from dsm_native.arrays.array import Array
 from dsm_native.arrays.geometry import Tile
 from dsm_native.attached import current
@@ -59,15 +60,14 @@ from dsm_native.health.failures import Failure, NodeEvent
 from dsm_native.health.injection import Damage
 from dsm_native.health.reports import CheckReport, NodeInfo
 from dsm_native.health.subscription import Subscription
-from dsm_native.objects.agreed import AgreedRegion, AgreementStatus
-from dsm_native.objects.agreed_transaction import AgreedTransaction
-from dsm_native.objects.key_lock import KeyLock
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import Lag, ReplicatedRegion, Sibling
-from dsm_native.objects.sessions import Session
-from dsm_native.objects.trace import PassedMessage
-from dsm_native.objects.transaction import Transaction, TransactionRegion
-from dsm_native.stale_segments import clean
+from dsm_native.regions.agreed import AgreedRegion, AgreementStatus
+from dsm_native.regions.agreed_transaction import AgreedTransaction
+from dsm_native.regions.key_lock import KeyLock
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import Lag, ReplicatedRegion, Sibling
+from dsm_native.regions.sessions import Session
+from dsm_native.regions.trace import PassedMessage
+from dsm_native.regions.transaction import Transaction, TransactionRegion
 from dsm_native.sync.atomics import AtomicArray, Counter
 from dsm_native.sync.barriers import Barrier
 from dsm_native.sync.channels import Channel
@@ -81,7 +81,7 @@ if typing.TYPE_CHECKING:
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
     from dsm_native.cluster.restore import VerifyReport, restore, verify
-    from dsm_native.managed.objects import Manager
+    from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
 
 __version__ = "0.1.0"
@@ -179,7 +179,7 @@ __all__ = [
 _LATE = {
     "CheckpointReport": "checkpoints.checkpoint",
     "FillReport": "checkpoints.filling",
-    "Manager": "managed.objects",
+    "Manager": "managed.manager",
     "Pool": "managed.pool",
     "SavedCheckpoint": "checkpoints.saved",
     "SavedObject": "checkpoints.saved",

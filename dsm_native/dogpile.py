@@ -13,7 +13,7 @@ from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 
 from dsm_native.cache.cache import Cache
 from dsm_native.cluster.opening import CacheOfFramework, open_cache_of
-from dsm_native.objects.key_lock import KeyLock
+from dsm_native.regions.key_lock import KeyLock
 
 
 class Mutex(CacheMutex):

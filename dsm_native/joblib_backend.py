@@ -33,11 +33,11 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from dsm_native._base.validation import NODES_MAX
 from dsm_native.attached import only
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.preparation import THREADS
-from dsm_native.settings import NODES_MAX
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.pickling import Pickled, pickled
 

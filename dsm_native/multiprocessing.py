@@ -10,7 +10,7 @@ from __future__ import annotations
 import multiprocessing
 from typing import Any
 
-from dsm_native.managed.objects import Manager as Manager
+from dsm_native.managed.manager import Manager as Manager
 from dsm_native.managed.pool import Pool as Pool
 
 __all__ = list(multiprocessing.__all__)

@@ -24,6 +24,7 @@ import time
 from types import FrameType
 from typing import Any
 
+from dsm_native._base.threads import Thread
 from dsm_native._native.custom import drive_custom
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import ERROR, PICKLE, REFUSED, RESULT
@@ -43,13 +44,12 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output
 from dsm_native.nodes.lifetimes import note_command
 from dsm_native.nodes.preparation import take_over
-from dsm_native.objects.agreed import factory_finder
+from dsm_native.regions.agreed import factory_finder
 from dsm_native.tasks import definitions
 from dsm_native.tasks.namespaces import Namespaces
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
-from dsm_native.threads import Thread
 
 IMPORT_POLL_S = 0.01
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped

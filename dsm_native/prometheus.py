@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import (
@@ -35,8 +36,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.health.log import LOGGER
 from dsm_native.health.metrics import CONTENT_TYPE, Sample, exposition, family
-from dsm_native.objects.hidden import hidden_region, versioned
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.hidden import hidden_region, versioned
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster

@@ -15,7 +15,7 @@ from members import PATIENT
 from processes import PATIENCE_S, PREFIX, fresh_name, gone
 
 import dsm_native as dsm
-from dsm_native.stale_segments import FOLDER
+from dsm_native._base.stale_segments import FOLDER
 
 # No example fails for the time that it took.
 settings.register_profile(

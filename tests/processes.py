@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from dsm_native import stale_segments
+from dsm_native._base import stale_segments
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent

@@ -20,7 +20,7 @@ from processes import ROOT, environment, gone
 
 import dsm_native as dsm
 from dsm_native import cli, testing
-from dsm_native.objects.region import DirectRegion
+from dsm_native.regions.region import DirectRegion
 
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}

@@ -8,7 +8,7 @@ import pytest
 from processes import ROOT
 
 import dsm_native as dsm
-from dsm_native.renamed import FORMER
+from dsm_native._base.aliases import FORMER
 from dsm_native.testing.network import Conditions, Network
 from dsm_native.testing.protocol import Message
 

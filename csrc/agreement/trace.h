@@ -1,4 +1,4 @@
-/* Messages of an agreed region as they pass, for who listens (dsm_native/objects/trace.py).
+/* Messages of an agreed region as they pass, for who listens (dsm_native/regions/trace.py).
  *
  * A queue by name. Who listens says for how long, again and again, so that his death ends it; while
  * nobody does a message costs one load. Who reads too slowly misses some.

@@ -20,7 +20,7 @@ from dsm_native.exceptions import UsageError
 
 
 cdef bint is_plain(Handle handle, object value):
-    if SEEN in handle.kept:  # it takes along what was seen (dsm_native.objects.sessions)
+    if SEEN in handle.kept:  # it takes along what was seen (dsm_native.regions.sessions)
         return False
     # Immutable, and short enough for a record: travels without pickle.
     cdef int overflow = 0

@@ -322,7 +322,7 @@ def begin_nodes(Handle handle):
 
 
 # ---- what lies in /dev/shm, by name --------------------------------------------------------------
-# The rules are in csrc/node/lifetime.h; dsm_native/stale_segments.py says which segments are whose.
+# The rules are in csrc/node/lifetime.h. _base/stale_segments.py maps segments to clusters.
 
 def clear(str name, bint used=False, bint expired=False):
     """Ends what has that name and removes it, if nobody is there; whether it did.

@@ -1,4 +1,4 @@
-# The host's copy of regions that live in an engine outside (dsm_native/backends/): reads, and the
+# The host's copy of regions that live in an engine outside (dsm_native/etcd/): reads, and the
 # one writer that follows the engine.
 #
 # Values end with the engine's revision, as copies of replicated regions end with a stamp. Words in
@@ -99,7 +99,7 @@ cdef class Watermark(SyncCore):
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_ATOMIC, name, (UINT64, 1, WORDS), 8 * WORDS)
         self.participant = handle.space.participant
-        # From now on this host's processes hand over what they have seen (objects/sessions.py).
+        # From now on this host's processes hand over what they have seen (regions/sessions.py).
         dsm_clock_reach(handle.space, dsm_clock_now(handle.space))
 
     def see(self, uint64_t revision, bint own=False):
@@ -194,7 +194,7 @@ cdef class Watermark(SyncCore):
 
 
 cdef class MirrorReader(RegionReader):
-    """Reads of the host's copy of a region. See `dsm_native.backends.region.NearRegion`."""
+    """Reads of the host's copy of a region. See `dsm_native.etcd.region.NearRegion`."""
 
     cdef Watermark mark
     cdef str subject

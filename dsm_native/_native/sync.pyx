@@ -48,7 +48,7 @@ cdef double seconds_of(object timeout) except? -1:
 KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic",
          "seat")
 
-cdef object give = None  # of dsm_native.objects.sessions, once it is imported
+cdef object give = None  # of dsm_native.regions.sessions, once it is imported
 cdef object take = None
 cdef object handed = None
 

@@ -1,4 +1,4 @@
-# What a transaction has read and will write, and its commit; dsm_native.objects.transaction adds
+# What a transaction has read and will write, and its commit; dsm_native.regions.transaction adds
 # the rest.
 #
 # Reads take no lock; each looks again at the earlier ones, so that the block never computes on

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from dsm_native import attached
+from dsm_native._base.validation import check_level
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import (
     CHANGE,
@@ -33,7 +34,6 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.settings import check_level
 from dsm_native.sync.channels import Channel
 
 

@@ -11,12 +11,12 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._base.validation import SAVED_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native._native.near import Holders, Skimmer
 from dsm_native.cache.entry import NOTHING, PRESENT, Entry, look
 from dsm_native.exceptions import UsageError
-from dsm_native.objects.hidden import hidden_region, kept_region
-from dsm_native.settings import SAVED_REGIONS
+from dsm_native.regions.hidden import hidden_region, kept_region
 
 PREFIX = SAVED_REGIONS + "cache:"
 BOOKS = SAVED_REGIONS + "books:"  # of eviction

@@ -17,13 +17,13 @@ from dsm_native.cache.eviction import COUNTED, LIMIT, MOVES, READS_MAX, Queues
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
-from dsm_native.objects.transaction import RETRIES, transact
+from dsm_native.regions.transaction import RETRIES, transact
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from dsm_native.cache.reading import CacheReader
-    from dsm_native.objects.transaction import Transaction
+    from dsm_native.regions.transaction import Transaction
     from dsm_native.sync.locks import Lock
 
 ENTRY_BYTES = 256  # about what a value takes beside itself, in all regions of the cache

@@ -29,8 +29,8 @@ from dsm_native.cache.keeping import drop, keep
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import SLICE_S, await_change
 from dsm_native.exceptions import DSMError, StoreFullError, VersionConflictError
-from dsm_native.objects.holders import watch_holder
-from dsm_native.objects.shared_wait import wait_version_async
+from dsm_native.regions.holders import watch_holder
+from dsm_native.regions.shared_wait import wait_version_async
 
 if TYPE_CHECKING:
     from dsm_native.cache.reading import CacheReader

@@ -11,11 +11,11 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dsm_native._base.threads import Thread
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.exceptions import ClosedError, DSMError
-from dsm_native.objects.hidden import kept_region
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.channels import Channel, open_channel
-from dsm_native.threads import Thread
 
 if TYPE_CHECKING:
     from dsm_native.cache.reading import CacheReader

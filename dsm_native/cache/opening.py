@@ -8,6 +8,12 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base.validation import (
+    check_count,
+    check_flag,
+    check_region_name,
+    check_seconds,
+)
 from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import BACKED, BOOKS, EXPIRING, MARKS, PREFIX, clock_shift
@@ -19,13 +25,7 @@ from dsm_native.cache.storage import Storage
 from dsm_native.cache.write_back import WriteBackCache
 from dsm_native.cache.write_through import WriteThroughCache
 from dsm_native.exceptions import UsageError, VersionConflictError
-from dsm_native.objects.hidden import hidden_region, kept_region
-from dsm_native.settings import (
-    check_count,
-    check_flag,
-    check_region_name,
-    check_seconds,
-)
+from dsm_native.regions.hidden import hidden_region, kept_region
 from dsm_native.sync.locks import Lock, agree
 
 NAME_BYTES_MAX = 56

@@ -13,6 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from dsm_native._base.validation import check_level, check_seconds
 from dsm_native._native.near import NearReader, Skimmer
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import ABSENT, NOTHING, PRESENT, UNKNOWN, Entry, look, value_of
@@ -22,9 +23,8 @@ from dsm_native.cache.maintenance import Maintenance
 from dsm_native.cache.news import News
 from dsm_native.cache.storage import NO_VALUE, Storage, from_function, from_function_async
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
-from dsm_native.objects.region import BATCH, Region
-from dsm_native.objects.transaction import Transaction
-from dsm_native.settings import check_level, check_seconds
+from dsm_native.regions.region import BATCH, Region
+from dsm_native.regions.transaction import Transaction
 
 _PLAIN = (str, bytes, int, float, bool, type(None))
 

@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import green
 from dsm_native._native.waiting import wait_version
-from dsm_native.threads import green
 
 if TYPE_CHECKING:
     from dsm_native._native.region import RegionCore

@@ -23,7 +23,7 @@ from dsm_native.cache.keeping import keep
 from dsm_native.cache.waiting import run_locked
 from dsm_native.exceptions import KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.nodes.lifetimes import start_heir
-from dsm_native.objects.transaction import await_commit
+from dsm_native.regions.transaction import await_commit
 from dsm_native.tasks.pickling import pickled
 
 Mark: TypeAlias = tuple[float, int, float, str]  # since, attempts, next attempt, what went wrong

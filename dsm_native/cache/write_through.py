@@ -18,8 +18,8 @@ from dsm_native.cache.entry import LOAD, STORE, Holder, holder, look_or_forget, 
 from dsm_native.cache.keeping import conflict, keep
 from dsm_native.cache.waiting import await_change
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
-from dsm_native.objects.holders import watch_holder
-from dsm_native.objects.transaction import Transaction
+from dsm_native.regions.holders import watch_holder
+from dsm_native.regions.transaction import Transaction
 
 
 class WriteThroughCache(Cache):

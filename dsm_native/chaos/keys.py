@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 from dsm_native.exceptions import VersionConflictError
-from dsm_native.objects.region import Region
+from dsm_native.regions.region import Region
 from dsm_native.testing.recorder import Recorder
 
 SIZES = (8, 8, 8, 96, 1504, 4096)

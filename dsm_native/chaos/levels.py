@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -23,11 +24,10 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.objects.agreed import PROTOCOLS
-from dsm_native.objects.kinds import open_region
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.agreed import PROTOCOLS
+from dsm_native.regions.kinds import open_region
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import ReplicatedRegion
 from dsm_native.testing import (
     Recorder,
     check_causal,

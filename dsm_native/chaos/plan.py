@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dsm_native.chance import chance
+from dsm_native._base.entropy import chance
+from dsm_native._base.validation import check_count, check_seconds
 from dsm_native.chaos.injuries import INJURIES
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.settings import check_count, check_seconds
 
 QUIET_S = 1.0  # of load without faults, for comparison, before the first of them
 SEEDS = 1 << 31

@@ -27,7 +27,7 @@ from dsm_native._native.replica import ReplicaCore
 from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter
 from dsm_native.exceptions import LockTimeoutError
-from dsm_native.objects.agreed_transaction import DECISIONS, held
+from dsm_native.regions.agreed_transaction import DECISIONS, held
 
 
 @dataclass(frozen=True)

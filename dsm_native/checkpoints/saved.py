@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import IO, Any, NamedTuple
 
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native.codec import without_stamp
 from dsm_native._native.frames import (
     FRAME_HEAD_BYTES,
@@ -37,7 +38,6 @@ from dsm_native.checkpoints.frames import (
     marked,
 )
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
-from dsm_native.settings import OWN_REGIONS, SAVED_REGIONS
 
 
 class SavedObject(NamedTuple):

@@ -13,8 +13,8 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from dsm_native._base.threads import Thread
 from dsm_native.exceptions import ClosedError
-from dsm_native.threads import Thread
 
 if TYPE_CHECKING:
     from dsm_native.cluster import Cluster

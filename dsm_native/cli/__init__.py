@@ -50,8 +50,8 @@ def _start(arguments: argparse.Namespace) -> int:
 
 
 def _trace(arguments: argparse.Namespace) -> int:
-    from dsm_native.objects.agreed import AgreedRegion
-    from dsm_native.objects.trace import chart
+    from dsm_native.regions.agreed import AgreedRegion
+    from dsm_native.regions.trace import chart
 
     with visit(arguments.name) as cluster:
         if arguments.region not in cluster.regions:

@@ -19,11 +19,11 @@ from typing import Any
 
 import numpy as np
 
-from dsm_native import stale_segments
+from dsm_native._base import stale_segments
+from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native.attached import current
 from dsm_native.cli.output import tell
 from dsm_native.cluster import Cluster
-from dsm_native.settings import NODES_MAX, check_count, processors
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from dsm_native import stale_segments
+from dsm_native._base import stale_segments
 from dsm_native.cli.output import tell
 from dsm_native.cli.top import lock_lines, region_lines
 from dsm_native.cluster.cluster import visit

@@ -16,13 +16,13 @@ from collections.abc import Callable
 
 import psutil
 
+from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.settings import START_TIMEOUT_S, check_name
 
 LOOK_S = 0.02
 END_TIMEOUT_S = 5.0

@@ -7,11 +7,11 @@ import sys
 import time
 from typing import Any
 
+from dsm_native._base.validation import check_seconds
 from dsm_native.cli.output import tell
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.health.figures import lag_text, pids_text, state_text
-from dsm_native.settings import check_seconds
 
 INTERVAL_S_MAX = 86_400.0
 LINES_MAX = 20  # about queues and locks

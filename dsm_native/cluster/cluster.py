@@ -17,7 +17,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
-from dsm_native import attached, stale_segments
+from dsm_native import attached
+from dsm_native._base import stale_segments
+from dsm_native._base.aliases import with_former
+from dsm_native._base.validation import (
+    NODES_MAX,
+    SCRUB_BYTES_PER_S,
+    STRIPES,
+    THREADS_MAX,
+    check_count,
+    check_flag,
+    check_lock_timeout,
+    check_name,
+    check_saving,
+    check_stripes,
+    processors,
+    scrub_pace,
+)
 from dsm_native._native.check import counters
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.members import sizes as made_with
@@ -34,23 +50,8 @@ from dsm_native.health.figures import shared_by_name, size
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, THREADS_PER_NODE, revive
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
-from dsm_native.renamed import with_former
-from dsm_native.settings import (
-    NODES_MAX,
-    SCRUB_BYTES_PER_S,
-    STRIPES,
-    THREADS_MAX,
-    check_count,
-    check_flag,
-    check_lock_timeout,
-    check_name,
-    check_saving,
-    check_stripes,
-    processors,
-    scrub_pace,
-)
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import ReplicatedRegion
 
 if TYPE_CHECKING:
     from dsm_native.cache.cache import Cache

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dsm_native._base.validation import OWN_REGIONS, check_region_name
 from dsm_native._native.array_directory import array_names
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
@@ -26,13 +27,12 @@ from dsm_native.exceptions import (
 )
 from dsm_native.health.links import Links
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.objects.clock import Clock
-from dsm_native.objects.kinds import open_region
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion, ResolvingRegion
-from dsm_native.objects.sessions import Session
-from dsm_native.objects.transaction import Result, Transaction
-from dsm_native.settings import OWN_REGIONS, check_region_name
+from dsm_native.regions.clock import Clock
+from dsm_native.regions.kinds import open_region
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import ReplicatedRegion, ResolvingRegion
+from dsm_native.regions.sessions import Session
+from dsm_native.regions.transaction import Result, Transaction
 
 
 class Data:

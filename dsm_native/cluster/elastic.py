@@ -16,6 +16,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
+from dsm_native._base.validation import START_TIMEOUT_S, check_count, check_node, check_seconds
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_kill, signal_node, watching
 from dsm_native._native.nodes import (
@@ -32,7 +33,6 @@ from dsm_native._native.nodes import (
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
-from dsm_native.settings import START_TIMEOUT_S, check_count, check_node, check_seconds
 
 if TYPE_CHECKING:
     from dsm_native.nodes.supervisor import Supervisor
@@ -204,7 +204,7 @@ class Elastic:
             raise UsageError(f"progress must be True, False or a function, not {progress!r}")
         if progress is not True:
             return self._wait_balanced(progress or None, timeout)
-        from dsm_native.progress import Bar
+        from dsm_native._base.progress import Bar
 
         with Bar(self.rebalancing.stripes_left, "stripes") as bar:
             return self._wait_balanced(bar.advance, timeout)

@@ -8,13 +8,13 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.validation import check_flag, check_lock_timeout
 from dsm_native.arrays.array import check_array
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
 from dsm_native.health.checking import check_objects, check_synchronisation
 from dsm_native.health.losses import LossReport, accept_lost, find_lost
 from dsm_native.health.reports import CheckReport
-from dsm_native.settings import check_flag, check_lock_timeout
 
 if TYPE_CHECKING:
     from dsm_native.checkpoints.checkpoint import CheckpointReport

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import PERMITS_MAX
 from dsm_native._native.rendezvous import PARTIES_MAX
 from dsm_native.exceptions import UsageError
-from dsm_native.settings import check_count, check_object_name
 from dsm_native.sync.atomics import AtomicArray, Counter, open_atomic
 from dsm_native.sync.barriers import Barrier
 from dsm_native.sync.channels import Channel, open_channel

@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base.aliases import with_former
 from dsm_native._native.check import scrubbed
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import Mailbox
@@ -21,7 +22,6 @@ from dsm_native.health.failures import Failure, NodeEvent, failures_of, recorded
 from dsm_native.health.injection import Faults
 from dsm_native.health.reports import NodeInfo
 from dsm_native.health.subscription import Subscription
-from dsm_native.renamed import with_former
 
 _NOBODY: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 

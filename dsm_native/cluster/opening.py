@@ -15,7 +15,23 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
-from dsm_native import attached, stale_segments
+from dsm_native import attached
+from dsm_native._base import stale_segments
+from dsm_native._base.validation import (
+    NODES_MAX,
+    SCRUB_BYTES_PER_S,
+    START_TIMEOUT_S,
+    STRIPES,
+    THREADS_MAX,
+    check_count,
+    check_flag,
+    check_lock_timeout,
+    check_name,
+    check_saving,
+    check_stripes,
+    processors,
+    scrub_pace,
+)
 from dsm_native._native.handle import FOREVER_MS, Handle
 from dsm_native._native.members import clear, sizes, watching
 from dsm_native.cache.cache import Cache
@@ -31,22 +47,7 @@ from dsm_native.nodes.lifetimes import (
     ensure_nodes,
     revive,
 )
-from dsm_native.objects.region import Region
-from dsm_native.settings import (
-    NODES_MAX,
-    SCRUB_BYTES_PER_S,
-    START_TIMEOUT_S,
-    STRIPES,
-    THREADS_MAX,
-    check_count,
-    check_flag,
-    check_lock_timeout,
-    check_name,
-    check_saving,
-    check_stripes,
-    processors,
-    scrub_pace,
-)
+from dsm_native.regions.region import Region
 
 LOOK_S = 0.001
 SAVING = "\0checkpoints"  # the lock of who takes them
@@ -217,7 +218,7 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
 def _open_remote(
     url: str, lock_timeout: float, host: str | None = None, **settings: Any
 ) -> Cluster:
-    from dsm_native.backends import application  # here, since few need it
+    from dsm_native.etcd import application  # here, since few need it
 
     open_host = partial(open, lock_timeout=lock_timeout, **settings)
     opened: Any = application.open_application(url, lock_timeout, host, open_host)

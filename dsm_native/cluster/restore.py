@@ -39,7 +39,7 @@ from dsm_native.checkpoints.frames import (
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, UsageError
-from dsm_native.objects.kinds import seats_for
+from dsm_native.regions.kinds import seats_for
 
 _CLOCKS = ("taken_at", "monotonic")
 

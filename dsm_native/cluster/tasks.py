@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes.import_guard import enclosing
-from dsm_native.objects.region import Region
+from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
     from dsm_native.nodes.supervisor import Supervisor
@@ -106,7 +106,7 @@ class Tasks(Data):
         Items are taken as tasks are done, some hundreds or 32 MiB ahead, each as it is just then.
         task_timeout: see executor(). Blocks.
         """
-        from dsm_native.progress import Bar
+        from dsm_native._base.progress import Bar
         from dsm_native.tasks.maps import run_map
 
         pool = self._pool(retries, task_timeout)

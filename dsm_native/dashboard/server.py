@@ -29,12 +29,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
+from dsm_native._base.validation import check_count
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.page import Page, frame
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus import generate_latest
-from dsm_native.settings import check_count
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from dsm_native._base.aliases import present
+from dsm_native._base.validation import check_count
 from dsm_native.exceptions import UsageError
-from dsm_native.renamed import present
-from dsm_native.settings import check_count
 
 RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
 _MS_MAX = 3_600_000

@@ -10,11 +10,11 @@ from collections import Counter
 from dataclasses import asdict, is_dataclass
 from typing import Any
 
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.sync import named_objects
-from dsm_native.objects.key_lock import held_locks
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import Lag
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.key_lock import held_locks
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import Lag
 
 KEY_LOCKS_MAX = 100
 

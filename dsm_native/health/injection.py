@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from dsm_native._base.aliases import present
+from dsm_native._base.stale_segments import FOLDER, segment_of
+from dsm_native._base.validation import check_count, check_flag, check_node
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import areas, place_of, signal_node, watching
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
-from dsm_native.objects.region import Region
-from dsm_native.renamed import present
-from dsm_native.settings import check_count, check_flag, check_node
-from dsm_native.stale_segments import FOLDER, segment_of
+from dsm_native.regions.region import Region
 
 AREAS = ("header", "checksums_owed", "routes", "stripe_copies", "pages", "data", "any")
 

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
+from dsm_native._base.validation import check_node
 from dsm_native._native.groups import DELAY_US_MAX, heal_links, link_of, set_link
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
-from dsm_native.settings import check_node
 
 
 @dataclass(frozen=True)

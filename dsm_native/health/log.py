@@ -11,11 +11,11 @@ import contextlib
 import logging
 import weakref
 
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native.exceptions import DSMError
 from dsm_native.health.failures import NodeEvent
 from dsm_native.health.subscription import Subscription
-from dsm_native.settings import OWN_REGIONS
 from dsm_native.sync.locks import Lock
 
 LOGGER = logging.getLogger("dsm_native")

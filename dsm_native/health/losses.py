@@ -17,8 +17,8 @@ from dsm_native._native.array_directory import array_is_lost, array_names, give_
 from dsm_native._native.check import accept_losses, counters, unknown_losses
 from dsm_native._native.handle import Handle
 from dsm_native.exceptions import DSMError, KeyNotFoundError, NoReplicasAvailableError
-from dsm_native.objects.region import Region
-from dsm_native.objects.replicated import ReplicatedRegion
+from dsm_native.regions.region import Region
+from dsm_native.regions.replicated import ReplicatedRegion
 
 
 @dataclass(frozen=True)

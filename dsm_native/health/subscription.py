@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from dsm_native._base.threads import Thread, guarded
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
 from dsm_native.exceptions import UsageError
 from dsm_native.health.failures import NodeEvent, event_of
-from dsm_native.threads import Thread, guarded
 
 END_TIMEOUT_S = 5.0
 

@@ -22,8 +22,8 @@ from typing import Any
 from dsm_native._native.mirror import encoded_key
 from dsm_native.exceptions import KeyTypeError
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
-from dsm_native.objects.region import DirectRegion
-from dsm_native.objects.transaction import Transaction
+from dsm_native.regions.region import DirectRegion
+from dsm_native.regions.transaction import Transaction
 
 CHUNK_LEAST = 64
 BATCH = 16  # keys that are set at once

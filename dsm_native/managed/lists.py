@@ -22,8 +22,8 @@ from typing import Any
 
 from dsm_native.exceptions import KeyNotFoundError, StoreFullError
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
-from dsm_native.objects.region import DirectRegion
-from dsm_native.objects.transaction import Transaction, await_commit, pause
+from dsm_native.regions.region import DirectRegion
+from dsm_native.regions.transaction import Transaction, await_commit, pause
 
 CHUNK_LEAST = 64
 SMALL = 64  # characters or bytes

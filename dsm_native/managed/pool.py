@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
 from dsm_native.managed.workers import Preparation
 from dsm_native.nodes.lifetimes import leave_soon
-from dsm_native.settings import NODES_MAX, check_count, processors
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import Chunk
 

@@ -12,10 +12,10 @@ import secrets
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.attached import keep, reattach
-from dsm_native.objects.region import DirectRegion
-from dsm_native.objects.transaction import Transaction, transact
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.region import DirectRegion
+from dsm_native.regions.transaction import Transaction, transact
 
 if TYPE_CHECKING:
     from dsm_native._native.handle import Handle

@@ -10,7 +10,7 @@ from typing import Any
 from dsm_native.managed.dicts import DictProxy
 from dsm_native.managed.lists import ListProxy
 from dsm_native.managed.proxy import Proxy, new_number
-from dsm_native.objects.region import DirectRegion
+from dsm_native.regions.region import DirectRegion
 
 
 class ValueProxy(Proxy):

@@ -20,7 +20,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from dsm_native import attached, stale_segments
+from dsm_native import attached
+from dsm_native._base import stale_segments
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from dsm_native import attached
+from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import (
     ABANDONED_S,
@@ -31,7 +32,6 @@ from dsm_native._native.waiting import pidfd_open
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
 from dsm_native.nodes.preparation import command, environment, interpreter
-from dsm_native.stale_segments import FOLDER, control_of
 
 if TYPE_CHECKING:
     import subprocess

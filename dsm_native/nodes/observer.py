@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 
+from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_kill, signal_node, watching
 from dsm_native._native.nodes import node_table
@@ -16,7 +17,6 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.settings import START_TIMEOUT_S
 
 
 class Observer:

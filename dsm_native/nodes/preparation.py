@@ -15,8 +15,8 @@ import sys
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native._base.validation import processors
 from dsm_native.nodes import import_guard, script
-from dsm_native.settings import processors
 
 # What BLAS, OpenMP and NumExpr take for the number of their threads.
 THREADS = (

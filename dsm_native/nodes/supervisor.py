@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 
+from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import Mailbox
 from dsm_native._native.members import report_exit, report_kill
@@ -17,7 +18,6 @@ from dsm_native._native.nodes import node_state, node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
-from dsm_native.settings import START_TIMEOUT_S
 
 ENDED_KEPT = 64
 

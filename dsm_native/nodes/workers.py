@@ -19,12 +19,12 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
+from dsm_native._base.threads import green
+from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native.health.failures import signal_name
 from dsm_native.nodes.lifetimes import environment_of
 from dsm_native.nodes.preparation import command
-from dsm_native.settings import START_TIMEOUT_S
-from dsm_native.threads import green
 
 END_TIMEOUT_S = 5.0
 ATTEMPTS_MAX = 8  # starts in a row that came to nothing

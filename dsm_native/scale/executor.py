@@ -18,13 +18,13 @@ from hashlib import blake2b
 from operator import length_hint
 from typing import Any
 
+from dsm_native._base.progress import Bar
+from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.mirror import encoded_key
-from dsm_native.backends.application import revisions
+from dsm_native.etcd.application import revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
-from dsm_native.progress import Bar
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import Settings, run, value_of
-from dsm_native.settings import check_count, check_name, check_seconds
 from dsm_native.tasks.pickling import pickled
 
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # of a chunk that is cut here

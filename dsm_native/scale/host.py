@@ -12,8 +12,8 @@ import threading
 from functools import partial
 from typing import Any, NamedTuple
 
-from dsm_native.backends.application import revisions, see_all
 from dsm_native.cluster.opening import open as open_cluster
+from dsm_native.etcd.application import revisions, see_all
 from dsm_native.exceptions import UsageError
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import each_of, start_map

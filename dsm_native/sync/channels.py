@@ -14,6 +14,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
 from dsm_native._native.handle import Handle
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
@@ -22,12 +23,11 @@ from dsm_native.exceptions import (
     QueueEmptyError,
     WaitTimeoutError,
 )
-from dsm_native.objects.hidden import versioned
-from dsm_native.objects.key_wait import wait_for, wait_for_async
-from dsm_native.objects.region import DirectRegion
-from dsm_native.objects.sessions import handed
-from dsm_native.objects.transaction import Transaction, await_commit, transact
-from dsm_native.settings import OWN_REGIONS, check_count, check_object_name
+from dsm_native.regions.hidden import versioned
+from dsm_native.regions.key_wait import wait_for, wait_for_async
+from dsm_native.regions.region import DirectRegion
+from dsm_native.regions.sessions import handed
+from dsm_native.regions.transaction import Transaction, await_commit, transact
 from dsm_native.sync.locks import agree
 
 REGION = OWN_REGIONS + "channels"

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.queue import QueueCore
 from dsm_native._native.region import RegionCore
 from dsm_native._native.sync import give_by
@@ -28,8 +29,7 @@ from dsm_native.exceptions import (
     QueueFullError,
     UsageError,
 )
-from dsm_native.objects.hidden import hidden_region
-from dsm_native.settings import OWN_REGIONS
+from dsm_native.regions.hidden import hidden_region
 from dsm_native.sync import waiting
 
 MAXSIZE_MAX = 1 << 40

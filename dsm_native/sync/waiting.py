@@ -1,7 +1,7 @@
 """Waiting in an event loop for what changes in shared memory, without a thread per waiter.
 
 Whoever awaits tries, and if it is not yet its turn waits for the object's word to change. That
-sleep is done by a few threads (objects/shared_wait.py), in slices; all tasks that wait for the same
+sleep is done by a few threads (regions/shared_wait.py), in slices; all tasks that wait for the same
 change through one handle share one sleep. The trying is done in the loop's own thread, so that what
 a cancelled task was waiting for is never taken in its name.
 """
@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from dsm_native._native.sync import SyncCore
-from dsm_native.objects.shared_wait import SLICE_S, sleep
+from dsm_native.regions.shared_wait import SLICE_S, sleep
 
 _sleeps: dict[tuple[int, int, int, int], concurrent.futures.Future[None]] = {}
 os.register_at_fork(after_in_child=_sleeps.clear)

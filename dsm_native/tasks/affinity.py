@@ -8,7 +8,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native._native.payload import primary_node
 from dsm_native.exceptions import UsageError
-from dsm_native.objects.region import Region
+from dsm_native.regions.region import Region
 
 
 def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) -> int:

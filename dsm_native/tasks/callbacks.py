@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm_native.threads import Thread, green, guarded
+from dsm_native._base.threads import Thread, green, guarded
 
 
 class Calls:

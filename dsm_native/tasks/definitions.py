@@ -27,7 +27,7 @@ from dsm_native._native.region import RegionCore
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.nodes import script
 from dsm_native.nodes.script import MainModule, Script, served
-from dsm_native.objects.hidden import hidden_region, versioned
+from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.tasks import pickling
 from dsm_native.tasks.namespaces import globals_of
 

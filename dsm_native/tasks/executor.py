@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import ClosedError, InitializerError
-from dsm_native.objects.region import Region
-from dsm_native.settings import check_count, check_seconds
+from dsm_native.regions.region import Region
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import Chunk, Star, flat, results_of, start_map

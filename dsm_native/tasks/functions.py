@@ -17,7 +17,7 @@ from typing import Any
 
 from dsm_native._native.payload import living
 from dsm_native._native.worker_channel import Function
-from dsm_native.objects.region import Region
+from dsm_native.regions.region import Region
 from dsm_native.tasks.namespaces import Afresh, globals_of, name_of
 from dsm_native.tasks.payloads import Encoded
 from dsm_native.tasks.pickling import is_importable, tasks_are_submitted

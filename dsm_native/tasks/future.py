@@ -10,11 +10,11 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import guarded
 from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
 from dsm_native._native.worker_channel import Task
 from dsm_native.tasks.callbacks import tellings
-from dsm_native.threads import guarded
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor

@@ -23,10 +23,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from dsm_native._base.threads import Thread
 from dsm_native._native.worker_channel import Task
 from dsm_native._native.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.threads import Thread
 
 DEPTH_MAX = 100
 GRACE_S = 0.002  # who has asked for something may not wait for it yet

@@ -43,8 +43,8 @@ from dsm_native._native.region import RegionCore
 from dsm_native._native.view import private
 from dsm_native._native.worker_channel import Outcome, Task
 from dsm_native.exceptions import CorruptError, InitializerError, KeyNotFoundError
-from dsm_native.objects.hidden import hidden_region
-from dsm_native.objects.sessions import handed
+from dsm_native.regions.hidden import hidden_region
+from dsm_native.regions.sessions import handed
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.pickling import pickled
 

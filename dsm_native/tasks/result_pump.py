@@ -22,10 +22,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import green
 from dsm_native._native.completion import call_holding
 from dsm_native._native.handle import Handle
 from dsm_native._native.worker_channel import Wakeup
-from dsm_native.threads import green
 
 if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler

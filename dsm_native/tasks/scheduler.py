@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import Thread
 from dsm_native._native.completion import complete_task
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import SETTING
@@ -41,7 +42,7 @@ from dsm_native._native.worker_channel import (
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.ended import given_up, lost
 from dsm_native.nodes.preparation import Surroundings, Watch, surroundings
-from dsm_native.objects.region import Region
+from dsm_native.regions.region import Region
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.cancellation import Cancellation
@@ -52,7 +53,6 @@ from dsm_native.tasks.maps import RunningMaps
 from dsm_native.tasks.payloads import Payloads
 from dsm_native.tasks.result_pump import ResultPump
 from dsm_native.tasks.task_payloads import TaskPayloads
-from dsm_native.threads import Thread
 
 if TYPE_CHECKING:
     from dsm_native.nodes.observer import Observer

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from dsm_native.renamed import present
+from dsm_native._base.aliases import present
 from dsm_native.testing.protocol import AnyMessage
 
 

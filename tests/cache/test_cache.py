@@ -17,7 +17,7 @@ from processes import eventually
 from storages import counted
 
 import dsm_native as dsm
-from dsm_native.objects import holders
+from dsm_native.regions import holders
 
 ASKING = 16
 

@@ -16,7 +16,7 @@ from storages import Slow
 import dsm_native as dsm
 from dsm_native import stores
 from dsm_native.cache import write_back
-from dsm_native.objects import transaction
+from dsm_native.regions import transaction
 
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 

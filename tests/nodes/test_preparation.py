@@ -11,7 +11,7 @@ import cloudpickle
 from processes import environment, run
 
 import dsm_native as dsm
-from dsm_native import settings
+from dsm_native._base import validation
 
 # Each line is what a spawned child and a node have; they must be the same.
 LOOKING = """
@@ -122,7 +122,7 @@ def test_numeric_libraries_share_the_processors(name, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # who says something is heard
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
-        share = str(max(1, settings.processors() // 2))
+        share = str(max(1, validation.processors() // 2))
         assert cluster.map(threads, range(2)) == [[share, "3"]] * 2
     with dsm.Cluster(nodes=1, name=name, stripes=64, threads_per_node=2) as cluster:
         assert cluster.map(threads, range(1)) == [["2", "2"]]
@@ -134,7 +134,7 @@ def test_numeric_libraries_share_the_processors(name, monkeypatch):
 
 def test_there_are_as_many_nodes_as_processors_may_be_used(name, monkeypatch, tmp_path):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {4, 5, 6, 7, 8})
-    monkeypatch.setattr(settings, "QUOTA", quota := tmp_path / "cpu.max")
+    monkeypatch.setattr(validation, "QUOTA", quota := tmp_path / "cpu.max")
     for said, count in [("max 100000", 5), ("900000 100000", 5), ("250000 100000", 3)]:
         quota.write_text(said)
         with dsm.open(name, stripes=64) as cluster:

@@ -44,10 +44,9 @@ C_HEADERS = {
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high: each imports only what stands before it.
 PYTHON_ORDER = [
-    "exceptions", "chance", "renamed", "threads", "_native", "testing", "progress",
-    "stale_segments", "settings", "attached",
-    "objects", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
-    "backends", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
+    "exceptions", "_native", "_base", "testing", "attached",
+    "regions", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
+    "etcd", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
     "multiprocessing", "django", "cachelib", "dogpile", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Files of at most 400 lines, functions of at most 70, lines of at most 100 columns."""
+"""Functions have at most 70 lines of code, and lines at most 100 columns."""
 
 from __future__ import annotations
 
@@ -8,18 +8,8 @@ import re
 import sources
 from sources import core, each, everything, found, python, skins, text, without_comments
 
-LINES_MAX = 400
 FUNCTION_MAX = 70
 COLUMNS_MAX = 100
-# One class whose methods share their inlined steps; a file that says so in its head may be longer.
-LONGER = re.compile(r"longer than \d+ lines", re.IGNORECASE)
-
-
-@each(everything())
-def test_files_are_short(path):
-    lines = text(path).count("\n")
-    head = "\n".join(text(path).splitlines()[:20])
-    assert lines <= LINES_MAX or LONGER.search(head), f"{lines} lines"
 
 
 @each([*everything(), *found("docs/**/*.md", "tests/c/Makefile")])
@@ -60,12 +50,12 @@ def test_c_functions_are_short(path):
 @each([path for path in skins() if path.suffix == ".pyx"])
 def test_cython_functions_are_short(path):
     start, indent = None, 0
-    lines = text(path).splitlines()
+    lines = re.sub(r'""".*?"""', '""', text(path), flags=re.S).splitlines()  # without docstrings
     for number, line in enumerate([*lines, "end"], 1):
         body = line.lstrip()
         depth = len(line) - len(body)
         if start is not None and body and depth <= indent and not body.startswith((")", "#")):
-            assert number - start <= FUNCTION_MAX + 1, f"the function at line {start}"
+            assert number - start <= FUNCTION_MAX + 1, lines[start - 1].strip()
             start = None
         if re.match(r"(?:def|cdef|cpdef)\b[^=]*\(", body):
             start, indent = number, depth

@@ -1,0 +1,1 @@
+"""Internal support code that the other packages share: validation, aliases, threads, clean-up."""

@@ -1,0 +1,378 @@
+"""What `dsm.open("etcd://a:2379,b:2379/shop")` returns: an application on many machines.
+
+Its regions live in etcd. Everything that needs shared memory stays on a host, and is done by the
+host's own cluster, which is opened when it is first needed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import struct
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, Self
+from urllib.parse import urlsplit
+
+from dsm_native import attached
+from dsm_native._base.validation import OWN_REGIONS, check_level, check_name, check_region_name
+from dsm_native.etcd.follower import Follower
+from dsm_native.etcd.gateway import Gateway
+from dsm_native.etcd.keyspace import application_prefix
+from dsm_native.etcd.leases import Leases
+from dsm_native.etcd.lock import EtcdLock
+from dsm_native.etcd.near import NearRegion
+from dsm_native.etcd.region import EtcdRegion
+from dsm_native.exceptions import ClosedError, UsageError
+
+SCHEME = "etcd"
+PORT = 2379
+_TOKEN = struct.Struct("<Q")
+OpenHost = Callable[[str], Any]
+# What is not carried to other machines, and what to take there.
+PER_HOST = {
+    "array": "Dask arrays, or Ray objects",
+    "queue": "a broker, such as Redis streams or Celery; or tasks of HostsExecutor",
+    "semaphore": "lock(name)",
+    "barrier": "a counter by region.add(), and region.wait()",
+    "event": "region.put(), and region.wait()",
+    "condition": "region.wait()",
+    "channel": "a broker; or region.put(), and region.wait()",
+    "counter": "region.add()",
+    "atomic": "region.add(), or region.apply()",
+    "cache": "a region with put(ttl=…)",
+    "checkpoint": "`etcdctl snapshot save`",
+}
+
+
+def parse(url: str) -> tuple[tuple[str, ...], str]:
+    """(members as "host:port", name of the application) of "etcd://host:port,…/name"."""
+    parts = urlsplit(url)
+    members = tuple(
+        member if ":" in member.rpartition("]")[2] else f"{member}:{PORT}"
+        for member in parts.netloc.split(",")
+        if member
+    )
+    if parts.scheme != SCHEME or not members or "@" in parts.netloc or parts.query:
+        raise UsageError(f'an address is "etcd://host:port,host:port/name", so not {url!r}')
+    return members, check_name(parts.path.strip("/"))
+
+
+class Application:
+    """Regions that many machines share, and what this host does. Made by `dsm.open`.
+
+    `map`, `submit` and `executor` run on this host's nodes (`dsm_native.scale` on all hosts).
+    """
+
+    def __init__(self, url: str, patience_s: float, host_name: str, open_host: OpenHost) -> None:
+        members, self.name = parse(url)
+        self.url, self.host_name = url, host_name
+        self.prefix = application_prefix(self.name)
+        self.gateway = Gateway(members, patience_s)
+        self.leases = Leases(self.gateway)
+        self.held = threading.local()  # locks
+        self._open_host = open_host
+        self._host: Any = None
+        self._follower: Follower | None = None
+        self._seen = 0
+        self._near: dict[tuple[str, str, bool], NearRegion] = {}
+        self._making = threading.RLock()
+        self._uses = 0
+        self.locks = EtcdRegion()
+        self.locks._join(self, OWN_REGIONS + "locks", False)
+
+    # ---- regions -------------------------------------------------------------------------------
+
+    def region(
+        self,
+        name: str,
+        *,
+        consistency: str | None = None,
+        replication_factor: int | None = None,
+        allow_pickle: bool | None = None,
+        conflict: Any = None,
+        protocol: str | None = None,
+        learners: int | None = None,
+        ttl: float | None = None,
+        max_bytes: int | str | None = None,
+    ) -> EtcdRegion:
+        """The region of that name, which need not be made.
+
+        consistency: "strong" (default) asks etcd for each read, in about a millisecond; at
+        "sequential", "causal" and "eventual" the copy that this host has is read, within a
+        microsecond (see `NearRegion`). Each handle has its own. allow_pickle: whether values of
+        other types than `None`, `bool`, `int`, `float`, `str`, `bytes` and arrays are written and
+        read (default False: who can write to etcd could run code here). The other settings of
+        `Cluster.region` have no effect: each member has a copy, and Raft gives all one order.
+        `ttl` and `max_bytes` are refused.
+        """
+        check_region_name(name)
+        check_level(consistency)
+        if ttl is not None or max_bytes is not None:
+            raise UsageError("etcd evicts nothing, and its values expire one by one: put(ttl=…)")
+        if conflict not in (None, "last_write_wins"):
+            raise UsageError(f"in etcd the last write wins, not {conflict!r}; merge by apply()")
+        if consistency not in (None, "strong"):
+            return self.near(name, consistency, allow_pickle is True)
+        region = EtcdRegion()
+        region._join(self, name, allow_pickle is True)
+        return region
+
+    def near(
+        self, name: str, consistency: str = "sequential", allow_pickle: bool = False
+    ) -> NearRegion:
+        """The region as this host's copy has it."""
+        key = name, consistency, allow_pickle
+        region = self._near.get(key)
+        if region is None or region.handle.closed:
+            follower = self._following()
+            number, copies, _ = follower.opened(name)
+            region = NearRegion(follower.mark.handle, name, number, copies, allow_pickle)
+            region._join(self, name, allow_pickle)
+            region._level = consistency
+            region.follow(follower.mark, name, consistency == "eventual")
+            self._near[key] = region
+        return region
+
+    @property
+    def default(self) -> EtcdRegion:
+        """The region "default"."""
+        return self.region("default")
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.default[key]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.default[key] = value
+
+    def __delitem__(self, key: Any) -> None:
+        del self.default[key]
+
+    def __contains__(self, key: Any) -> bool:
+        return key in self.default
+
+    __iter__ = None  # item access alone would make it look iterable
+
+    def lock(self, name: str) -> EtcdLock:
+        """The lock of that name, for all machines; see `EtcdLock`."""
+        return EtcdLock(self.locks, name)
+
+    def transaction(self, *, timeout: float | None = None) -> Any:
+        """One over `default` and, by its `region(other)`, over all."""
+        return self.default.transaction(timeout=timeout)
+
+    def transact(self, function: Callable[[Any], Any], **options: Any) -> Any:
+        """Runs function(transaction) and commits, again if it must. See Region.transact."""
+        return self.default.transact(function, **options)
+
+    # ---- sessions ------------------------------------------------------------------------------
+
+    def see(self, revision: int, own: bool = False) -> None:
+        """What this process reads from now on is no older."""
+        self._seen = max(self._seen, revision)  # the host's cluster, and its mark, may be replaced
+        follower = self._follower
+        if follower is not None:
+            follower.mark.see(revision, own)
+
+    def seen(self) -> int:
+        """The latest revision of which this process may have seen something."""
+        follower = self._follower
+        return (
+            self._seen if follower is None or follower.mark.handle.closed else follower.mark.begun
+        )
+
+    def session(self, *, after: bytes | None = None) -> EtcdSession:
+        """Calls that see what came before them, as all of this process do.
+
+        after: the token of another session: from now on this process reads nothing older than that
+        one has seen. Regions and applications that are pickled take such a token along.
+        """
+        if after is not None:
+            try:
+                self.see(*_TOKEN.unpack(after))
+            except (struct.error, TypeError) as error:
+                raise UsageError(f"after must be what token() returned, not {after!r}") from error
+        return EtcdSession(self)
+
+    # ---- this host -----------------------------------------------------------------------------
+
+    @property
+    def host(self) -> Any:
+        """This host's own cluster, for arrays, queues and all else that shared memory is for."""
+        with self._making:
+            if self._host is None or self._host.closed:
+                if not self._uses:
+                    raise ClosedError(f"{self.url} is closed")
+                # A task is on a host already, whatever that is called.
+                self._host = attached.own() or self._open_host(self.host_name)
+            return self._host
+
+    def _following(self) -> Follower:
+        with self._making:
+            host, follower = self.host, self._follower
+            if follower is None or follower.mark.handle.closed:
+                follower = Follower(self.gateway, self.name, self.prefix, host)
+                follower.mark.see(self._seen, own=True)
+                self._follower = follower
+            follower.start()
+        follower.wait()  # for etcd, which nobody else needs to wait for
+        return follower
+
+    def map(self, function: Callable[[Any], Any], items: Iterable[Any], **options: Any) -> Any:
+        """As `Cluster.map`, on the nodes of this host."""
+        return self.host.map(function, items, **options)
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """As `Cluster.submit`, on the nodes of this host."""
+        return self.host.submit(function, *args, **kwargs)
+
+    def executor(self, **settings: Any) -> Any:
+        """As `Cluster.executor`, on the nodes of this host."""
+        return self.host.executor(**settings)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in PER_HOST:
+            raise UsageError(
+                f"{name}() is for the processes of one host: take .host.{name}(…) there, and "
+                f"between hosts {PER_HOST[name]}"
+            )
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    # ---- lifetime ------------------------------------------------------------------------------
+
+    @property
+    def closed(self) -> bool:
+        """Whether it was closed here as often as it was opened."""
+        return self._uses == 0
+
+    def close(self) -> None:
+        """Leaves the host's cluster, at the last of as many calls as there were of `open`.
+
+        Locks that are still held here are given back.
+        """
+        with self._making:
+            self._uses = max(0, self._uses - 1)
+            if self._uses:
+                return
+            self._seen = self.seen()
+            follower, self._follower = self._follower, None
+            host, self._host = self._host, None
+            self._near.clear()
+        self.leases.end()
+        if follower is not None:
+            follower.end()
+        if host is not None and host is not attached.own():
+            host.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Application {self.url}, host {self.host_name!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        token = self.session().token()
+        return arrive, (self.url, self.host_name, self.gateway.patience_s, token)
+
+    def _forked(self) -> None:
+        self._making = threading.RLock()
+        self.leases = Leases(self.gateway)
+        if self._follower is not None:
+            self._follower.forked()
+
+    def region_again(self, *settings: Any) -> tuple[Any, ...]:
+        """What a pickled region is."""
+        return _region_again, (self, *settings)
+
+
+class EtcdSession:
+    """Made by `Application.session`; as `Session` of a cluster."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+
+    def region(self, name: str, **settings: Any) -> EtcdRegion:
+        """As `Application.region`, causal by default."""
+        return self._application.region(name, **{"consistency": "causal", **settings})
+
+    def token(self) -> bytes:
+        """What this process has seen, for `session(after=)` anywhere."""
+        return _TOKEN.pack(self._application.seen())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        pass
+
+
+def _region_again(application: Application, name: str, level: str, pickles: bool) -> EtcdRegion:
+    if name.startswith(OWN_REGIONS):
+        return application.locks
+    return application.region(name, consistency=level, allow_pickle=pickles)
+
+
+_open: dict[tuple[str, str], Application] = {}
+_handed: dict[str, int] = {}  # by address, for those too that are not open yet
+_opening = threading.Lock()
+
+
+def open_application(
+    url: str, patience_s: float, host_name: str | None, open_host: OpenHost
+) -> Application:
+    """The application of that address, one object for the whole process."""
+    key = url, host_name or parse(url)[1]
+    with _opening:
+        found = _open.get(key)
+        if found is None or found.closed:
+            found = Application(url, patience_s, key[1], open_host)
+            before = (each._seen for each in _open.values() if each.name == found.name)
+            found._seen = max([_handed.get(url, 0), *before])
+            _open[key] = found
+            attached.add_application(found)
+        found._uses += 1
+        return found
+
+
+def arrive(url: str, host_name: str, patience_s: float, token: bytes) -> Application:
+    """Where a pickled application arrives: what is read there is no older than what was seen."""
+    found = _open.get((url, host_name))
+    if found is None or found.closed:
+        assert attached.open_again is not None
+        found = attached.open_again(url, host=host_name, lock_timeout=patience_s)
+    found.session(after=token)
+    return found
+
+
+def revisions() -> list[tuple[str, int]]:
+    """What this process has seen of all applications, for `see_all` on another host."""
+    return [(each.url, each.seen()) for each in list(_open.values()) if each.seen()]
+
+
+def see_all(seen: list[tuple[str, int]]) -> None:
+    """What this process reads from now on is no older."""
+    for url, revision in seen:
+        with _opening:
+            _handed[url] = max(revision, _handed.get(url, 0))
+            for each in _open.values():  # a lower one, too: etcd may have been put back
+                if each.url == url:
+                    each.see(revision)
+
+
+def _end() -> None:
+    for application in list(_open.values()):
+        application.leases.end()
+
+
+def _after_fork() -> None:
+    global _opening
+    _opening = threading.Lock()  # another thread of the parent may have been opening
+    for application in _open.values():
+        application._forked()
+
+
+atexit.register(_end)
+os.register_at_fork(after_in_child=_after_fork)

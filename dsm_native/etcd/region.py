@@ -1,0 +1,337 @@
+"""Regions that live in etcd: changing them, and what is built from that. `near.py` has those that
+are read from the host's copy.
+
+A change is one request, which etcd judges as a whole. A version is etcd's revision: it grows with
+every change in that etcd, so it is never used twice.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from dsm_native._base.validation import check_level
+from dsm_native.etcd.gateway import REQUEST_S, left
+from dsm_native.etcd.keyspace import (
+    OPERATIONS_MAX,
+    VALUE_BYTES_MAX,
+    check_version,
+    coded,
+    place_of,
+    revision_of,
+    unchanged,
+    value_bytes,
+    versions_of,
+)
+from dsm_native.etcd.lock import EtcdLock
+from dsm_native.etcd.reader import EtcdReader
+from dsm_native.etcd.transaction import EtcdTransaction
+from dsm_native.exceptions import (
+    CounterOverflowError,
+    KeyNotFoundError,
+    LockTimeoutError,
+    NotOwnerError,
+    UsageError,
+    ValueTypeError,
+    VersionConflictError,
+)
+from dsm_native.regions.transaction import RETRIES, Result, pause, transact
+
+_MISSING = object()
+
+
+class EtcdRegion(EtcdReader):
+    """A strong region in etcd: what a put has returned, every machine reads. Made by
+    `Application.region`.
+
+    Calls take milliseconds. What fails without an answer is UnreachableError if nothing was
+    changed, and OutcomeUnknownError if that is not known. Values have at most 1 MiB.
+    """
+
+    def _change(
+        self,
+        key: Any,
+        operation: dict[str, Any],
+        if_version: int | None,
+        while_held: EtcdLock | None,
+        timeout: float | None,
+    ) -> dict[str, Any]:
+        """The answer, if the conditions hold. VersionConflictError, NotOwnerError."""
+        place = place_of(self._prefix, key)
+        conditions = []
+        if if_version is not None:
+            conditions.append(unchanged(place, check_version("if_version", if_version)))
+        if while_held is not None:
+            conditions.append(while_held.condition())
+        request = {
+            "compare": conditions,
+            "success": [operation],
+            "failure": [{"request_range": {"key": place, "keys_only": True}}],
+        }
+        answer = self._application.gateway.change("/v3/kv/txn", request, timeout)
+        if answer.get("succeeded"):
+            self._application.see(revision_of(answer), own=True)
+            response: dict[str, Any] = answer["responses"][0]
+            return {**answer, **next(iter(response.values())), "header": answer["header"]}
+        self._application.see(revision_of(answer))
+        (found,) = versions_of(answer)
+        if if_version is None or found == if_version:
+            raise NotOwnerError(f"{while_held!r} is no longer held, so {key!r} was not changed")
+        raise VersionConflictError(
+            f"{key!r}: expected version {if_version}, found "
+            + (f"version {found}" if found else "no object"),
+            found,
+        )
+
+    def put(
+        self,
+        key: Any,
+        value: Any,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        while_held: EtcdLock | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Stores the value under the key and returns its version.
+
+        if_version: only if the object has that version (0: only if absent), else
+        VersionConflictError. ttl: it expires after so many seconds, whole ones, and at least the
+        two or so that etcd takes for a new leader. while_held: only if that lock is still held
+        (NotOwnerError). Blocks for at most `timeout` seconds (default: lock_timeout).
+        OutcomeUnknownError: nobody can say whether it was stored. LimitError over 1 MiB.
+        """
+        check_level(consistency)
+        end = self._application.gateway.end_of(timeout)
+        place = place_of(self._prefix, key)
+        data = value_bytes(key, value, self._pickles)
+        operation: dict[str, Any] = {"key": place, "value": coded(data)}
+        if ttl is not None:
+            operation["lease"] = self._application.leases.grant(ttl, timeout)
+            timeout = left(end)
+        if if_version is None and while_held is None:
+            answer = self._application.gateway.change("/v3/kv/put", operation, timeout)
+            self._application.see(revision_of(answer), own=True)
+        else:
+            request = {"request_put": operation}
+            answer = self._change(key, request, if_version, while_held, timeout)
+        return revision_of(answer)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.put(key, value)
+
+    def put_many(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> None:
+        """Stores many objects: a mapping, or an iterable of (key, value).
+
+        Up to 128 at a time, and 1 MiB, are stored as one; if one fails, those before it are stored.
+        """
+        check_level(consistency)
+        batch: dict[str, bytes] = {}
+        size = 0
+        try:
+            for key, value in items.items() if isinstance(items, Mapping) else items:
+                place, data = place_of(self._prefix, key), value_bytes(key, value, self._pickles)
+                size += len(place) + len(data)
+                if len(batch) == OPERATIONS_MAX or size > VALUE_BYTES_MAX:
+                    # First forgotten, then sent: it may have been stored even if this raises.
+                    ready, batch, size = batch, {}, len(place) + len(data)
+                    self._put_batch(ready, timeout)
+                batch[place] = data
+        finally:
+            self._put_batch(batch, timeout)
+
+    def _put_batch(self, batch: dict[str, bytes], timeout: float | None) -> None:
+        if batch:
+            puts = [
+                {"request_put": {"key": place, "value": coded(data)}}
+                for place, data in batch.items()
+            ]
+            answer = self._application.gateway.change("/v3/kv/txn", {"success": puts}, timeout)
+            self._application.see(revision_of(answer), own=True)
+
+    def delete(
+        self,
+        key: Any,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        while_held: EtcdLock | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Removes the key and returns the version at which it ended. KeyNotFoundError if absent.
+
+        Everything else as for put().
+        """
+        check_level(consistency)
+        operation = {"key": place_of(self._prefix, key)}
+        if if_version is None and while_held is None:
+            answer = self._application.gateway.change("/v3/kv/deleterange", operation, timeout)
+            self._application.see(revision_of(answer), own=True)
+        else:
+            request = {"request_delete_range": operation}
+            answer = self._change(key, request, if_version, while_held, timeout)
+        if not int(answer.get("deleted", 0)):
+            raise KeyNotFoundError(key)
+        return revision_of(answer)
+
+    def __delitem__(self, key: Any) -> None:
+        self.delete(key)
+
+    def clear(self) -> None:
+        """Removes all keys, as one change."""
+        answer = self._application.gateway.change("/v3/kv/deleterange", self._whole())
+        self._application.see(revision_of(answer), own=True)
+
+    def add(
+        self,
+        key: Any,
+        difference: int = 1,
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Adds to the counter under the key, atomically, and returns its new value.
+
+        A missing key starts at 0. Some hundred additions a second to one key, by all together: who
+        counts much adds up here, and stores the sum now and then. Errors as in a region of this
+        host.
+        """
+        check_level(consistency)
+        if type(difference) is not int:
+            raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
+        if not -(1 << 63) <= difference < 1 << 63:
+            raise UsageError(f"{difference} does not fit a signed 64-bit counter")
+
+        def sum_of(value: Any) -> int:
+            if type(value) is not int or not -(1 << 63) <= value < 1 << 63:
+                raise ValueTypeError(f"{key!r}: add() needs an int of 64 bits, not {value!r:.80}")
+            total: int = value + difference
+            if not -(1 << 63) <= total < 1 << 63:
+                raise CounterOverflowError(
+                    f"{key!r}: {value} plus {difference} leaves the 64-bit range"
+                )
+            return total
+
+        return int(EtcdRegion.apply(self, key, sum_of, default=0, timeout=timeout)[0])
+
+    def apply(
+        self,
+        key: Any,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = _MISSING,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Any, int]:
+        """As in a region of this host; OutcomeUnknownError as for put(). Its time to live stays as
+        it is."""
+        check_level(consistency)
+        end = self._application.gateway.end_of(timeout)
+        for attempt in itertools.count():
+            found = self._find(key, left(end))
+            if found is None and default is _MISSING:
+                raise KeyNotFoundError(key)
+            began = time.monotonic()
+            result = function(default if found is None else self._value_in(found))
+            end += time.monotonic() - began
+            version = 0 if found is None else int(found["mod_revision"])
+            put = {
+                "key": place_of(self._prefix, key),
+                "value": coded(value_bytes(key, result, self._pickles)),
+                "ignore_lease": found is not None,
+            }
+            try:
+                answer = self._change(key, {"request_put": put}, version, None, left(end))
+                return result, revision_of(answer)
+            except VersionConflictError as error:
+                pause(attempt)
+                if not left(end):
+                    raise LockTimeoutError(
+                        f"{key!r}: others were faster {attempt + 1} times, and the time is over. "
+                        f"Nothing was changed"
+                    ) from error
+        raise AssertionError("unreachable")
+
+    # ---- more ----------------------------------------------------------------------------------
+
+    def transaction(self, *, timeout: float | None = None) -> Any:
+        """As in a region of this host: strictly serialisable; at most 128 keys are read, and 128
+        are changed (LimitError). OutcomeUnknownError as for put()."""
+        return EtcdTransaction(self, timeout)
+
+    def transact(
+        self,
+        function: Callable[[Any], Result],
+        *,
+        retries: int = RETRIES,
+        timeout: float | None = None,
+    ) -> Result:
+        """As in a region of this host; OutcomeUnknownError as for put()."""
+
+        def begin(region: EtcdRegion, timeout: float | None) -> EtcdTransaction:
+            # The last attempt, too, has time for an answer.
+            return EtcdTransaction(region, None if timeout is None else max(timeout, REQUEST_S))
+
+        return transact(self, function, retries, timeout, begin)
+
+    def wait(
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Any, int]:
+        """As in a region of this host. Woken by the host's copy, some ms after the put returned."""
+        end = None if timeout is None else self._application.gateway.end_of(timeout)
+        newer_than = self._present(key, newer_than, timeout)
+        near = self._application.near(self._label, allow_pickle=self._pickles)
+        return near.wait(
+            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        )
+
+    async def wait_async(
+        self,
+        key: Any,
+        *,
+        newer_than: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Any, int]:
+        """wait() for asyncio."""
+        import asyncio  # here, so that whoever never awaits does not pay for it
+
+        end = None if timeout is None else self._application.gateway.end_of(timeout)
+        newer_than = await asyncio.to_thread(self._present, key, newer_than, timeout)
+        near = await asyncio.to_thread(
+            self._application.near, self._label, allow_pickle=self._pickles
+        )
+        return await near.wait_async(
+            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        )
+
+    def _present(self, key: Any, newer_than: int | None, timeout: float | None) -> int:
+        if newer_than is not None:
+            return newer_than
+        found = self._find(key, timeout)
+        return 0 if found is None else int(found["mod_revision"])
+
+    def lock(self, key: Any) -> Any:
+        """The lock of one address, for all machines. It is lost by time, not by death: see
+        `EtcdLock`."""
+        return EtcdLock(self, key)
+
+    def __repr__(self) -> str:
+        return f"<Region {self._label!r} of {self._application.url}, {self.consistency}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._application.region_again(self._label, self.consistency, self._pickles)

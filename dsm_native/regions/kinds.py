@@ -1,0 +1,101 @@
+"""Which implementation a region has: chosen here, when it is opened, and nowhere else.
+
+strong                          DirectRegion       one object, kept on several nodes
+sequential, causal, eventual    ReplicatedRegion  a copy at each of several nodes (replicated.py)
+… with concurrent values        ResolvingRegion
+strong, by a protocol           AgreedRegion       the same; a majority agrees on the order
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dsm_native._base.validation import check_count, check_level
+from dsm_native._native.groups import SEATS_MAX, open_group
+from dsm_native._native.handle import Handle
+from dsm_native._native.nodes import node_table
+from dsm_native._native.reader import LEVELS
+from dsm_native.exceptions import UsageError
+from dsm_native.regions.agreed import (
+    CUSTOM,
+    AgreedRegion,
+    note_path,
+    protocol_name,
+    protocol_number,
+)
+from dsm_native.regions.region import DirectRegion, Region
+from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
+from dsm_native.regions.sessions import seen_by
+
+SEATS = 3  # fewer cannot show all that the weaker levels allow
+
+
+def open_region(
+    handle: Handle,
+    name: str,
+    consistency: str | None = None,
+    replication_factor: int | None = None,
+    allow_pickle: bool | None = None,
+    conflict: Any = None,
+    protocol: Any = None,
+    learners: int | None = None,
+) -> Region:
+    """Opens or makes the region. UsageError if it exists with other settings than those given."""
+    check_level(consistency)
+    agreed = protocol_number(protocol)
+    if agreed and consistency not in (None, "strong"):
+        raise UsageError(
+            f"a protocol makes a strong region; reads of it take consistency={consistency!r}"
+        )
+    level = LEVELS.index("sequential" if agreed else consistency or "strong")
+    choice = chooser_name(conflict)
+    if conflict is not None and consistency not in (None, "eventual", "causal"):
+        raise UsageError(f"a {consistency} region has one order of all changes, and no conflicts")
+    if choice and consistency is None and not agreed and name not in handle.region_numbers():
+        raise UsageError(f'conflict={conflict!r} is for regions with consistency="eventual"')
+    if choice and consistency == "causal":
+        raise UsageError(
+            f"conflict={conflict!r} is for eventual regions; causal ones have {LAST!r}"
+        )
+    if agreed and conflict is not None:
+        raise UsageError("a protocol gives all changes one order, so there are no conflicts")
+    if agreed == CUSTOM:
+        choice = protocol
+        note_path(handle, name)
+    nodes = seats_for(handle, replication_factor) if level else ()
+    copies = handle.replicas if level or replication_factor is None else replication_factor
+    if not level:
+        check_count("replication_factor", copies, 1, handle.replicas)
+    if learners and protocol != "raft":
+        raise UsageError('learners are for regions with protocol="raft"')
+    if learners is not None:
+        check_count("learners", learners, 0, len(nodes[1:]))
+    number, has_copies, pickles, has_level, seats, voteless, has_choice, has_protocol = open_group(
+        handle, name, copies, allow_pickle is not False, level, nodes,
+        int(bool(choice) and not agreed), choice, agreed, learners or 0,
+    )  # fmt: skip
+    for label, asked, found in (
+        ("protocol", protocol, protocol_name(has_protocol, has_choice)),
+        ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
+        ("replication_factor", replication_factor, seats or has_copies),
+        ("learners", learners, voteless),
+        ("allow_pickle", allow_pickle, pickles),
+        ("conflict", None if conflict is None else choice or LAST, has_choice or LAST),
+    ):
+        if asked is not None and asked != found:
+            raise UsageError(f"region {name!r} exists with {label}={found!r}, not {asked!r}")
+    if not has_level:
+        return DirectRegion(handle, name, number, has_copies, pickles)
+    has_choice = "" if has_protocol else has_choice
+    kind = AgreedRegion if has_protocol else ReplicatedRegion
+    region = open_replicated(handle, name, number, has_copies, pickles, seats, has_choice, kind)
+    return seen_by(handle).only(region)
+
+
+def seats_for(handle: Handle, count: int | None) -> tuple[int, ...]:
+    """The nodes that get a copy: the lowest. With fewer nodes than copies some have two."""
+    nodes = sorted(node for node, (state, *_) in node_table(handle).items() if state == "up")
+    if count is None:
+        count = min(SEATS, len(nodes))
+    check_count("replication_factor", count, 1, SEATS_MAX)
+    return tuple(nodes[seat % len(nodes)] for seat in range(count))

@@ -1,0 +1,326 @@
+"""Replicated regions: copies at several nodes that follow each other, at a level one chooses.
+
+Every process reads and changes one copy, its home. The levels, strongest first:
+
+    sequential   all copies go through the same states, one order for all; a copy may be late
+    causal       nobody sees an answer without its question; concurrent writes may differ a while
+    eventual     once writes stop, the copies agree
+
+The copies and logs are native (csrc/replica/); here are the methods that are built from those.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dsm_native._base.validation import NODES_MAX, check_level
+from dsm_native._native.groups import FIRST_COPY
+from dsm_native._native.handle import Handle
+from dsm_native._native.nodes import node_table
+from dsm_native._native.reader import LEVELS
+from dsm_native._native.region import RegionCore
+from dsm_native._native.replica import ReplicaCore
+from dsm_native._native.replica_reader import note_shown
+from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
+from dsm_native.regions.agreed_transaction import AgreedTransaction
+from dsm_native.regions.region import Region
+from dsm_native.regions.stamped_wait import StampedWait
+
+LAST, FIRST = "last_write_wins", "first_write_wins"
+_MISSING = object()
+
+
+class Lag(NamedTuple):
+    """How far the copy at a node is behind: records that it has not applied, seconds since the
+    first of them was written, and whether it is to be made up from another copy."""
+
+    node: int
+    records: int
+    seconds: float
+    lost: bool
+
+
+class Sibling(NamedTuple):
+    """One of several values that were written without knowing of each other."""
+
+    value: Any
+    stamp: int
+
+
+class ReplicatedRegion(ReplicaCore, StampedWait):
+    """Objects under keys, with a copy at each of several nodes. Made by `Cluster.region`.
+
+    `get` and its like read the home's copy and never wait; a change returns when that copy has it,
+    and the others follow within about 0.1 ms, or when a slow or cut link lets it pass. A version is
+    the write's stamp by the cluster's clock, the same at every copy. docs/guarantees.md has a table
+    of what each method means at each level.
+    """
+
+    __slots__ = ()
+
+    __reduce__ = Region.__reduce__  # the native type has one that refuses
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The nodes that hold a copy; another one takes the place of a node that was removed."""
+        return tuple(self.nodes())
+
+    @property
+    def home(self) -> int:
+        """The node whose copy is read and changed through this handle."""
+        return int(self.nodes()[self.seat])
+
+    def at(self, node: int) -> ReplicatedRegion:
+        """The same region, read and changed at the copy that processes of that node call home.
+
+        UsageError if the cluster has no such node.
+        """
+        known = node_table(self.handle)
+        if type(node) is not int or node not in known:
+            raise UsageError(f"node must be one of {sorted(known)}, not {node!r}")
+        return self.from_node(node)
+
+    def from_node(self, node: int) -> ReplicatedRegion:
+        """The same for one that the cluster has or had: others have taken over what it did."""
+        made = type(self)(
+            self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
+        )
+        made.share(self, self.home_of(node))
+        if isinstance(made, ResolvingRegion) and isinstance(self, ResolvingRegion):
+            made.conflict = self.conflict
+        return made
+
+    def copies(self) -> list[RegionCore]:
+        """The copies as the strong regions that they are; for repairs."""
+        first, kept = self.number + FIRST_COPY, self.replication_factor
+        return [
+            RegionCore(self.handle, self.name, first + seat, kept, True)
+            for seat in range(len(self.members))
+        ]
+
+    def lag(self) -> list[Lag]:
+        """How far each copy is behind, as of about now."""
+        return [Lag(node, *lag) for node, lag in zip(self.nodes(), self.lags(), strict=True)]
+
+    def get_stamped(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
+        """(value, stamp) of the key, as `get_versioned`; `cluster.clock` compares stamps."""
+        pair: tuple[Any, int] = self.get_versioned(key, consistency=consistency)
+        return pair
+
+    # ---- what needs one order of all changes ----------------------------------------------------
+
+    def _ordered(self, what: str) -> None:
+        if not self.ordered:
+            raise UsageError(
+                f"{what} needs one order of all changes, which region {self.name!r} at level "
+                f"{self.consistency!r} does not have; use a strong or a sequential region, or "
+                f"region.lock(key)"
+            )
+
+    def _is_stronger(self, level: str | None) -> bool:
+        check_level(level)
+        return level is not None and LEVELS.index(level) < LEVELS.index(self.consistency)
+
+    def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
+        """Removes the key and returns its value; `default`, or KeyNotFoundError.
+
+        Atomic at level sequential. Else it is a read and a delete: two may pop the same.
+        """
+        if self.ordered or self._is_stronger(consistency):
+            self._ordered(f"pop(consistency={consistency!r})")
+            return super().pop(
+                key, *(() if default is _MISSING else (default,)), consistency=consistency
+            )
+        value = self.get(key, _MISSING)
+        if value is _MISSING:
+            if default is _MISSING:
+                raise KeyNotFoundError(key)
+            return default
+        try:
+            self.delete(key)
+        except KeyNotFoundError:  # another thread was faster
+            return self.pop(key, default)
+        return value
+
+    def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
+        """The value of the key; if it is absent, stores and returns `default`.
+
+        Atomic at level sequential. Else it is a read and a write: two may both store theirs.
+        """
+        if self.ordered or self._is_stronger(consistency):
+            self._ordered(f"setdefault(consistency={consistency!r})")
+            return super().setdefault(key, default, consistency=consistency)
+        value = self.get(key, _MISSING)
+        if value is _MISSING:
+            self.put(key, default)
+            return default
+        return value
+
+    def apply(self, key: Any, function: Callable[[Any], Any], **options: Any) -> tuple[Any, int]:
+        """As in a strong region; at level sequential only (UsageError)."""
+        self._ordered("apply()")
+        return super().apply(key, function, **options)
+
+    def transaction(self, *, timeout: float | None = None) -> Any:
+        """A transaction over keys of this region, and of other sequential or agreed ones by its
+        `region(other)`; at level sequential only (UsageError).
+
+        Strictly serialisable: its reads are strong ones. While it commits, other writers wait.
+        """
+        self._ordered("a transaction")
+        return AgreedTransaction(self, timeout)
+
+    def _await_copy(self, level: str | None, seconds: float | None) -> None:
+        self.await_owed(seconds)
+        if self._is_stronger(level):
+            self.catch_up(seconds)
+
+    @property
+    def _place(self) -> str:
+        return f"at node {self.home}"
+
+    def __repr__(self) -> str:
+        return (
+            f"<Region {self.name!r} of cluster {self.handle.name!r}, {self.consistency}, at nodes "
+            f"{', '.join(map(str, self.members))}>"
+        )
+
+
+class ResolvingRegion(ReplicatedRegion):
+    """A replicated region whose copies keep all writes that none supersedes.
+
+    Which of them counts is decided by who reads, in his process: by a function of the user's, or
+    for the first one. What is put next replaces those that its writer's home had.
+    """
+
+    __slots__ = ("conflict",)
+
+    conflict: str  # looked up when it is needed: who only watches a cluster imports nothing
+
+    def _chosen(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
+        found = [Sibling(value, stamp) for stamp, value in siblings]
+        if len(found) == 1:
+            return found[0].value, found[0].stamp
+        try:
+            return chooser(self.conflict)(found), found[-1].stamp
+        except Exception as error:
+            raise ConflictError(
+                f"{key!r} of region {self.name!r} has {len(found)} concurrent values, and choosing "
+                f"one raised {type(error).__name__}: {error}",
+                siblings=tuple(found),
+            ) from error
+
+    def siblings(self, key: Any) -> list[Sibling]:
+        """All values of the key that none supersedes, oldest first; empty if it is absent."""
+        return [Sibling(value, stamp) for stamp, value in super().get(key) or ()]
+
+    def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
+        """What the region's `conflict` makes of the key's values; `default` if it is absent."""
+        found = super().get(key, consistency=consistency)
+        return default if found is None else self._chosen(key, found)[0]
+
+    def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
+        """The same, and the stamp of the latest of the writes that it was made of."""
+        value, version, parts = self._merged(key, consistency)
+        note_shown(self, key, version, parts)
+        return value, version
+
+    def _merged(self, key: Any, level: str | None) -> tuple[Any, int, Any]:
+        siblings = super().get_versioned(key, consistency=level)[0]
+        return *self._chosen(key, siblings), [stamp for stamp, _ in siblings]
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._chosen(key, super().__getitem__(key))[0]
+
+    def get_many(
+        self, keys: Any, default: Any = None, *, consistency: str | None = None
+    ) -> list[Any]:
+        """As `get`, for many keys."""
+        asked = list(keys)
+        found = zip(asked, super().get_many(asked, consistency=consistency), strict=True)
+        return [default if each is None else self._chosen(key, each)[0] for key, each in found]
+
+    def add(
+        self,
+        key: Any,
+        difference: int = 1,
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """UsageError: concurrent additions are for regions where the last write wins."""
+        raise UsageError(
+            f"region {self.name!r} keeps concurrent values; count in one with conflict={LAST!r}"
+        )
+
+    def view(self, key: Any, *, consistency: str | None = None) -> Any:
+        """UsageError: what is read is made of several values."""
+        raise UsageError(f"region {self.name!r} keeps concurrent values; use get()")
+
+
+def first_written(siblings: list[Sibling]) -> Any:
+    """What "first_write_wins" stands for."""
+    return siblings[0].value
+
+
+def named(setting: str, name: str) -> Callable[..., Any]:
+    """The function or class of that name, "module:name". UsageError."""
+    module, _, path = name.partition(":")
+    try:
+        found: Any = importlib.import_module(module)
+        for part in path.split("."):
+            found = getattr(found, part)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise UsageError(f"{setting}={name!r} cannot be found here: {error}") from error
+    if not callable(found):
+        raise UsageError(f"{setting}={name!r} cannot be called")
+    function: Callable[..., Any] = found
+    return function
+
+
+def chooser(name: str) -> Callable[[list[Sibling]], Any]:
+    """The function that chooses among siblings. UsageError."""
+    return first_written if name == FIRST else named("conflict", name)
+
+
+def chooser_name(conflict: Any) -> str:
+    """How a region's record names a `conflict`; "" for the last write. UsageError."""
+    if conflict is None or conflict == LAST:
+        return ""
+    if callable(conflict):
+        module = conflict.__module__.replace("__mp_main__", "__main__")  # of `multiprocessing`
+        conflict = f"{module}:{getattr(conflict, '__qualname__', conflict)}"
+    if type(conflict) is not str or (conflict != FIRST and ":" not in conflict):
+        raise UsageError(
+            f"conflict must be {LAST!r}, {FIRST!r}, or a function that other processes can import "
+            f'("module:function"), not {conflict!r}'
+        )
+    chooser(conflict)
+    return conflict
+
+
+def open_replicated(
+    handle: Handle,
+    name: str,
+    number: int,
+    copies: int,
+    pickles: bool,
+    seats: int,
+    choice: str,
+    kind: type[ReplicatedRegion] = ReplicatedRegion,
+) -> ReplicatedRegion:
+    """The region of that number as it was made, read at this process's home.
+
+    That is the copy of its own node; of other processes each draws one.
+    """
+    region = (ResolvingRegion if choice else kind)(handle, name, number, copies, pickles)
+    region.join(number, os.getpid() % seats)
+    node = handle.participant - 1
+    if 0 <= node < NODES_MAX:
+        region.join(number, region.home_of(node))
+    if isinstance(region, ResolvingRegion):
+        region.conflict = choice
+    return region

@@ -1,0 +1,54 @@
+"""A real etcd for these tests, and regions in it under the names of the fixtures elsewhere."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from etcd_members import Members, etcd
+from processes import fresh_name
+
+import dsm_native as dsm
+
+# The behaviour of regions is tested there; here the same tests run over etcd.
+sys.path.append(str(Path(__file__).parent.parent / "regions"))
+pytest.register_assert_rewrite("test_region", "test_key_wait", "test_transactions", "test_codecs")
+
+
+@pytest.fixture(scope="session")
+def members() -> Iterator[Members]:
+    with etcd() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def application(members: Members) -> Iterator[Any]:
+    """An application of its own for the tests of a module, and a host that nobody else uses."""
+    name = fresh_name()
+    with dsm.open(f"{members.address}/{name}", host=name) as opened:
+        yield opened
+
+
+class Shared:
+    """What the tests of regions expect of a cluster."""
+
+    def __init__(self, application: Any, level: str) -> None:
+        self.name, self._application, self._level = application.url, application, level
+
+    def region(self, name: str, allow_pickle: bool = True) -> Any:
+        return self._application.region(name, consistency=self._level, allow_pickle=allow_pickle)
+
+
+@pytest.fixture(params=["strong", "sequential"])
+def shared(application: Any, request: pytest.FixtureRequest) -> Shared:
+    return Shared(application, request.param)
+
+
+@pytest.fixture
+def region(shared: Shared, request: pytest.FixtureRequest) -> Iterator[Any]:
+    opened = shared.region(f"{abs(hash(request.node.name))}")
+    yield opened
+    opened.clear()

@@ -1,0 +1,158 @@
+"""A host gets its copy however much there is to tell, whichever process follows, and can stop."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import select
+import socket
+import sys
+import threading
+import types
+
+import pytest
+from processes import fresh_name
+
+import dsm_native as dsm
+from dsm_native._native.mirror import HALF
+from dsm_native.etcd import follower
+from dsm_native.etcd.application import see_all
+from dsm_native.etcd.gateway import Gateway
+
+
+@pytest.fixture(scope="module")
+def shop(members):
+    """Its own, since these tests look at its revisions and end its thread."""
+    with dsm.open(f"{members.address}/{fresh_name()}") as opened:
+        yield opened
+
+
+def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
+    """It imports nothing either: the name of the module comes from whoever can write to etcd."""
+    module = types.ModuleType("paints")
+    colour = module.Colour = enum.Enum("Colour", "RED BLUE", module="paints")
+    region, near = shop.region("paints"), shop.region("paints", consistency="causal")
+    imported = []
+    monkeypatch.setattr("dsm_native._native.keys.import_module", imported.append)
+    for anew in (False, True):
+        shop._follower.end()
+        monkeypatch.setitem(sys.modules, "paints", module)
+        region.clear()
+        expected = {colour.RED: anew, (colour.BLUE, anew): 2}
+        region.update(expected)
+        monkeypatch.delitem(sys.modules, "paints")
+        if anew:
+            shop._follower.mark.begin(shop._follower.mark.begun, follower.LOADING)
+        assert len(near) == 2
+        monkeypatch.setitem(sys.modules, "paints", module)
+        assert dict(near) == expected
+    assert not imported
+
+
+def test_changes_that_take_long_to_tell(shop, monkeypatch):
+    """etcd gathers all that a host has missed before it sends the first byte."""
+    near = shop.region("missed", consistency="causal")
+    shop._follower.end()
+    near["a"] = 1
+    monkeypatch.setattr(follower, "QUIET_S", 1e-4)
+    assert near["a"] == 1
+    shop._follower.end()
+
+
+def test_a_page_that_is_too_large_is_asked_for_in_parts(shop, monkeypatch):
+    """As where large values follow many small ones."""
+    near, read = shop.region("pages", consistency="causal"), shop.gateway.read
+
+    def slow(path, body, timeout=None):
+        if body.get("limit", 0) > follower.PAGE:
+            raise dsm.UnreachableError("timed out")
+        return read(path, body, timeout)
+
+    shop._follower.end()
+    near.update(dict.fromkeys(range(50), 1))
+    shop._follower.mark.begin(shop._follower.mark.begun, follower.LOADING)
+    monkeypatch.setattr(shop.gateway, "read", slow)
+    assert len(near) == 50
+
+
+def test_changes_are_told_by_the_member_that_has_answered(members):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        ports = members.clients[0], silent.getsockname()[1]
+        gateway = Gateway(tuple(f"127.0.0.1:{port}" for port in ports), 20)
+        gateway._at = 0
+        gateway._connected(gateway.end_of(None))
+        gateway._at = 1  # as another thread may leave it
+        with gateway.watching({"create_request": {"key": "AA=="}}, 20, lambda: True) as watch:
+            assert next(iter(watch))["created"]
+        assert not select.select([silent], [], [], 0)[0]
+        gateway._leave()
+
+
+def test_a_watch_ends_when_its_member_is_given_up(members):
+    gateway = Gateway((f"127.0.0.1:{members.clients[0]}",), 20)
+    gateway._connected(gateway.end_of(None))
+    looks = []
+
+    def look():
+        looks.append(gateway._leave())
+        return True
+
+    request = {"create_request": {"key": "AA=="}}
+    with (
+        pytest.raises((follower.LostError, dsm.UnreachableError)),
+        gateway.watching(request, 0.01, look) as watch,
+    ):
+        list(watch)
+    assert len(looks) == 1
+
+
+def test_a_follower_that_was_killed_at_the_very_end_of_a_change(shop):
+    near = shop.region("torn", consistency="causal")
+    near.update({"a": 1, "b": 2})
+    assert len(near) == 2
+    shop._follower.end()
+    mark = shop._follower.mark
+    mark.finish(shop._follower.tick())  # so that nothing is still to be told
+    mark.begin(mark.applied, HALF)
+    assert near["a"] == 1
+
+
+def test_the_end_comes_though_a_reader_asks_for_help(shop, monkeypatch):
+    shop.region("ending", consistency="causal")
+    following, asking, answer = shop._follower, threading.Event(), threading.Event()
+    following.end()
+    monkeypatch.setattr(following, "_follow", lambda: (asking.set(), answer.wait(60)))
+    following.start()
+    assert asking.wait(20)
+    ended, thread = following._ended, following._thread
+    others = [
+        threading.Thread(target=each, daemon=True) for each in (following.end, following.start)
+    ]
+    others[0].start()
+    assert ended.wait(20)
+    others[1].start()
+    others[1].join(0.2)  # until it has begun anew, if it does that now
+    answer.set()
+    for each in (thread, *others):
+        each.join(20)
+        assert not each.is_alive()
+    following.end()
+
+
+def test_a_copy_that_is_behind_holds_up_no_event_loop(shop, monkeypatch):
+    near = shop.region("awaited", consistency="causal")
+    shop._follower.end()
+    near["a"] = 1
+    monkeypatch.setattr(shop._follower, "start", lambda: None)
+    with pytest.raises(dsm.WaitTimeoutError, match="did not catch up"):
+        asyncio.run(near.wait_async("a", timeout=0.01))
+
+
+def test_what_is_handed_over_counts_after_etcd_was_put_back(shop):
+    with dsm.open(f"{shop.url}.back", host=shop.host_name) as back:
+        near = back.region("a", consistency="causal")
+        see_all([(back.url, 1 << 40)])
+        assert "a" not in near
+        assert back.seen() < 1 << 39
+        see_all([(back.url, 1 << 39)])
+        assert back.seen() == 1 << 39

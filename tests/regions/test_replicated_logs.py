@@ -1,0 +1,148 @@
+"""What befalls a change between its log and the copies: its value is lost, its writer is away."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from processes import eventually
+from segments import SMALL, Segment
+
+import dsm_native as dsm
+from dsm_native._native.region import RegionCore
+from dsm_native.regions.agreed_transaction import decisions
+
+NEEDLE = b"too long for a slot"
+LONG = NEEDLE + bytes(1000)
+LOG_SLOTS = 1024
+
+
+@pytest.fixture
+def cluster():
+    with dsm.Cluster(nodes=3, stripes=16, segment_bytes=SMALL) as made:
+        yield made
+
+
+@pytest.fixture(params=[{"consistency": "sequential"}, {"protocol": "raft"}], ids=["log", "raft"])
+def region(cluster, request):
+    return cluster.region("feed", **request.param)
+
+
+def hold(region, writes=b""):
+    """No copy goes beyond this transaction; returns what commits it."""
+    words = decisions(region.handle)
+    words.put(1, 0)
+    region.prepare(writes, 1, words.number, 0, True, None)
+    return lambda: words.put(1, 1)
+
+
+def lose_long_values(cluster):
+    """Again, if a scrubber has repaired one replica from the other meanwhile."""
+    segments = [Segment(cluster.name, node) for node in range(3)]
+    while sum(segment.flip_all(NEEDLE) for segment in segments):
+        pass
+
+
+def assert_lost(cluster, region, key):
+    for copy in map(region.at, region.members):
+        copy.add("others")
+        for call in (copy.get, copy.view, copy.add):
+            with pytest.raises(dsm.NoReplicasAvailableError, match=key):
+                call(key)
+    eventually(lambda: cluster.lost().keys == [("feed", key)], "who repairs has counted the loss")
+
+
+def everywhere(region, key):
+    return {region.at(node).get(key, consistency="strong") for node in region.members}
+
+
+def test_a_value_that_is_lost_before_any_copy_has_it(cluster, region, tmp_path):
+    region["report"] = "old"
+    cluster.checkpoint(tmp_path)
+    go_on = hold(region)
+    before = region.progress()[0]
+    with ThreadPoolExecutor(1) as other:
+        put = other.submit(region.put, "report", LONG)
+        eventually(lambda: region.progress()[0] > before, "it is in the log")
+        lose_long_values(cluster)
+        go_on()
+        put.result()
+    assert_lost(cluster, region, "report")
+    cluster.recover_from(tmp_path)  # past the log, so copies would differ
+    assert_lost(cluster, region, "report")
+    region["report"] = "new"
+    assert everywhere(region, "report") == {"new"}
+    assert cluster.check().clean
+
+
+def test_the_writes_of_a_transaction_are_lost(cluster, region):
+    region.update(report="old", note="old")
+    writes = region.encode_write("report", LONG) + region.encode_write("note", None, True)
+    commit = hold(region, writes)
+    lose_long_values(cluster)
+    commit()
+    assert_lost(cluster, region, "report")
+    cluster.accept_loss()
+    assert everywhere(region, "report") == everywhere(region, "note") == {None}
+
+
+@contextlib.contextmanager
+def overtaken(region, then=lambda: None):
+    """The block's change waits; its writer is in a signal's handler while the logs go round."""
+    go_on = hold(region)
+    before = region.progress()[0]
+
+    def away(*_):
+        go_on()
+        region.put_many((number % 7, number) for number in range(2 * LOG_SLOTS))
+        then()
+
+    def call_away():
+        eventually(lambda: region.progress()[0] > before, "it is in the log")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    usual = signal.signal(signal.SIGUSR1, away)
+    try:
+        with ThreadPoolExecutor(1) as other:
+            other.submit(call_away)
+            yield
+    finally:
+        signal.signal(signal.SIGUSR1, usual)
+
+
+def set_aside(region):
+    """The region of payloads, and its keys but for what members keep there."""
+    hidden = RegionCore(region.handle, region.name, region.number + 1, 2, True)
+    keys = [key for stripe in range(16) for key in hidden.stripe_keys(stripe)]
+    return hidden, [key for key in keys if not key.startswith(b"kept")]
+
+
+def test_a_writer_who_was_overtaken_hears_what_came_of_his_change(region):
+    region["n"] = 2
+    with overtaken(region):
+        assert region.add("n", 3, timeout=100) == 5
+
+
+def test_an_outcome_that_is_lost_is_said_to_be_unknown(region):
+    def lose():
+        hidden, keys = set_aside(region)
+        for key in keys:
+            hidden.delete(key)
+
+    with overtaken(region, lose), pytest.raises(dsm.OutcomeUnknownError, match="'n'"):
+        region.add("n", timeout=100)
+    assert region["n"] == 1
+
+
+def test_nothing_is_kept_for_a_writer_who_has_given_up(cluster):
+    region = cluster.region("feed", consistency="sequential")
+    go_on = hold(region)
+    with pytest.raises(dsm.ReplicaBehindError):
+        region.add("n", timeout=0.05)
+    go_on()
+    for _ in range(2 * LOG_SLOTS):
+        region.add("n")
+    assert not set_aside(region)[1]
