@@ -84,7 +84,7 @@ if typing.TYPE_CHECKING:
     from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 # Without `open`: `from dsm_native import *` is to leave Python's own in its place.
 __all__ = [

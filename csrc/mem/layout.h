@@ -24,7 +24,7 @@
 #define DSM_CONTROL_MAGIC 0x4C5254434D534400ull /* "\0DSMCTRL" */
 #define DSM_NODE_MAGIC 0x45444F4E4D534400ull    /* "\0DSMNODE" */
 #define DSM_MAKING_MAGIC 0x454B414D4D534400ull  /* "\0DSMMAKE": of either, until it is whole */
-#define DSM_LAYOUT_VERSION 9u
+#define DSM_LAYOUT_VERSION 10u
 #define DSM_BIN_COUNT 112u  /* free-run size bins: four per power of two of pages */
 #define DSM_INLINE_SLOTS 6u /* what fits the copy's first line beside table and generation */
 #define DSM_FIT_COUNT 6u    /* lists of slabs: free runs of 1, 2, 4, 8, 16, 32 units or more */
