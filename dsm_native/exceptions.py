@@ -173,6 +173,18 @@ class CorruptError(DSMError):
     """Bytes in a segment are damaged; the message names where. `Cluster.check` tells more."""
 
 
+class LayoutError(CorruptError):
+    """The cluster was created by a release with another segment layout.
+
+    The data is intact, but only that release can attach. The message lists the upgrade steps. The
+    base class is CorruptError because earlier releases raised that.
+    """
+
+
+class NewerFormatError(DSMError):
+    """The checkpoint was written by a newer release, in a format that this one cannot read."""
+
+
 class NoReplicasAvailableError(CorruptError):
     """The object, or what may have been it, is lost: no replica of it validates.
 

@@ -25,7 +25,7 @@ CLASSES = {
 ABOVE_THE_CORE = {
     *("DSMError", "InitializerError", "KeyTypeError", "NodeLostError", "WorkerLostError"),
     *("ConflictError", "QueueEmptyError", "QueueFullError", "WaitTimeoutError"),
-    *("MessagesLostError", "OutcomeUnknownError"),
+    *("MessagesLostError", "OutcomeUnknownError", "LayoutError", "NewerFormatError"),
 }
 
 

@@ -8,6 +8,13 @@
 #include "../base/crash.h"
 #include "nodes.h"
 
+/* Every release has these words at these offsets, so that it can list and stop the clusters of any
+ * other (docs/segment-format.md). */
+_Static_assert(offsetof(dsm_control_shm, layout_version) == 8, "fixed in all layouts");
+_Static_assert(offsetof(dsm_control_shm, config.cluster_id) == 16, "fixed in all layouts");
+_Static_assert(offsetof(dsm_control_shm, state) == 184, "fixed in all layouts");
+_Static_assert(offsetof(dsm_control_shm, detached) == 188, "fixed in all layouts");
+
 bool dsm_headers_control_valid(const dsm_control_shm *control) {
   return control->magic == DSM_CONTROL_MAGIC && control->layout_version == DSM_LAYOUT_VERSION &&
          control->word_bytes == sizeof(void *) &&

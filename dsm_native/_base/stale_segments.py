@@ -15,12 +15,20 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 
-from dsm_native._native.members import clear, segment_alone, segment_sweep, user_number
+from dsm_native._native.members import (
+    LAYOUT_VERSION,
+    clear,
+    segment_alone,
+    segment_sweep,
+    user_number,
+)
 
 FOLDER = "/dev/shm"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.]{0,62}")
 IDENTITY_OFFSET = 16  # of cluster_id in the control segment, docs/segment-format.md
 DETACHED_OFFSET, DETACHED = 188, 0x58E1934D
+CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
+LAYOUT_OFFSET = 8
 NODE = re.compile(r"(?P<control>dsm-\d+-.+)-n\d+")
 ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a-f]+-[0-9]+")
 
@@ -62,8 +70,14 @@ def clean_expired() -> list[str]:
 
 def _clean(expired: bool) -> list[str]:
     found = segments()
-    ended = [name for name in _clusters(found) if clear(name, expired=expired)]
+    names = _clusters(found)
+    if expired:  # the linger time of another layout cannot be read, so its data is kept
+        names = [name for name in names if not (other_layout(name) and detached(name))]
+    ended = [name for name in names if clear(name, expired=expired)]
     removed = [segment for segment in found if belongs(segment, ended)]
+    for segment in removed:  # `clear` cannot find the arrays of another layout
+        if re.fullmatch(ARRAY, segment) and not kept(segment):
+            segment_sweep("/" + segment)
     others = [segment for segment in found if segment not in removed and not _clusters([segment])]
     return removed + [one for one in others if not kept(one) and segment_sweep("/" + one)]
 
@@ -123,6 +137,15 @@ def left() -> list[str]:
 def detached(name: str) -> bool:
     """Whether the cluster of that name outlives who made it."""
     return _read(control_of(name), DETACHED_OFFSET, 4) == DETACHED
+
+
+def other_layout(name: str) -> int | None:
+    """Return the cluster's layout version if it differs from that of this release, else None."""
+    control = control_of(name)
+    if _read(control, 0, 8) != CONTROL_MAGIC:
+        return None
+    version = _read(control, LAYOUT_OFFSET, 4)
+    return None if version in (0, LAYOUT_VERSION) else version
 
 
 def running() -> Iterator[str]:

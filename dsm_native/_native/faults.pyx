@@ -124,9 +124,12 @@ cdef object damage_error(dsm_status status, const dsm_fault *fault, object subje
         return exceptions.NoReplicasAvailableError(
             f"{subject!r}: {fault.what.decode()} ({where(fault)}). Other keys are unaffected; put "
             f"it anew, or see Cluster.lost() and Cluster.accept_loss()")
-    return exceptions.CorruptError(
-        f"{subject!r}: segments have layout version {fault.left}, this package reads "
-        f"{fault.right}; use the package that made the cluster, or `dsm stop` it")
+    return exceptions.LayoutError(
+        f"cannot attach to cluster {subject!r}: another release of dsm_native created it with "
+        f"segment layout {fault.left}, and this release uses layout {fault.right}. To upgrade it: "
+        f"(1) with that release, run dsm_native.attach({subject!r}).checkpoint(DIR); "
+        f"(2) run `dsm stop {subject}`; (3) with this release, run `dsm restore DIR {subject}`. "
+        f"If the data is not needed, step 2 is enough")
 
 
 cdef object lost_error(str array):

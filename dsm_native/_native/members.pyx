@@ -324,6 +324,12 @@ def begin_nodes(Handle handle):
 # ---- what lies in /dev/shm, by name --------------------------------------------------------------
 # The rules are in csrc/node/lifetime.h. _base/stale_segments.py maps segments to clusters.
 
+cdef extern from "mem/layout.h":
+    const unsigned DSM_LAYOUT_VERSION
+
+LAYOUT_VERSION = DSM_LAYOUT_VERSION
+
+
 def clear(str name, bint used=False, bint expired=False):
     """Ends what has that name and removes it, if nobody is there; whether it did.
 

@@ -14,7 +14,7 @@ from typing import IO, Any
 
 from dsm_native.checkpoints.directory import ChainFile, manifests, path_of, read_manifest
 from dsm_native.checkpoints.frames import FrameReader
-from dsm_native.exceptions import CorruptError, UsageError
+from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 
 BUFFER_BYTES = 1 << 20
 
@@ -103,18 +103,18 @@ def opened(source: Any, skip: int = 0) -> Iterator[list[FrameReader]]:
 
 
 @contextmanager
-def each_opened(source: Any) -> Iterator[list[list[FrameReader] | CorruptError | OSError]]:
+def each_opened(source: Any) -> Iterator[list[list[FrameReader] | DSMError | OSError]]:
     """The same of all checkpoints of a directory, or why one cannot be opened; none, of none."""
     if hasattr(source, "read") or not os.path.isdir(path_of(source)):
         with opened(source) as readers:
             yield [readers]
         return
-    found: list[list[FrameReader] | CorruptError | OSError] = []
+    found: list[list[FrameReader] | DSMError | OSError] = []
     with ExitStack() as stack:
         for _, manifest in manifests(path_of(source)):
             try:
                 found.append([reader_of(*file) for file in open_chain(stack, manifest)])
-            except (CorruptError, OSError) as error:
+            except (CorruptError, NewerFormatError, OSError) as error:
                 found.append(error)
             except SweptError:
                 continue

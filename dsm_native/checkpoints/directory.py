@@ -29,7 +29,7 @@ from dsm_native._native.handle import Handle
 from dsm_native.checkpoints.arrays import SavedArray
 from dsm_native.checkpoints.checkpoint import Before, CheckpointReport, write_checkpoint
 from dsm_native.checkpoints.file import CheckpointFile, write_all
-from dsm_native.checkpoints.frames import ARRAY, END, FORMAT, GENS, TILES, FrameReader
+from dsm_native.checkpoints.frames import ARRAY, END, FORMAT, GENS, TILES, FrameReader, check_format
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
@@ -75,6 +75,7 @@ def read_manifest(path: str) -> Manifest:
         raise CorruptError(f"{path}: the manifest's checksum differs at offset {len(body):,}")
     try:
         content = json.loads(body)
+        check_format(content["format"], path)  # first: a newer manifest may have other fields
         files = tuple(ChainFile(**entry) for entry in content["files"])
         names = all(
             OURS.fullmatch(entry.name)
@@ -86,8 +87,6 @@ def read_manifest(path: str) -> Manifest:
         found = Manifest(content["number"], content["cluster"], content["stripes"], files)
     except (ValueError, KeyError, TypeError) as error:
         raise CorruptError(f"{path}: the manifest makes no sense ({error!r}) at offset 0") from None
-    if content["format"] != FORMAT:
-        raise CorruptError(f"{path}: format {content['format']}, this package reads {FORMAT}")
     if os.path.basename(path) != f"{found.number:08d}.json":
         raise CorruptError(f"{path}: this is the manifest of number {found.number}, at offset 0")
     if not names or not files:
@@ -260,9 +259,17 @@ def directory_checkpoint(
         cut.end()
 
 
+def _refuse_newer_format(path: str) -> None:
+    """Raise NewerFormatError rather than replace the checkpoints of a newer release."""
+    for _, name in manifests(path):
+        with contextlib.suppress(CorruptError, OSError):
+            read_manifest(name)
+
+
 def _write_generation(
     handle: Handle, cut: Cut, path: str, full: bool, started: float
 ) -> CheckpointReport:
+    _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
     files, before = ((), None) if full else basis(path, cluster, handle.stripes)
     number = 1 + max([number for number, _ in manifests(path)], default=0)

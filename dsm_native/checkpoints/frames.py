@@ -27,7 +27,7 @@ from dsm_native._native.frames import (
     random_number,
     record_at,
 )
-from dsm_native.exceptions import CorruptError
+from dsm_native.exceptions import CorruptError, NewerFormatError
 
 FORMAT = 1
 BUFFER_BYTES = 4 << 20
@@ -243,11 +243,26 @@ class ValueParts:
         return head, value
 
 
+def check_format(found: object, path: str) -> None:
+    """Check the format number of a checkpoint file or manifest. All earlier formats are readable.
+
+    Raises:
+        NewerFormatError: If a newer release wrote the file.
+        CorruptError: If `found` is not a format number.
+    """
+    if type(found) is not int or found < 1:
+        raise CorruptError(f"{path}: {found!r} is not a checkpoint format number, at offset 0")
+    if found > FORMAT:
+        raise NewerFormatError(
+            f"cannot read {path}: a newer release of dsm_native wrote it in checkpoint format "
+            f"{found}, and this release reads formats up to {FORMAT}; upgrade dsm_native"
+        )
+
+
 def begin_of(reader: FrameReader) -> dict[str, Any]:
     """Reads the first frame of a file; what it tells, checked."""
     content: dict[str, Any] = reader.text(reader.next())
-    if reader.field(content, "format", int) != FORMAT:
-        raise reader.damaged(f"format {content['format']}, this package reads {FORMAT}")
+    check_format(reader.field(content, "format", int), reader.name)
     stripes = reader.field(content, "stripes", int, 1, 1 << 16)
     nodes = reader.field(content, "nodes", int, 1, 63)
     reader.field(content, "replicas", int, 1, min(5, nodes))

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dsm_native.cli import completion, inspection, objects
+from dsm_native.cli import checkpoints, completion, inspection, objects
 from dsm_native.cli.output import tell
 from dsm_native.cluster.cluster import Cluster, visit
 from dsm_native.exceptions import DSMError, UsageError
@@ -28,9 +28,9 @@ def _stop(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import service
 
     left = service.stop(arguments.name)
-    lines = [f"pid {pid} did not end within 5 s" for pid in left]
+    lines = [f"{arguments.name}: node process {pid} did not exit within 5 s" for pid in left]
     tell(
-        arguments, {"stopped": arguments.name, "left": left}, [*lines, f"{arguments.name} stopped"]
+        arguments, {"stopped": arguments.name, "left": left}, lines or [f"{arguments.name} stopped"]
     )
     return 1 if left else 0
 
@@ -223,6 +223,7 @@ def _parser() -> argparse.ArgumentParser:
     add("clean", inspection.clean, "delete all clusters that no process is attached to")
     check = add("check", inspection.check, "verify clusters' segments while they run", "+")
     check.add_argument("--repair", action="store_true", help="repair what replicas still tell")
+    checkpoints.add_commands(commands, common)
     verify = add("verify", inspection.verify, "read a checkpoint and check every byte of it")
     verify.add_argument("path", help="a directory of checkpoints, or a file with a stream")
     trace = add("trace", _trace, "messages of an agreed region's members", "1")

@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from dsm_native._base import stale_segments
+from dsm_native._base import other_releases, stale_segments
 from dsm_native.cli.output import tell
 from dsm_native.cli.top import lock_lines, region_lines
 from dsm_native.cluster.cluster import visit
-from dsm_native.exceptions import DSMError
+from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
 from dsm_native.health.figures import lifetime_text, size, state_text
 
@@ -36,6 +36,15 @@ def ls(arguments: argparse.Namespace) -> int:
             state += " (a task starts them)" * all(node.pid is None for node in nodes)
             kept = "  detached" * entry["detached"]
             lines.append(f"{name}  {state}  {size(entry['bytes'])}{kept}")
+        except LayoutError as error:
+            entry |= {"error": str(error), "layout": stale_segments.other_layout(name)}
+            entry["alive"] = len(other_releases.node_processes(name))
+            entry["bytes"] = stale_segments.taken_bytes(name)
+            entry["detached"] = stale_segments.detached(name)
+            lines.append(
+                f"{name}  nodes {entry['alive']} alive  {size(entry['bytes'])}  another release "
+                f"(segment layout {entry['layout']}); `dsm stat {name}` shows the upgrade steps"
+            )
         except DSMError as error:
             entry["error"] = str(error)
             lines.append(f"{name}  {error}")
@@ -121,7 +130,8 @@ def verify(arguments: argparse.Namespace) -> int:
         f"{report.files} files, {report.frames:,} frames, {size(report.bytes)}: "
         f"{len(report.problems)} problems"
     )
-    tell(arguments, report, [*(f"damaged: {text}" for text in report.problems), summary])
+    lines = [text if text in report.newer else f"damaged: {text}" for text in report.problems]
+    tell(arguments, report, [*lines, summary])
     return 0 if report.sound else 1
 
 

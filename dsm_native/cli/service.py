@@ -16,12 +16,13 @@ from collections.abc import Callable
 
 import psutil
 
+from dsm_native._base import other_releases
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
-from dsm_native.exceptions import DSMError, NodeLostError
+from dsm_native.exceptions import ClusterNotFoundError, DSMError, LayoutError, NodeLostError
 from dsm_native.nodes.lifetimes import ensure_nodes
 
 LOOK_S = 0.02
@@ -81,13 +82,21 @@ def _notify(state: str) -> None:
 
 
 def stop(name: str) -> list[int]:
-    """Ends a cluster, whoever uses it; the pids of nodes that did not end within 5 s.
+    """Stop a cluster in any state and of any release, and remove its segments.
 
-    ClusterNotFoundError if there is nothing of that name.
+    Returns:
+        The process ids of nodes that did not exit in time.
+
+    Raises:
+        ClusterNotFoundError: If nothing of that name exists.
     """
     try:
         handle = Handle.attach(check_name(name), VISITOR)
-    except DSMError:
+    except LayoutError:
+        return other_releases.stop(name, END_TIMEOUT_S)
+    except DSMError as error:
+        if isinstance(error, ClusterNotFoundError) and other_releases.node_processes(name):
+            return other_releases.stop(name, END_TIMEOUT_S)  # the control segment was unlinked
         if clear(name, used=True):
             return []
         raise

@@ -38,7 +38,7 @@ from dsm_native.checkpoints.frames import (
 )
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
-from dsm_native.exceptions import CorruptError, DSMError, UsageError
+from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.regions.kinds import seats_for
 
 _CLOCKS = ("taken_at", "monotonic")
@@ -213,12 +213,21 @@ def restore(
 
 @dataclass(frozen=True)
 class VerifyReport:
-    """What `verify` found: files and frames that were read, bytes, and every problem as a text."""
+    """The result of `verify`.
+
+    Attributes:
+        files: The number of files that were read.
+        frames: The number of frames that were read.
+        bytes: The number of bytes that were read.
+        problems: One message for each problem.
+        newer: The problems that are not corruption: a newer release wrote these files.
+    """
 
     files: int
     frames: int
     bytes: int
     problems: tuple[str, ...]
+    newer: tuple[str, ...] = ()
 
     @property
     def sound(self) -> bool:
@@ -233,6 +242,7 @@ def verify(source: Any, tell: Callable[[str], object] | None = None) -> VerifyRe
     each file before it is read. Problems are collected, not raised.
     """
     problems: list[str] = []
+    errors: list[Exception] = []
     totals = [0, 0, 0]
     seen: set[str] = set()
     try:
@@ -241,19 +251,21 @@ def verify(source: Any, tell: Callable[[str], object] | None = None) -> VerifyRe
                 problems.append(f"{path_of(source)}: no checkpoint is in it")
             for readers in chains:
                 if isinstance(readers, Exception):
-                    problems.append(str(readers))
+                    errors.append(readers)
                     continue
                 try:
                     _verify_chain(readers, seen, totals, problems, tell)
                 except TimeoutError:
                     raise
                 except (DSMError, OSError) as error:
-                    problems.append(str(error))
+                    errors.append(error)
     except TimeoutError:  # a signal's handler has raised it: it says nothing of the checkpoint
         raise
     except OSError as error:
         problems.append(str(error))
-    return VerifyReport(totals[0], totals[1], totals[2], tuple(dict.fromkeys(problems)))
+    problems += map(str, errors)
+    newer = tuple(str(error) for error in errors if isinstance(error, NewerFormatError))
+    return VerifyReport(totals[0], totals[1], totals[2], tuple(dict.fromkeys(problems)), newer)
 
 
 def _verify_chain(

@@ -1,0 +1,73 @@
+"""`dsm checkpoint` and `dsm restore`: save a running cluster, and start one from the result."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from dsm_native._base import stale_segments
+from dsm_native.cli.output import tell
+from dsm_native.cluster.cluster import visit
+from dsm_native.exceptions import ClusterExistsError
+from dsm_native.health.figures import size
+
+
+def checkpoint(arguments: argparse.Namespace) -> int:
+    """Write a checkpoint of a running cluster to a directory."""
+    with visit(arguments.name) as cluster:
+        report = cluster.checkpoint(arguments.directory, full=arguments.full)
+    kind = "incremental" if report.incremental else "full"
+    line = (
+        f"{arguments.name} saved to {arguments.directory}: {kind} checkpoint, "
+        f"{report.objects:,} objects, {size(report.bytes)}"
+    )
+    tell(arguments, report, [line])
+    return 0
+
+
+def restore(arguments: argparse.Namespace) -> int:
+    """Start a cluster from a checkpoint. It runs until `dsm stop`."""
+    from dsm_native.cluster import restore as restoring
+
+    if arguments.name in stale_segments.left():  # creating a cluster would discard its data
+        raise ClusterExistsError(
+            f"cannot restore to {arguments.name!r}: a cluster of that name still holds data; "
+            f"run `dsm stop {arguments.name}` first, or choose another name"
+        )
+    with restoring.restore(
+        arguments.directory,
+        arguments.nodes,
+        arguments.replication_factor,
+        arguments.name,
+        allow_previous=arguments.allow_previous,
+        detach=True,
+    ) as cluster:
+        nodes = cluster.node_count
+    line = f"{arguments.name} restored from {arguments.directory} on {nodes} nodes"
+    tell(arguments, {"restored": arguments.name, "nodes": nodes}, [line])
+    return 0
+
+
+def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
+    """Add both commands to the parser of `dsm`."""
+    saving = commands.add_parser(
+        "checkpoint", parents=[common], help="save a running cluster to a directory"
+    )
+    saving.add_argument("name")
+    saving.add_argument("directory", help="created if it does not exist")
+    saving.add_argument("--full", action="store_true", help="write everything, not only changes")
+    saving.set_defaults(run=checkpoint)
+
+    loading = commands.add_parser(
+        "restore", parents=[common], help="start a cluster from a checkpoint; it runs until stopped"
+    )
+    loading.add_argument("directory", help="a checkpoint directory, or a file with a stream")
+    loading.add_argument("name")
+    loading.add_argument("--nodes", type=int, help="default: as saved")
+    loading.add_argument("--replication-factor", type=int, help="default: as saved")
+    loading.add_argument(
+        "--allow-previous",
+        action="store_true",
+        help="use an earlier checkpoint if the newest one is corrupt",
+    )
+    loading.set_defaults(run=restore)
