@@ -11,11 +11,7 @@ import importlib
 import typing
 
 from dsm_native._base.stale_segments import clean
-from dsm_native.arrays.array import Array
-from dsm_native.arrays.geometry import Tile
 from dsm_native.attached import current
-from dsm_native.cache.cache import Cache, CacheInfo
-from dsm_native.cache.news import CacheMessage
 from dsm_native.cluster.cluster import Cluster, attach
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
 from dsm_native.exceptions import (
@@ -30,7 +26,6 @@ from dsm_native.exceptions import (
     CounterOverflowError,
     DSMError,
     ForkedError,
-    InitializerError,
     KeyNotFoundError,
     KeyTooLongError,
     KeyTypeError,
@@ -55,36 +50,40 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
     WaitTimeoutError,
-    WorkerLostError,
 )
-from dsm_native.health.detection import Detection
-from dsm_native.health.failures import Failure, NodeEvent
-from dsm_native.health.injection import Damage
-from dsm_native.health.reports import CheckReport, NodeInfo
 from dsm_native.health.subscription import Subscription
-from dsm_native.regions.agreed import AgreedRegion, AgreementStatus
-from dsm_native.regions.agreed_transaction import AgreedTransaction
-from dsm_native.regions.key_lock import KeyLock
 from dsm_native.regions.region import Region
-from dsm_native.regions.replicated import Lag, ReplicatedRegion, Sibling
-from dsm_native.regions.sessions import Session
-from dsm_native.regions.trace import PassedMessage
 from dsm_native.regions.transaction import Transaction, TransactionRegion
-from dsm_native.sync.atomics import AtomicArray, Counter
-from dsm_native.sync.barriers import Barrier
-from dsm_native.sync.channels import Channel
-from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
-from dsm_native.sync.queues import Delivery, Queue
 
 if typing.TYPE_CHECKING:
     from dsm_native import stores
+    from dsm_native.arrays.array import Array
+    from dsm_native.arrays.geometry import Tile
+    from dsm_native.cache.cache import Cache, CacheInfo
     from dsm_native.cache.memoize import memoize
+    from dsm_native.cache.news import CacheMessage
     from dsm_native.checkpoints.checkpoint import CheckpointReport
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
     from dsm_native.cluster.restore import VerifyReport, restore, verify
+    from dsm_native.exceptions import InitializerError, WorkerLostError
+    from dsm_native.health.detection import Detection
+    from dsm_native.health.failures import Failure, NodeEvent
+    from dsm_native.health.injection import Damage
+    from dsm_native.health.reports import CheckReport, NodeInfo
     from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
+    from dsm_native.regions.agreed import AgreedRegion, AgreementStatus
+    from dsm_native.regions.agreed_transaction import AgreedTransaction
+    from dsm_native.regions.key_lock import KeyLock
+    from dsm_native.regions.replicated import Lag, ReplicatedRegion, Sibling
+    from dsm_native.regions.sessions import Session
+    from dsm_native.regions.trace import PassedMessage
+    from dsm_native.sync.atomics import AtomicArray, Counter
+    from dsm_native.sync.barriers import Barrier
+    from dsm_native.sync.channels import Channel
+    from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
+    from dsm_native.sync.queues import Delivery, Queue
 
 __version__ = "0.2.0"
 
@@ -179,27 +178,64 @@ __all__ = [
     "verify",
 ]
 
-# Where those lie that are imported when first asked for: every start of a node would pay for them.
+# These names are imported on first use, so that a short script starts quickly.
 _LATE = {
+    "AgreedRegion": "regions.agreed",
+    "AgreedTransaction": "regions.agreed_transaction",
+    "AgreementStatus": "regions.agreed",
+    "Array": "arrays.array",
+    "AtomicArray": "sync.atomics",
+    "Barrier": "sync.barriers",
+    "Cache": "cache.cache",
+    "CacheInfo": "cache.cache",
+    "CacheMessage": "cache.news",
+    "Channel": "sync.channels",
+    "CheckReport": "health.reports",
     "CheckpointReport": "checkpoints.checkpoint",
+    "Condition": "sync.locks",
+    "Counter": "sync.atomics",
+    "Damage": "health.injection",
+    "Delivery": "sync.queues",
+    "Detection": "health.detection",
+    "Event": "sync.locks",
+    "Failure": "health.failures",
     "FillReport": "checkpoints.filling",
+    "Holder": "sync.locks",
+    "InitializerError": "exceptions",
+    "KeyLock": "regions.key_lock",
+    "Lag": "regions.replicated",
+    "Lock": "sync.locks",
     "Manager": "managed.manager",
+    "NodeEvent": "health.failures",
+    "NodeInfo": "health.reports",
+    "PassedMessage": "regions.trace",
     "Pool": "managed.pool",
+    "Queue": "sync.queues",
+    "ReplicatedRegion": "regions.replicated",
     "SavedCheckpoint": "checkpoints.saved",
     "SavedObject": "checkpoints.saved",
+    "Semaphore": "sync.locks",
+    "Session": "regions.sessions",
+    "Sibling": "regions.replicated",
+    "Tile": "arrays.geometry",
     "VerifyReport": "cluster.restore",
+    "WorkerLostError": "exceptions",
     "memoize": "cache.memoize",
     "restore": "cluster.restore",
     "stores": "stores",
     "verify": "cluster.restore",
 }
+_LATE_PACKAGES = ("arrays", "cache", "checkpoints", "sync", "tasks")
 
 
 def __getattr__(name: str) -> typing.Any:
+    if name in _LATE_PACKAGES:
+        return importlib.import_module(f"{__name__}.{name}")
     if name not in _LATE:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = importlib.import_module(f"{__name__}.{_LATE[name]}")
-    return module if name == _LATE[name] else getattr(module, name)
+    value = globals()[name] = module if name == _LATE[name] else getattr(module, name)
+    return value
 
 
 def __dir__() -> list[str]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import queue
 import threading
-from concurrent.futures import BrokenExecutor
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+_EXECUTOR_ERRORS = ("InitializerError", "WorkerLostError")
 
 
 class DSMError(Exception):
@@ -213,17 +214,49 @@ class NodeLostError(DSMError):
     """A node process ended before it was ready."""
 
 
-class WorkerLostError(DSMError, BrokenExecutor):
-    """The process that ran a task ended, as often as the task may be repeated.
+def _define_executor_errors() -> None:
+    """Define the errors whose base class takes longer to import than a cluster takes to open."""
+    from concurrent.futures import BrokenExecutor
 
-    The executor works on. `pid` is the latest process, `ending` says how it ended.
-    """
+    class WorkerLostError(DSMError, BrokenExecutor):
+        """The process that ran a task ended, as often as the task may be repeated.
 
-    def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:
-        super().__init__(message)
-        self.pid = pid
-        self.ending = ending
+        The executor works on. `pid` is the latest process, `ending` says how it ended.
+        """
+
+        def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:
+            super().__init__(message)
+            self.pid = pid
+            self.ending = ending
+
+    class InitializerError(DSMError, BrokenExecutor):
+        """An executor's initializer failed on a node; the executor takes no more tasks."""
+
+    for error in (WorkerLostError, InitializerError):
+        error.__qualname__ = error.__name__
+        globals().setdefault(error.__name__, error)  # the first thread wins
 
 
-class InitializerError(DSMError, BrokenExecutor):
-    """An executor's initializer failed on a node; the executor takes no more tasks."""
+if TYPE_CHECKING:
+    from concurrent.futures import BrokenExecutor
+
+    class WorkerLostError(DSMError, BrokenExecutor):  # noqa: D101
+        pid: int
+        ending: str
+
+        def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None: ...
+
+    class InitializerError(DSMError, BrokenExecutor): ...  # noqa: D101
+
+else:
+
+    def __getattr__(name):
+        if name == "__all__":
+            return [name for name in __dir__() if name.endswith("Error")]
+        if name not in _EXECUTOR_ERRORS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        _define_executor_errors()
+        return globals()[name]
+
+    def __dir__():
+        return sorted({*globals(), *_EXECUTOR_ERRORS})

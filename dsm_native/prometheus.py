@@ -34,7 +34,7 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.health.log import LOGGER
+from dsm_native.health.log import WARNING, get_logger
 from dsm_native.health.metrics import CONTENT_TYPE, Sample, exposition, family
 from dsm_native.regions.hidden import hidden_region, versioned
 
@@ -147,9 +147,7 @@ class _Metric:
             changed = _mark_of(about) != self._mark
             if made >= self._made:
                 if changed:
-                    LOGGER.warning(
-                        "metric %r has a newer definition: this one is ignored", self.name
-                    )
+                    _warn("metric %r has a newer definition: this one is ignored", self.name)
                 return
             try:
                 region.put(
@@ -159,7 +157,7 @@ class _Metric:
             except VersionConflictError:
                 pass
         if changed:
-            LOGGER.warning("metric %r has a new definition, and counts from zero", self.name)
+            _warn("metric %r has a new definition, and counts from zero", self.name)
             for key in region:
                 if key[0] == self.name and key[1] != self._mark:
                     with suppress(KeyNotFoundError):
@@ -386,3 +384,8 @@ def _histogram(
         le = "+Inf" if math.isinf(bound) else repr(bound)
         samples.append(("_bucket", {**labels, "le": le}, count))
     return [*samples, ("_count", labels, count), ("_sum", labels, fields.get("sum", 0.0))]
+
+
+def _warn(message: str, *arguments: object) -> None:
+    if logger := get_logger(WARNING):
+        logger.warning(message, *arguments)

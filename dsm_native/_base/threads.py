@@ -14,6 +14,13 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+# Background threads hold this lock while they import. A child that was forked in the middle of an
+# import would wait forever for the half-imported module.
+importing = threading.RLock()
+os.register_at_fork(
+    before=importing.acquire, after_in_parent=importing.release, after_in_child=importing.release
+)
+
 
 def green() -> bool:
     """Whether `threading` makes greenlets."""
@@ -82,9 +89,13 @@ class Thread(threading.Thread):
             return super().is_alive()
         return self._real == os.getpid() and not self._over.is_set()
 
+    def is_current(self) -> bool:
+        """Return whether the caller is this thread."""
+        return self._number == threading.get_native_id()
+
     def join(self, timeout: float | None = None) -> None:
         """Waits for its end, other greenlets go on; not if it is itself that asks."""
-        if self._number == threading.get_native_id() or not self.is_alive():
+        if self.is_current() or not self.is_alive():
             return
         if self._real is None:
             super().join(timeout)

@@ -61,6 +61,15 @@ cdef uint32_t watch_client(dsm_space *space, uint32_t before) noexcept nogil:
     return before
 
 
+cdef extern from "mem/space.h" nogil:
+    ctypedef struct dsm_events_shm:
+        uint32_t wakeup
+    dsm_events_shm *dsm_space_events(const dsm_space *space) noexcept
+
+cdef extern from "os/os.h" nogil:
+    void wake_sleepers "dsm_os_word_wake"(uint32_t *word, int count) noexcept
+
+
 cdef class Reader:
     """The events of a cluster from some sequence number on, each once, in order."""
 
@@ -112,6 +121,11 @@ cdef class Reader:
     def begin(self):
         """By the thread that will wait here: it is to run soon after it is woken."""
         dsm_os_thread_prompt()
+
+    def wake(self):
+        """Wake the threads that sleep in `wait`, so that they check `over`."""
+        if self.cluster != NULL:
+            wake_sleepers(&dsm_space_events(&self.cluster.space).wakeup, 0x7FFFFFFF)
 
     def wait(self):
         """Sleeps until there is a next event; False once the cluster has stopped or `over` is set.

@@ -34,28 +34,24 @@ from dsm_native._base.validation import (
     processors,
     scrub_pace,
 )
-from dsm_native._native.check import counters
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.members import sizes as made_with
 from dsm_native._native.nodes import node_table, set_pace
-from dsm_native.cache.contents import cache_sizes
-from dsm_native.checkpoints.timer import CheckpointTimer
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
-from dsm_native.health.detection import Detection, check_detection, check_recovery, packed
-from dsm_native.health.figures import shared_by_name, size
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, THREADS_PER_NODE, revive
 from dsm_native.regions.region import Region
-from dsm_native.regions.replicated import ReplicatedRegion
 
 if TYPE_CHECKING:
     from dsm_native.cache.cache import Cache
+    from dsm_native.checkpoints.timer import CheckpointTimer
     from dsm_native.dashboard.server import Dashboard
+    from dsm_native.health.detection import Detection
     from dsm_native.health.subscription import Subscription
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.tasks.executor import ClusterExecutor
@@ -115,6 +111,9 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
     ) -> None:
+        from dsm_native.checkpoints.timer import CheckpointTimer
+        from dsm_native.health.detection import check_detection, check_recovery, packed
+
         made = import_guard.existing(name, attached.own(), attached.reattach)
         if made is not None:
             self.__dict__ = made.__dict__  # one cluster, however often its module is imported
@@ -216,6 +215,11 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     def stats(self) -> dict[str, Any]:
         """Sizes and counts, as plain data: per node, per region, attached processes; the lengths of
         queues, and who has which lock (`dsm_native.health.figures`). Blocks for nobody."""
+        from dsm_native._native.check import counters
+        from dsm_native.cache.contents import cache_sizes
+        from dsm_native.health.figures import shared_by_name
+        from dsm_native.regions.replicated import ReplicatedRegion
+
         handle, regions = self._handle, self._all_regions()
         participants = handle.participants()
         linger_s = made_with(handle)["linger"] / 1000
@@ -315,6 +319,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
 
     def _repr_html_(self) -> str:
         import html  # here, since few need it
+
+        from dsm_native.health.figures import size
 
         if self.closed:
             return html.escape(repr(self))

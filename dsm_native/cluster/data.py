@@ -8,31 +8,37 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.validation import OWN_REGIONS, check_region_name
-from dsm_native._native.array_directory import array_names
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_region_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
-from dsm_native.arrays.array import Array
-from dsm_native.arrays.opening import open_array
-from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import expiring_regions
-from dsm_native.cache.opening import expiring_settings, open_cache
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,
     NoReplicasAvailableError,
     UsageError,
 )
-from dsm_native.health.links import Links
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.regions.clock import Clock
 from dsm_native.regions.kinds import open_region
-from dsm_native.regions.region import Region
-from dsm_native.regions.replicated import ReplicatedRegion, ResolvingRegion
-from dsm_native.regions.sessions import Session
+from dsm_native.regions.region import DirectRegion, Region
 from dsm_native.regions.transaction import Result, Transaction
+
+if TYPE_CHECKING:
+    from dsm_native.arrays.array import Array
+    from dsm_native.cache.cache import Cache
+    from dsm_native.health.links import Links
+    from dsm_native.regions.clock import Clock
+    from dsm_native.regions.sessions import Session
+
+
+def expiring_regions(handle: Handle) -> list[str]:
+    """List the regions with `ttl` or `max_bytes`. Imports the cache modules only if needed."""
+    if not any(name.startswith(SAVED_REGIONS) for name in handle.region_numbers()):
+        return []
+    from dsm_native.cache import contents
+
+    return contents.expiring_regions(handle)
 
 
 class Data:
@@ -90,17 +96,25 @@ class Data:
         if expires:
             if consistency not in (None, "strong") or any(one is not None for one in settings[1:]):
                 raise UsageError(f"region {name!r}: ttl and max_bytes go with no other setting")
+            from dsm_native.cache.opening import expiring_settings
+
             has = expiring_settings(handle, name, ttl, max_bytes)
             region = self._regions[name] = self.cache(name, **has)
         elif region is None or any(given is not None for given in settings) or handle.closed:
             region = self._regions[name] = open_region(handle, name, *settings)
-            if isinstance(region, ReplicatedRegion) and not self._visits:
-                ensure_nodes(handle)  # it is their work that has the copies follow each other
-            if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
-                from dsm_native.tasks.definitions import tell  # which few need to import
-
-                tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
+            if not isinstance(region, DirectRegion):
+                self._prepare_replicated(region)
         return region
+
+    def _prepare_replicated(self, region: Region) -> None:
+        from dsm_native.regions.replicated import ResolvingRegion
+
+        if not self._visits:
+            ensure_nodes(self._handle)  # the nodes propagate changes between the replicas
+        if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
+            from dsm_native.tasks.definitions import tell
+
+            tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
 
     def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
         """Calls on replicated regions that see what came before them; see `Session`.
@@ -108,16 +122,22 @@ class Data:
         home: the node whose copies the session reads and changes; default: this process's.
         after: the token of another session: what is read is no older than what that one has seen.
         """
+        from dsm_native.regions.sessions import Session
+
         return Session(self, home, after)  # type: ignore[arg-type]
 
     @property
     def clock(self) -> Clock:
         """The clock by which replicated regions stamp their writes."""
+        from dsm_native.regions.clock import Clock
+
         return Clock(self._handle)
 
     @property
     def links(self) -> Links:
         """Emulated links between nodes, to delay and to cut; see `Links`."""
+        from dsm_native.health.links import Links
+
         return Links(self._handle)
 
     def cache(self, name: str, **settings: Any) -> Cache:
@@ -147,6 +167,8 @@ class Data:
         handle = self._handle  # as above
         cache = self._caches.get(name)
         if cache is None or settings:
+            from dsm_native.cache.opening import open_cache
+
             cache = self._caches[name] = open_cache(handle, name, **settings)
         return cache
 
@@ -175,12 +197,16 @@ class Data:
         those of the existing array raise UsageError; left out, they are taken from it. All memory
         is taken at once: StoreFullError. Waits while another process makes or resizes it.
         """
+        from dsm_native.arrays.opening import open_array
+
         settings = order, tile_rows, replication_factor, undo
         return open_array(self._handle, name, shape, dtype, *settings)
 
     @property
     def arrays(self) -> list[str]:
         """Names of the arrays, sorted."""
+        from dsm_native._native.array_directory import array_names
+
         return array_names(self._handle)
 
     def _array_stats(self) -> Iterable[tuple[str, dict[str, Any]]]:

@@ -12,7 +12,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
@@ -31,10 +30,10 @@ from dsm_native._native.nodes import (
     weigh_node,
 )
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
-from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
 
 if TYPE_CHECKING:
+    from dsm_native.health.reports import Rebalance
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.tasks.executor import ClusterExecutor
 
@@ -43,19 +42,6 @@ PROMPT_S = 0.5  # for a node that has nothing to do
 LEAVE_S = 2.0  # for nodes that were added for a while; then they go unawaited
 PACE_MAX = 1 << 50
 NO_STRIPE = (1 << 32) - 1
-
-
-@dataclass(frozen=True)
-class Rebalance:
-    """How far the rebalance has come, since the nodes last changed."""
-
-    done: bool
-    stripes_left: int  # whose route is not yet what it is to be
-    moved_stripes: int
-    moved_objects: int
-    moved_bytes: int
-    blocked: int  # stripes that could not be moved now; they are tried again and again
-    reason: str  # why, of one of them: which stripe, and which process has it
 
 
 class Elastic:
@@ -136,6 +122,8 @@ class Elastic:
         What waits runs on whoever is ready. Returns once all new processes run tasks. UsageError on
         a node of the cluster, and if it was made with recovery="none"; NodeLostError.
         """
+        from dsm_native.health.detection import unpacked
+
         handle, end = self._handle, math.inf
         own = attached.own()
         if own is not None and own.name == handle.name:
@@ -212,6 +200,10 @@ class Elastic:
     @property
     def rebalancing(self) -> Rebalance:
         """How far the rebalance has come, as of about now."""
+        from dataclasses import fields
+
+        from dsm_native.health.reports import Rebalance
+
         state = balance_state(self._handle)
         state["reason"] = _reason(state)
         return Rebalance(*(state[field.name] for field in fields(Rebalance)))
@@ -296,3 +288,11 @@ def _wait(done: Callable[[], bool], timeout: float | None) -> bool:
             return False
         time.sleep(LOOK_S)
     return True
+
+
+def __getattr__(name: str) -> Any:
+    if name == "Rebalance":  # existing pickles name this module
+        from dsm_native.health import reports
+
+        return reports.Rebalance
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,16 +9,14 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
-from dsm_native.arrays.array import check_array
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
-from dsm_native.health.checking import check_objects, check_synchronisation
-from dsm_native.health.losses import LossReport, accept_lost, find_lost
-from dsm_native.health.reports import CheckReport
 
 if TYPE_CHECKING:
     from dsm_native.checkpoints.checkpoint import CheckpointReport
     from dsm_native.checkpoints.filling import FillReport
+    from dsm_native.health.losses import LossReport
+    from dsm_native.health.reports import CheckReport
 
 
 class Maintenance(Data, Nodes):
@@ -34,6 +32,9 @@ class Maintenance(Data, Nodes):
         replaced, for which it waits, at most lock_timeout. Blocks for one stripe at a time;
         LockTimeoutError if a stopped process holds one.
         """
+        from dsm_native.arrays.array import check_array
+        from dsm_native.health.checking import check_objects, check_synchronisation
+
         report = check_objects(self._handle, repair, self.recovery != "none")
         report = report.joined(*check_synchronisation(self._handle, repair))
         for name in self.arrays:
@@ -46,6 +47,8 @@ class Maintenance(Data, Nodes):
         Reading a lost key raises NoReplicasAvailableError until it is put, deleted or accepted;
         so does reading an absent key of a stripe that has lost keys which nobody knows.
         """
+        from dsm_native.health.losses import find_lost
+
         return find_lost(self._handle, self._all_regions())
 
     def accept_loss(self) -> LossReport:
@@ -53,6 +56,8 @@ class Maintenance(Data, Nodes):
 
         Blocks for one stripe at a time; LockTimeoutError.
         """
+        from dsm_native.health.losses import accept_lost
+
         return accept_lost(self._handle, self._all_regions())
 
     def recover_from(self, path: str | os.PathLike[str]) -> FillReport:

@@ -8,18 +8,18 @@ open or it holds something; `delete` gives its name back at once. Channels stay 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.handle import Handle
-from dsm_native._native.lock import PERMITS_MAX
-from dsm_native._native.rendezvous import PARTIES_MAX
 from dsm_native.exceptions import UsageError
-from dsm_native.sync.atomics import AtomicArray, Counter, open_atomic
-from dsm_native.sync.barriers import Barrier
-from dsm_native.sync.channels import Channel, open_channel
-from dsm_native.sync.locks import Condition, Event, Lock, Semaphore, agree
-from dsm_native.sync.queues import MAXSIZE_MAX, Queue
+
+if TYPE_CHECKING:
+    from dsm_native.sync.atomics import AtomicArray, Counter
+    from dsm_native.sync.barriers import Barrier
+    from dsm_native.sync.channels import Channel
+    from dsm_native.sync.locks import Condition, Event, Lock, Semaphore
+    from dsm_native.sync.queues import Queue
 
 
 class NamedObjects:
@@ -35,6 +35,8 @@ class NamedObjects:
         flag that is set, no number that was given. Until then, settings that differ from those of
         the object raise UsageError; left out, they are taken from it.
         """
+        from dsm_native.sync.locks import Lock, agree
+
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
         agree("lock", name, reentrant=(reentrant, lock.reentrant))
         return lock
@@ -43,6 +45,9 @@ class NamedObjects:
         self, name: str, value: int | None = None, bounded: bool | None = None
     ) -> Semaphore:
         """The semaphore of that name, made with `value` permits (default 1); see `Semaphore`."""
+        from dsm_native._native.lock import PERMITS_MAX
+        from dsm_native.sync.locks import Semaphore, agree
+
         first = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
         made = Semaphore(self._handle, check_object_name(name), first, bool(bounded))
         has, is_bounded = made.settings[:2]
@@ -61,6 +66,10 @@ class NamedObjects:
         action and timeout, the default of its waits in seconds, are those of this handle: see
         `Barrier`.
         """
+        from dsm_native._native.rendezvous import PARTIES_MAX
+        from dsm_native.sync.barriers import Barrier
+        from dsm_native.sync.locks import agree
+
         check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
@@ -70,6 +79,8 @@ class NamedObjects:
 
     def event(self, name: str) -> Event:
         """The event of that name, made with its flag not set."""
+        from dsm_native.sync.locks import Event
+
         return Event(self._handle, check_object_name(name))
 
     def condition(self, name: str | Lock, lock: Lock | None = None) -> Condition:
@@ -77,6 +88,8 @@ class NamedObjects:
 
         Without a lock, it goes with the re-entrant lock of its own name.
         """
+        from dsm_native.sync.locks import Condition, Lock
+
         if isinstance(name, Lock):
             if lock is not None:
                 raise UsageError("give a name and a lock, or a lock alone")
@@ -96,6 +109,9 @@ class NamedObjects:
         acknowledge: items must be acknowledged; those that a process took and did not acknowledge
         before it died are delivered again. See `Queue`.
         """
+        from dsm_native.sync.locks import agree
+        from dsm_native.sync.queues import MAXSIZE_MAX, Queue
+
         room = None if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
         made = Queue(self._handle, check_object_name(name), room or 0, bool(acknowledge))
         has = bool(made.acknowledge)
@@ -110,10 +126,14 @@ class NamedObjects:
         further behind than that gets MessagesLostError. Each call returns a reader of its own; see
         `Channel`.
         """
+        from dsm_native.sync.channels import open_channel
+
         return open_channel(self._handle, name, history, _read)
 
     def counter(self, name: str) -> Counter:
         """The counter of that name, made with value 0; see `Counter`."""
+        from dsm_native.sync.atomics import Counter
+
         return Counter(self._handle, check_object_name(name))
 
     def atomic(
@@ -123,4 +143,6 @@ class NamedObjects:
 
         dtype: default "int64". shape: default (), one number.
         """
+        from dsm_native.sync.atomics import open_atomic
+
         return open_atomic(self._handle, name, dtype, shape)

@@ -8,20 +8,20 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases import with_former
-from dsm_native._native.check import scrubbed
 from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import Mailbox
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
 from dsm_native.exceptions import UsageError
-from dsm_native.health.detection import Detection, unpacked
-from dsm_native.health.failures import Failure, NodeEvent, failures_of, recorded
-from dsm_native.health.injection import Faults
-from dsm_native.health.reports import NodeInfo
 from dsm_native.health.subscription import Subscription
+
+if TYPE_CHECKING:
+    from dsm_native.health.detection import Detection
+    from dsm_native.health.failures import Failure, NodeEvent
+    from dsm_native.health.injection import Faults
+    from dsm_native.health.reports import NodeInfo
 
 _NOBODY: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 
@@ -51,6 +51,8 @@ class Nodes:
     @property
     def nodes(self) -> list[NodeInfo]:
         """The nodes, by id, as of about now; see NodeInfo."""
+        from dsm_native.health.reports import NodeInfo
+
         handle = self._handle
         table = node_table(handle)  # first: what is told of a node then is not of one before it
         members = handle.participants()
@@ -82,6 +84,9 @@ class Nodes:
     def _usages(self) -> dict[int, dict[str, object]]:
         """Its process, what each node has in use, its tasks, and what its scrubber did; not of one
         that goes meanwhile."""
+        from dsm_native._native.check import scrubbed
+        from dsm_native._native.mailbox import Mailbox
+
         found = {}
         for info in self.nodes:
             with contextlib.suppress(UsageError):
@@ -103,11 +108,15 @@ class Nodes:
     @property
     def detection(self) -> Detection:
         """When a silent node counts as hung, as the cluster was made."""
+        from dsm_native.health.detection import unpacked
+
         return unpacked(watching(self._handle))[0]
 
     @property
     def recovery(self) -> str:
         """What follows a node's death, as the cluster was made: "takeover", "rebuild" or "none"."""
+        from dsm_native.health.detection import unpacked
+
         return unpacked(watching(self._handle))[1]
 
     def failures(self) -> list[Failure]:
@@ -115,10 +124,14 @@ class Nodes:
 
         As far back as the latest 1,023 events of the cluster go. Reads shared memory; blocks not.
         """
+        from dsm_native.health.failures import failures_of, recorded
+
         return failures_of(recorded(self._handle))
 
     def events(self) -> list[NodeEvent]:
         """What happened to the members, in order, as far back as the latest 1,023 events go."""
+        from dsm_native.health.failures import recorded
+
         return list(recorded(self._handle))
 
     def subscribe(
@@ -140,4 +153,6 @@ class Nodes:
     @property
     def faults(self) -> Faults:
         """Kills, pauses and damages nodes on purpose; its calls need `faults=True`: UsageError."""
+        from dsm_native.health.injection import Faults
+
         return Faults(self._handle)

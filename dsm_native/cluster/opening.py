@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
@@ -34,12 +34,8 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native.handle import FOREVER_MS, Handle
 from dsm_native._native.members import clear, sizes, watching
-from dsm_native.cache.cache import Cache
-from dsm_native.cache.opening import open_cache
-from dsm_native.checkpoints.timer import CheckpointTimer
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, UsageError
-from dsm_native.health.detection import check_detection, check_recovery, packed, unpacked
 from dsm_native.nodes.lifetimes import (
     LINGER_MAX_S,
     THREADS_PER_NODE,
@@ -49,10 +45,12 @@ from dsm_native.nodes.lifetimes import (
 )
 from dsm_native.regions.region import Region
 
+if TYPE_CHECKING:
+    from dsm_native.cache.cache import Cache
+
 LOOK_S = 0.001
 SAVING = "\0checkpoints"  # the lock of who takes them
 PAGE = 4096
-CACHE_SETTINGS = frozenset(open_cache.__kwdefaults__ or ())
 _DEFAULT: Any = object()  # of `linger`, for which None is a value
 
 _opened: dict[str, OpenedCluster] = {}
@@ -132,6 +130,8 @@ class OpenedCluster(Cluster):
 
     def _save(self, interval: float, path: str) -> None:
         """From now on, unless it is done here already."""
+        from dsm_native.checkpoints.timer import CheckpointTimer
+
         with _opening:
             if self._timer is None or not self._timer.running:
                 self._saving = False  # in a forked child, timer and lock are the parent's
@@ -240,7 +240,10 @@ class CacheOfFramework:
 
 def open_cache_of(name: str, cache: str, options: Mapping[str, Any]) -> Cache:
     """A cluster's cache, for frameworks: the options are those of `open` and `Cluster.cache`."""
-    settings = {key: value for key, value in options.items() if key in CACHE_SETTINGS}
+    from dsm_native.cache.opening import open_cache
+
+    known = open_cache.__kwdefaults__ or ()
+    settings = {key: value for key, value in options.items() if key in known}
     rest = {key: value for key, value in options.items() if key not in settings}
     return open(name, **rest).cache(cache, **settings)
 
@@ -285,6 +288,8 @@ def _join_or_make(name: str, asked: dict[str, Any]) -> Handle:
 
 
 def _defaults(asked: dict[str, Any]) -> dict[str, Any]:
+    from dsm_native.health.detection import check_detection
+
     copies = asked.get("replication_factor", 1)
     nodes = asked.get("nodes", max(copies, min(processors(), NODES_MAX)))
     return {
@@ -301,6 +306,8 @@ def _defaults(asked: dict[str, Any]) -> dict[str, Any]:
 
 
 def _make(name: str, made: dict[str, Any]) -> Handle:
+    from dsm_native.health.detection import packed
+
     check_count("replication_factor", made["replication_factor"], 1, made["nodes"])
     stale_segments.clean_expired()
     return Handle.create(
@@ -318,28 +325,36 @@ def _stored(key: str, value: Any) -> Any:
         if value is None or value == math.inf:
             return FOREVER_MS
         return math.ceil(min(check_lock_timeout(value, "linger"), LINGER_MAX_S) * 1000)
-    if key == "detection":
-        return unpacked(packed(check_detection(value), "takeover", False))[0]
+    if key in ("detection", "recovery"):
+        from dsm_native.health import detection
+
+        if key == "recovery":
+            return detection.check_recovery(value)
+        numbers = detection.packed(detection.check_detection(value), "takeover", False)
+        return detection.unpacked(numbers)[0]
     checks: dict[str, Callable[[Any], Any]] = {
         "nodes": partial(check_count, key, low=1, high=NODES_MAX),
         "replication_factor": partial(check_count, key, low=1, high=5),
         "stripes": check_stripes,
         "segment_bytes": lambda size: -(-check_count(key, size, 0, 1 << 40) // PAGE) * PAGE,
-        "recovery": check_recovery,
         "faults": partial(check_flag, key),
         "scrub_bytes_per_s": scrub_pace,
     }
     if key not in checks:
         raise UsageError(
-            f"open() has no setting {key!r}; it has linger, detection, {', '.join(checks)}"
+            f"open() has no setting {key!r}; it has linger, detection, recovery, "
+            f"{', '.join(checks)}"
         )
     return checks[key](value)
 
 
 def _compare(handle: Handle, asked: dict[str, Any], given: dict[str, Any]) -> None:
     """UsageError if the cluster was made with others than the given settings."""
-    detection, recovery, faults = unpacked(watching(handle))
-    made = {**sizes(handle), "detection": detection, "recovery": recovery, "faults": faults}
+    made: dict[str, Any] = {**sizes(handle)}
+    if not asked.keys() <= made.keys():
+        from dsm_native.health import detection
+
+        made["detection"], made["recovery"], made["faults"] = detection.unpacked(watching(handle))
     for key, value in asked.items():
         if made[key] != value and (key, value) != ("segment_bytes", 0):
             found = _shown(key, made[key])

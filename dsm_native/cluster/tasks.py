@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from dsm_native._base.threads import importing
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes.import_guard import enclosing
@@ -24,14 +25,6 @@ if TYPE_CHECKING:  # a node needs none of these before its first task
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
-
-# Nobody forks while a thread holds it: his child would wait for ever for what was half imported.
-_importing = threading.RLock()
-os.register_at_fork(
-    before=_importing.acquire,
-    after_in_parent=_importing.release,
-    after_in_child=_importing.release,
-)
 
 
 class Tasks(Data):
@@ -140,7 +133,7 @@ class Tasks(Data):
         try:
             with Tasks._making:
                 if not _usable(self._scheduler):
-                    with _importing:
+                    with importing:
                         import dsm_native.tasks.executor  # noqa: F401 - whole, for handlers
                         from dsm_native.nodes.observer import Observer
                         from dsm_native.tasks.scheduler import Scheduler as Made

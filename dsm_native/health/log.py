@@ -8,45 +8,68 @@ one does. As libraries do, it is silent until a program says where its log goes.
 from __future__ import annotations
 
 import contextlib
-import logging
+import sys
 import weakref
+from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native.exceptions import DSMError
-from dsm_native.health.failures import NodeEvent
 from dsm_native.health.subscription import Subscription
-from dsm_native.sync.locks import Lock
 
-LOGGER = logging.getLogger("dsm_native")
-_SILENCE = logging.NullHandler()
-LOGGER.addHandler(_SILENCE)
+if TYPE_CHECKING:
+    import logging
+
+    from dsm_native.health.failures import NodeEvent
+
+INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`, which is slow to import
 _LOCK = OWN_REGIONS + "log"
 HANDOVER_S = 5.0  # what a dead process held is free long before
 
 _TEXTS = {
-    "dead": (logging.WARNING, "node {0.node} (pid {0.pid}) died, found by {0.found}"),
-    "client_dead": (logging.WARNING, "client (pid {0.pid}) died, found by {0.found}"),
-    "owner_dead": (logging.WARNING, "owner (pid {0.pid}) died, found by {0.found}"),
+    "dead": (WARNING, "node {0.node} (pid {0.pid}) died, found by {0.found}"),
+    "client_dead": (WARNING, "client (pid {0.pid}) died, found by {0.found}"),
+    "owner_dead": (WARNING, "owner (pid {0.pid}) died, found by {0.found}"),
     "replaced": (
-        logging.INFO,
+        INFO,
         "node {0.node} is served again, by pid {0.pid}, {0.recovery_ms:.0f} ms after the death",
     ),
-    "segment_lost": (logging.WARNING, "the segment of node {0.node} is lost"),
-    "damage_found": (logging.ERROR, "{0.amount} objects are lost: no copy of them is whole"),
-    "array_lost": (logging.ERROR, "{0.amount} arrays are lost: no copy of them is whole"),
+    "segment_lost": (WARNING, "the segment of node {0.node} is lost"),
+    "damage_found": (ERROR, "{0.amount} objects are lost: no copy of them is whole"),
+    "array_lost": (ERROR, "{0.amount} arrays are lost: no copy of them is whole"),
 }
-_RESTART = logging.INFO, "node {0.node} (pid {0.pid}) has ended, to be started anew as asked"
+_RESTART = INFO, "node {0.node} (pid {0.pid}) has ended, to be started anew as asked"
 
 
-def _is_heard(level: int) -> bool:
-    """Whether a record of that level would reach a handler that does something with it."""
-    logger: logging.Logger | None = LOGGER if LOGGER.isEnabledFor(level) else None
+def get_logger(level: int) -> logging.Logger | None:
+    """Return the package's logger, or None if no handler would process a record of this level."""
+    if "logging" not in sys.modules:
+        return None
+    import logging
+
+    own = logging.getLogger("dsm_native")
+    logger: logging.Logger | None = own if own.isEnabledFor(level) else None
     while logger is not None:
-        if any(each.level <= level and each is not _SILENCE for each in logger.handlers):
-            return True
+        for handler in logger.handlers:
+            if handler.level <= level and type(handler) is not logging.NullHandler:
+                return own
         logger = logger.parent if logger.propagate else None
-    return False
+    return None
+
+
+class _LogSubscription(Subscription):
+    """Skips events, and the modules that describe them, in a program that does not log."""
+
+    def _import_event_types(self) -> None:
+        pass
+
+    def _call(self, entry: Any, sequence: int) -> None:
+        if "logging" in sys.modules:
+            with importing:
+                import dsm_native.health.failures
+                import dsm_native.sync.locks  # noqa: F401
+            super()._call(entry, sequence)
 
 
 class EventLog:
@@ -56,16 +79,19 @@ class EventLog:
         self._handle = weakref.ref(handle)  # who only listens keeps no cluster open
         self._name = handle.name
         self._is_ours = False
-        self.subscription = Subscription(handle, self._note, None)
+        self.subscription = _LogSubscription(handle, self._note, None)
 
     def _note(self, event: NodeEvent) -> None:
         if event.kind not in _TEXTS:
             return
         level, text = _RESTART if event.found == "restart" else _TEXTS[event.kind]
-        if _is_heard(level) and (self._is_ours or self._take_over(event)):
-            LOGGER.log(level, "cluster %r: %s", self._name, text.format(event))
+        logger = get_logger(level)
+        if logger is not None and (self._is_ours or self._take_over(event)):
+            logger.log(level, "cluster %r: %s", self._name, text.format(event))
 
     def _take_over(self, event: NodeEvent) -> bool:
+        from dsm_native.sync.locks import Lock
+
         handle = self._handle()
         with contextlib.suppress(DSMError):  # the cluster may end just now
             if handle is not None:

@@ -50,3 +50,16 @@ class CheckReport:
     def clean(self) -> bool:
         """Whether nothing was wrong."""
         return self.problems == 0
+
+
+@dataclass(frozen=True)
+class Rebalance:
+    """How far the rebalance has come, since the nodes last changed."""
+
+    done: bool
+    stripes_left: int  # whose route is not yet what it is to be
+    moved_stripes: int
+    moved_objects: int
+    moved_bytes: int
+    blocked: int  # stripes that could not be moved now; they are tried again and again
+    reason: str  # why, of one of them: which stripe, and which process has it

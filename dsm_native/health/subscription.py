@@ -8,19 +8,23 @@ subscription belongs to the process that made it: a forked child has none, and s
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
 from dsm_native.exceptions import UsageError
-from dsm_native.health.failures import NodeEvent, event_of
+
+if TYPE_CHECKING:
+    from dsm_native.health.failures import NodeEvent
 
 END_TIMEOUT_S = 5.0
 
 
 class Subscription:
-    """Calls `callback(event)` until it is closed, or the cluster stops. Made by `subscribe`."""
+    """Calls `callback(event)` until it is closed or the cluster stops. See `Cluster.subscribe`."""
 
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], since: int | None
@@ -29,11 +33,16 @@ class Subscription:
             raise UsageError(f"callback must be callable, not {callback!r}")
         if since is not None and (type(since) is not int or not 1 <= since < 1 << 63):
             raise UsageError(f"since must be the sequence number of an event, not {since!r}")
+        self._import_event_types()
         self._callback = callback
         self._reader = Reader(handle, since)
         self._pid = os.getpid()
         self._thread = Thread(self._deliver, name=f"dsm events of {handle.name}", ends=True)
         self._thread.start()
+
+    def _import_event_types(self) -> None:
+        """Import in the caller's thread, where the import cannot overlap the caller's fork."""
+        import dsm_native.health.failures  # noqa: F401
 
     def _deliver(self) -> None:
         reader = self._reader
@@ -43,16 +52,19 @@ class Subscription:
                 sequence = reader.next
                 entry = reader.take()
                 if entry is not None:
-                    self._call(event_of(entry, sequence))
+                    self._call(entry, sequence)
                 elif not reader.wait():
                     break
             # What was recorded before the cluster stopped is still told.
             while not reader.over and (entry := reader.take()) is not None:
-                self._call(event_of(entry, reader.next - 1))
+                self._call(entry, reader.next - 1)
         finally:
             reader.release()
 
-    def _call(self, event: NodeEvent) -> None:
+    def _call(self, entry: Any, sequence: int) -> None:
+        from dsm_native.health.failures import event_of
+
+        event = event_of(entry, sequence)
         guarded(self._callback, event, what=f"a callback for {event.kind!r} events")
 
     @property
@@ -61,15 +73,23 @@ class Subscription:
         return os.getpid() == self._pid and self._thread.is_alive()
 
     def close(self) -> None:
-        """Ends the delivery; no call begins after this has returned. Idempotent.
+        """Stop the delivery. No callback starts after this call has returned.
 
-        Waits for a callback that is under way, unless it is called from that callback.
+        The call waits for a running callback, unless that callback is the caller. Closing a closed
+        subscription does nothing.
         """
         self._reader.over = True
         if os.getpid() != self._pid:  # the thread is the parent's
             self._reader.release()
-        else:
-            self._thread.join(END_TIMEOUT_S)
+            return
+        deadline, pause = time.monotonic() + END_TIMEOUT_S, 0.001
+        while self._thread.is_alive() and not self._thread.is_current():
+            self._reader.wake()  # repeated, because the thread may have been about to sleep
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                break
+            self._thread.join(min(pause, remaining))
+            pause *= 2
 
     def __repr__(self) -> str:
         state = "active" if self.active else "ended"

@@ -16,16 +16,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.agreed import (
-    CUSTOM,
-    AgreedRegion,
-    note_path,
-    protocol_name,
-    protocol_number,
-)
 from dsm_native.regions.region import DirectRegion, Region
-from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
-from dsm_native.regions.sessions import seen_by
 
 SEATS = 3  # fewer cannot show all that the weaker levels allow
 
@@ -41,6 +32,36 @@ def open_region(
     learners: int | None = None,
 ) -> Region:
     """Opens or makes the region. UsageError if it exists with other settings than those given."""
+    settings = consistency, replication_factor, allow_pickle, conflict, protocol, learners
+    if all(setting is None for setting in settings):  # needs none of the replication modules
+        number, copies, pickles, level, *_ = open_group(
+            handle, name, handle.replicas, True, 0, (), 0, "", 0, 0
+        )
+        if not level:
+            return DirectRegion(handle, name, number, copies, pickles)
+    return _open_with_settings(handle, name, *settings)
+
+
+def _open_with_settings(
+    handle: Handle,
+    name: str,
+    consistency: str | None,
+    replication_factor: int | None,
+    allow_pickle: bool | None,
+    conflict: Any,
+    protocol: Any,
+    learners: int | None,
+) -> Region:
+    from dsm_native.regions.agreed import (
+        CUSTOM,
+        AgreedRegion,
+        note_path,
+        protocol_name,
+        protocol_number,
+    )
+    from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
+    from dsm_native.regions.sessions import seen_by
+
     check_level(consistency)
     agreed = protocol_number(protocol)
     if agreed and consistency not in (None, "strong"):

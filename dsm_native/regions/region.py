@@ -24,12 +24,11 @@ from dsm_native._base.validation import check_level
 from dsm_native._native.region import RegionCore
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
-from dsm_native.regions.key_lock import KeyLock
-from dsm_native.regions.key_wait import wait_for, wait_for_async
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact
 
 if TYPE_CHECKING:
     from dsm_native._native.handle import Handle
+    from dsm_native.regions.key_lock import KeyLock
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()
@@ -265,6 +264,8 @@ class Region(MutableMapping[Any, Any]):
         `timeout` seconds, ClosedError when the cluster stops; Ctrl-C works. With `consistency` it
         looks at the key as such a `get` does, and may block and fail as that.
         """
+        from dsm_native.regions.key_wait import wait_for
+
         check_level(consistency)
         return wait_for(self, key, newer_than, timeout)
 
@@ -277,6 +278,8 @@ class Region(MutableMapping[Any, Any]):
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """wait() for asyncio: other tasks go on; a cancelled wait leaves nothing behind."""
+        from dsm_native.regions.key_wait import wait_for_async
+
         check_level(consistency)
         return await wait_for_async(self, key, newer_than, timeout)
 
@@ -289,6 +292,8 @@ class Region(MutableMapping[Any, Any]):
         It excludes other holders of the same lock, and nothing else: get, put and transactions go
         on. Who is killed holding it loses it at once. See KeyLock.
         """
+        from dsm_native.regions.key_lock import KeyLock
+
         return KeyLock(self, key)
 
     def __repr__(self) -> str:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from dsm_native._base.entropy import chance
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
 from dsm_native.exceptions import (
@@ -222,6 +221,8 @@ def await_commit(region: RegionCore, *keys: Any) -> None:
 
 def pause(attempt: int) -> None:
     """Sleeps before the next attempt: a random time up to a bound that doubles."""
+    from dsm_native._base.entropy import chance
+
     bound = min(_LONGEST_PAUSE_S, _FIRST_PAUSE_S * 2.0 ** min(attempt, 20))
     time.sleep(chance.uniform(0, bound))
 
