@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 
-.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus clean
+.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross clean
 
 help:
 	@echo "make demo | test | test-all | others | bench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
@@ -20,7 +20,7 @@ $(BIN)/python:
 # Installed in place, so that a change of a .py file needs no build, and one of the core compiles
 # what it concerns.
 $(VENV)/installed: $(BIN)/python pyproject.toml
-	$(BIN)/python -m pip install -q --group build --group test
+	$(BIN)/python -m pip install -q --group build
 	@echo "installing dsm_native in place: about a minute"
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --no-build-isolation -e .
 	@touch $@
@@ -33,6 +33,10 @@ $(VENV)/built: $(VENV)/installed $(SOURCES)
 build: $(VENV)/built
 	@$(BIN)/python -m compileall -q dsm_native
 
+$(VENV)/test: $(VENV)/installed
+	$(BIN)/python -m pip install -q --group test
+	@touch $@
+
 demo: build
 	$(BIN)/dsm demo
 
@@ -43,11 +47,11 @@ HEART := tests/style tests/test_examples.py tests/arrays/test_arrays.py tests/ca
 	tests/regions/test_transactions.py tests/protocols/test_protocol_bugs.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
-test: build
+test: build $(VENV)/test
 	$(MAKE) -C tests/kill -j$(PROCESSORS) put
 	DSM_LEVEL_ROUNDS=10 $(BIN)/python -m pytest -q -n $(PROCESSORS) $(HEART)
 
-test-all: build ctest kill
+test-all: build $(VENV)/test ctest kill
 	$(BIN)/python -m pytest -q -n $(PROCESSORS)
 
 # Suites that others wrote: CPython's of executors, managers, pools, locks and queues, joblib's of
@@ -58,10 +62,10 @@ build/others: | $(VENV)/built
 	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
-others: build build/others
+others: build $(VENV)/test build/others
 	$(BIN)/python -m pytest -q -rs -o 'python_files=suite_*.py' tests/others
 
-$(VENV)/bench: $(VENV)/built
+$(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group bench
 	$(BIN)/python -m pip install -q ray || echo "Ray cannot be installed here: its rows will say so"
 	@touch $@
@@ -75,7 +79,7 @@ wheels: $(BIN)/python
 	$(BIN)/python -m pip install -q cibuildwheel
 	$(BIN)/cibuildwheel --platform linux --output-dir dist
 
-$(VENV)/docs: $(VENV)/built
+$(VENV)/docs: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group docs
 	@touch $@
 
@@ -84,7 +88,7 @@ docs: $(VENV)/docs
 	$(BIN)/sphinx-build -q -W --keep-going docs build/docs
 	@echo "build/docs/index.html"
 
-$(VENV)/lint: $(VENV)/built
+$(VENV)/lint: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group lint
 	@touch $@
 
@@ -100,15 +104,22 @@ types: $(VENV)/lint
 ctest asan tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
+# Compiles and links the C core for aarch64. Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
+CROSS_CC ?= aarch64-linux-gnu-gcc
+cross:
+	@mkdir -p build
+	$(CROSS_CC) -std=gnu11 -O1 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
+	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
+
 # What the skins hand to the core, under Valgrind.
-memcheck: build
+memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
 # Every instruction of put and delete, and some thousands of damaged segments.
 kill:
 	$(MAKE) -C tests/kill -j$(PROCESSORS) quick
 
-crash: build
+crash: build $(VENV)/test
 	$(MAKE) -C tests/c crash
 	$(MAKE) -C tests/kill crash
 	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/regions/test_kills.py \
@@ -118,12 +129,12 @@ crash: build
 	  -k every_promise --timeout 900
 
 # A million operations at each weaker level, under faults, judged by its checker.
-levels: build
+levels: build $(VENV)/test
 	DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
 	  -k 'sequential or causal or eventual'
 
 # Minutes of simulated clusters of every protocol, over many seeds.
-sim: build
+sim: build $(VENV)/test
 	$(BIN)/python tests/protocols/run.py --minutes 3
 
 # What the memory orders of atomics allow between two processes, counted.
@@ -131,7 +142,7 @@ litmus:
 	$(MAKE) -C tests/litmus run
 
 # Plants every known bug in the C core; docs/mutations.md says which test caught it.
-mutations: build
+mutations: build $(VENV)/test
 	$(BIN)/python tests/mutations/plant.py --write
 
 clean:

@@ -23,6 +23,10 @@
 #include "../base/copy.h"
 #include "../base/limits.h"
 
+#if defined(__GLIBC__) && __GLIBC__ == 2 && __GLIBC_MINOR__ < 30
+#error "dsm_native needs glibc 2.30 or newer, for pthread_mutex_clocklock"
+#endif
+
 #define POLLED_MAX 64
 
 _Static_assert(sizeof(pthread_mutex_t) <= DSM_OS_MUTEX_BYTES, "the mutex fits its room");
