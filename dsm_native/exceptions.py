@@ -44,6 +44,13 @@ class KeyTooLongError(UsageError):
     """A key takes more than 65,535 bytes once encoded."""
 
 
+class NestingTooDeepError(UsageError, RecursionError):
+    """A key or value is nested too deeply. Nothing was changed.
+
+    Tuple keys and records may have 1,000 levels. Python's recursion limit bounds other values.
+    """
+
+
 class ValueTypeError(DSMError, TypeError):
     """The stored or given value is not of the type that the operation needs."""
 

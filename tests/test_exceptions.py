@@ -25,7 +25,13 @@ CLASSES = {
 ABOVE_THE_CORE = {
     *("DSMError", "InitializerError", "KeyTypeError", "NodeLostError", "WorkerLostError"),
     *("ConflictError", "QueueEmptyError", "QueueFullError", "WaitTimeoutError"),
-    *("MessagesLostError", "OutcomeUnknownError", "LayoutError", "NewerFormatError"),
+    *(
+        "MessagesLostError",
+        "NestingTooDeepError",
+        "OutcomeUnknownError",
+        "LayoutError",
+        "NewerFormatError",
+    ),
 }
 
 

@@ -1,13 +1,19 @@
-# Keys and values as bytes. The tags below are part of the segment format (docs/segment-format.md).
+# Encodes keys and values as bytes. The tags are part of the segment format
+# (docs/segment-format.md), and the bytes of a key never change, because its hash places it.
 #
-# Keys: str as UTF-8, bytes, int as two's complement little-endian, tuples as (tag, length, bytes)
-# of their items; the kind is hashed with the bytes, so 1, "1" and b"1" are three keys.
-# Values: exact built-in types and numpy arrays have codecs without pickle; all else is pickled
-# (pickles.pyx).
+# Keys: a str is UTF-8, an int is little-endian two's complement, and a tuple is a sequence of
+# (kind, length, bytes) items. The kind is hashed with the bytes, so 1, "1" and b"1" are three keys.
+# keys.py handles all other types.
+# Values: exact built-in scalars and numpy arrays have their own codecs. Small containers of those
+# scalars are records (record_codec.pyx). All other values are pickled (pickles.pyx).
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromLongLong
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.memoryview cimport PyMemoryView_FromObject, PyMemoryView_GET_BUFFER
+from cpython.ref cimport Py_INCREF
+from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from cpython.unicode cimport PyUnicode_DecodeUTF8
 from dsm_native._native.core cimport (
     DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
@@ -16,6 +22,9 @@ from dsm_native._native.core cimport (
 from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_SEATS_MAX, dsm_sums_shm
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
+from dsm_native._native.record_codec cimport (
+    NESTING_MAX, RECORD_BYTES_MAX, decode_record, encode_record, is_record,
+)
 from libc.string cimport memcpy
 
 import struct
@@ -25,8 +34,18 @@ from operator import itemgetter
 from dsm_native._native.dtypes import dtype_of, key_of, text_of
 from dsm_native._native.keys import as_shown, decoded, encoded
 from dsm_native.exceptions import (
-    CorruptError, KeyTypeError, NoReplicasAvailableError, ValueTypeError,
+    CorruptError, KeyTooLongError, KeyTypeError, NestingTooDeepError, NoReplicasAvailableError,
+    ValueTypeError,
 )
+
+
+cdef extern from *:
+    int count_leading_zeros "__builtin_clzll"(unsigned long long word)
+
+cdef enum:
+    ITEM_HEADER_BYTES = 5  # kind (1) and length (4) of an item of a tuple key
+    TUPLE_STACK_BYTES = 512
+    TUPLE_BYTES_MAX = 1 << 24  # bounds the work; each store enforces its own, lower limit
 
 cdef object numpy = None  # imported when the first array is met: it costs a tenth of a second
 cdef dict dtypes = {}     # text -> dtype
@@ -53,26 +72,100 @@ cdef object text_bytes(object text):
     return text.encode("utf-8", "surrogatepass")
 
 
-cdef bytes tuple_bytes(object key):
-    parts = []
-    for item in key:
-        kind = type(item)
-        if kind is str:
-            tag, data = DSM_KEY_TEXT, text_bytes(item)
-        elif kind is bytes:
-            tag, data = DSM_KEY_BYTES, item
-        elif kind is int:
-            tag, data = DSM_KEY_INTEGER, integer_bytes(item)
-        elif kind is tuple:
-            tag, data = DSM_KEY_TUPLE, tuple_bytes(item)
-        else:
-            tag, data = encoded(item)
-            if tag & DSM_KEY_KINDS == 0:  # how it is shown is not kept here
-                parts.append(tuple_bytes((data,)))
-                continue
-        parts.append(struct.pack("<BI", tag, len(data)))
-        parts.append(data)
-    return b"".join(parts)
+cdef struct TupleWriter:
+    unsigned char *data  # `stack`, or memory from PyMem_Malloc
+    size_t length, capacity
+    unsigned char stack[TUPLE_STACK_BYTES]
+
+
+cdef int grow_tuple_writer(TupleWriter *writer, size_t needed) except -1:
+    if needed > TUPLE_BYTES_MAX:
+        raise KeyTooLongError("cannot use the tuple as a key: it takes more than 65,535 bytes; "
+                              "use a digest of it instead")
+    cdef unsigned char *larger = <unsigned char *>PyMem_Malloc(2 * needed)
+    if larger == NULL:
+        raise MemoryError()
+    memcpy(larger, writer.data, writer.length)
+    if writer.data != writer.stack:
+        PyMem_Free(writer.data)
+    writer.data = larger
+    writer.capacity = 2 * needed
+    return 0
+
+
+cdef inline int append_item(TupleWriter *writer, uint8_t kind, const void *data,
+                            size_t length) except -1:
+    cdef uint32_t stored_length = <uint32_t>length
+    cdef size_t needed = writer.length + ITEM_HEADER_BYTES + length
+    if needed > writer.capacity:
+        grow_tuple_writer(writer, needed)
+    writer.data[writer.length] = kind
+    memcpy(writer.data + writer.length + 1, &stored_length, 4)
+    memcpy(writer.data + writer.length + ITEM_HEADER_BYTES, data, length)
+    writer.length = needed
+    return 0
+
+
+cdef inline int append_bytes(TupleWriter *writer, uint8_t kind, bytes data) except -1:
+    return append_item(writer, kind, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+
+
+cdef inline int append_integer(TupleWriter *writer, object item) except -1:
+    # The same bytes as integer_bytes.
+    cdef int overflow = 0
+    cdef int64_t number = PyLong_AsLongLongAndOverflow(item, &overflow)
+    cdef uint64_t magnitude = -<uint64_t>number if number < 0 else <uint64_t>number
+    if overflow or magnitude >> 63:
+        return append_bytes(writer, DSM_KEY_INTEGER, integer_bytes(item))
+    return append_item(writer, DSM_KEY_INTEGER, &number,
+                       ((64 - count_leading_zeros(magnitude | 1)) >> 3) + 1)
+
+
+cdef int append_key(TupleWriter *writer, object item, int depth) except -1:
+    cdef size_t start
+    cdef uint32_t length
+    cdef uint8_t tag
+    kind = type(item)
+    if kind is str:
+        if PyUnicode_IS_COMPACT_ASCII(item):
+            return append_item(writer, DSM_KEY_TEXT, PyUnicode_DATA(item),
+                               PyUnicode_GET_LENGTH(item))
+        return append_bytes(writer, DSM_KEY_TEXT, text_bytes(item))
+    if kind is int or kind is bool:
+        return append_integer(writer, item)
+    if kind is bytes:
+        return append_bytes(writer, DSM_KEY_BYTES, <bytes>item)
+    if item is None:
+        return append_bytes(writer, DSM_KEY_OTHER, b"None")
+    if kind is tuple:
+        if depth == NESTING_MAX:
+            raise NestingTooDeepError(f"cannot use the tuple as a key: it is nested more than "
+                                      f"{NESTING_MAX:,} levels deep; flatten it")
+        append_bytes(writer, DSM_KEY_TUPLE, b"")
+        start = writer.length
+        for inner in <tuple>item:
+            append_key(writer, inner, depth + 1)
+        length = <uint32_t>(writer.length - start)
+        memcpy(writer.data + start - 4, &length, 4)
+        return 0
+    tag, plain = encoded(item)
+    if tag & DSM_KEY_KINDS == 0:  # within a tuple, the original type of a number is not stored
+        return append_key(writer, plain, depth)
+    return append_bytes(writer, tag, plain)
+
+
+cdef bytes tuple_bytes(tuple key):
+    cdef TupleWriter writer
+    writer.data = writer.stack
+    writer.length = 0
+    writer.capacity = TUPLE_STACK_BYTES
+    try:
+        for item in key:
+            append_key(&writer, item, 1)
+        return PyBytes_FromStringAndSize(<char *>writer.data, <Py_ssize_t>writer.length)
+    finally:
+        if writer.data != writer.stack:
+            PyMem_Free(writer.data)
 
 
 cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
@@ -160,32 +253,63 @@ cdef object plain_key(const dsm_key *key):
     return kind, text[:key.length]
 
 
-cdef tuple decode_tuple(bytes data):
-    cdef Py_ssize_t at = 0
-    items = []
-    while at < len(data):
-        tag, length = struct.unpack_from("<BI", data, at)
-        part = data[at + 5:at + 5 + length]
-        items.append(decode_key(tag, part, length))
-        at += 5 + length
-    return tuple(items)
+cdef object malformed_key(str cause):
+    return CorruptError(f"cannot decode a stored key: {cause}; run Cluster.check()")
+
+
+cdef tuple decode_tuple(const unsigned char *text, uint64_t length, int depth):
+    cdef uint64_t at = 0
+    cdef uint32_t item_length = 0
+    cdef Py_ssize_t count = 0, i
+    if depth > NESTING_MAX:
+        raise NestingTooDeepError(f"cannot decode a stored key: it is nested more than "
+                                  f"{NESTING_MAX:,} levels deep; clear the region to remove it")
+    while at + ITEM_HEADER_BYTES <= length:
+        memcpy(&item_length, text + at + 1, 4)
+        at += ITEM_HEADER_BYTES + <uint64_t>item_length
+        count += 1
+    if at != length:
+        raise malformed_key("the items of a tuple do not add up to its length")
+    cdef tuple items = PyTuple_New(count)
+    at = 0
+    for i in range(count):
+        memcpy(&item_length, text + at + 1, 4)
+        item = decode_nested_key(text[at], text + at + ITEM_HEADER_BYTES, item_length, depth)
+        Py_INCREF(item)
+        PyTuple_SET_ITEM(items, i, item)
+        at += ITEM_HEADER_BYTES + <uint64_t>item_length
+    return items
+
+
+cdef inline object decode_integer(const unsigned char *text, uint64_t length):
+    cdef uint64_t word = 0, unused_bits = 64 - 8 * length
+    if length == 0 or length > 8:
+        return int.from_bytes(text[:length], "little", signed=True)
+    memcpy(&word, text, length)
+    return PyLong_FromLongLong(<int64_t>(word << unused_bits) >> unused_bits)
+
+
+cdef object decode_nested_key(uint8_t kind, const unsigned char *text, uint64_t length, int depth):
+    # The original type of a number is not hashed, so it applies only if the key stays equal.
+    cdef uint8_t shown = kind & ~<uint8_t>DSM_KEY_KINDS
+    kind &= <uint8_t>DSM_KEY_KINDS
+    if kind == DSM_KEY_TEXT:
+        try:
+            return PyUnicode_DecodeUTF8(<const char *>text, <Py_ssize_t>length, "surrogatepass")
+        except UnicodeDecodeError:
+            raise malformed_key("a string is not UTF-8") from None
+    if kind == DSM_KEY_BYTES:
+        return text[:length]
+    if kind == DSM_KEY_INTEGER:
+        number = decode_integer(text, length)
+        return as_shown(number, shown) if shown else number
+    if kind == DSM_KEY_TUPLE:
+        return decode_tuple(text, length, depth + 1)
+    return decoded(kind, text[:length])
 
 
 cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length):
-    # How a key is shown is not hashed, so may be damaged: it counts only where the key stays equal.
-    cdef uint8_t shown = kind & ~<uint8_t>DSM_KEY_KINDS
-    kind &= <uint8_t>DSM_KEY_KINDS
-    data = PyBytes_FromStringAndSize(<const char *>text, <Py_ssize_t>length)
-    if kind == DSM_KEY_TEXT:
-        return data.decode("utf-8", "surrogatepass")
-    if kind == DSM_KEY_BYTES:
-        return data
-    if kind == DSM_KEY_INTEGER:
-        number = int.from_bytes(data, "little", signed=True)
-        return as_shown(number, shown) if shown else number
-    if kind == DSM_KEY_TUPLE:
-        return decode_tuple(data)
-    return decoded(kind, data)
+    return decode_nested_key(kind, text, length, 0)
 
 
 # ---- values -----------------------------------------------------------------------------------
@@ -275,6 +399,10 @@ cdef tuple encode_array(object array, bytes text):
 
 
 cdef tuple encode_object(object value, bint allow_pickle):
+    cdef unsigned char record[RECORD_BYTES_MAX]
+    cdef Py_ssize_t length = encode_record(value, record) if allow_pickle else 0
+    if length:
+        return [record[:length]], CODEC_PICKLE
     if type(value).__module__ == "numpy" and "numpy" in sys.modules:
         load_numpy()
         text = dtype_text(value.dtype) if type(value) is numpy.ndarray else None
@@ -285,7 +413,12 @@ cdef tuple encode_object(object value, bint allow_pickle):
             f"values of type {type(value).__module__}.{type(value).__qualname__} need pickle, "
             f"which this region refuses (allow_pickle=False); store None, bool, int, float, str, "
             f"bytes or a numpy array without objects")
-    parts = pickled_parts(value)
+    try:
+        parts = pickled_parts(value)
+    except RecursionError as error:
+        raise NestingTooDeepError(
+            f"cannot store the {type(value).__name__}: pickling it exceeded Python's recursion "
+            f"limit; flatten it") from error
     return parts, CODEC_PICKLE if len(parts) == 1 else CODEC_PICKLE_BUFFERS
 
 
@@ -338,7 +471,7 @@ def without_stamp(uint8_t codec, bytes data):
 
 
 cdef object decode_siblings(object buffer):
-    # What nobody has seen yet whoever wrote: [(stamp, value)], in the order of the stamps.
+    # Concurrent writes as [(timestamp, value)], oldest first.
     view = memoryview(buffer)
     found = []
     at = DSM_SEATS_MAX * 8
@@ -379,11 +512,19 @@ cdef object decode_array(object buffer):
     return numpy.ndarray(known[0], dtype, window, known[2], None, known[3])
 
 
+cdef object decode_pickle(object buffer):
+    cdef bytearray copy = buffer if type(buffer) is bytearray else bytearray(buffer)
+    cdef const unsigned char *text = <const unsigned char *>PyByteArray_AS_STRING(copy)
+    if is_record(text, PyByteArray_GET_SIZE(copy)):
+        return decode_record(text, PyByteArray_GET_SIZE(copy))
+    return unpickled(copy, ())
+
+
 cdef object decode_object(uint8_t codec, object buffer):
     if codec == CODEC_ARRAY:
         return decode_array(buffer)
     if codec == CODEC_PICKLE:
-        return unpickled(buffer, ())
+        return decode_pickle(buffer)
     if codec == CODEC_SIBLINGS:
         return decode_siblings(buffer)
     if codec == DSM_CODEC_LOST:  # among siblings, or before sums

@@ -1,8 +1,8 @@
-"""Keys that are no `str`, `bytes`, `int` or tuple: how they are stored, and what they come back as.
+"""Encodes and decodes keys other than `str`, `bytes`, `int` and `tuple`.
 
-Two keys are one if they are equal in a dict, as `1`, `1.0`, `True` and `numpy.int64(1)` are. So
-numbers and the like are stored as the plain value that they equal; how a number is shown stands in
-the kind of its key, above the bits that are compared.
+Two keys are the same if they are equal in a dict, as `1`, `1.0`, `True` and `numpy.int64(1)` are.
+Such a key is therefore stored as the plain value that it equals. The upper bits of its kind, which
+are not compared, record whether a number was a bool or a float.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from dsm_native.exceptions import CorruptError, KeyTypeError
+from dsm_native.exceptions import CorruptError, DSMError, KeyTypeError
 
 REAL, OTHER = 5, 6  # kinds, as in csrc/stripe/object.h
 SHOWN_AS_BOOL, SHOWN_AS_FLOAT = 1 << 4, 2 << 4
@@ -34,7 +34,7 @@ _TEXTS: dict[type, Callable[[Any], str]] = {
     datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
     uuid.UUID: str,
 }
-_MADE: dict[str, Callable[[str], Any]] = {
+_PARSERS: dict[str, Callable[[str], Any]] = {
     "date": datetime.date.fromisoformat,
     "datetime": datetime.datetime.fromisoformat,
     "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
@@ -44,8 +44,16 @@ _MADE: dict[str, Callable[[str], Any]] = {
 }
 
 
+class _EnumModuleError(DSMError, ModuleNotFoundError):
+    """A stored key is a member of an enum whose module this process cannot import."""
+
+
+class _EnumMemberError(DSMError, AttributeError):
+    """A stored key is a member of an enum that this process does not define."""
+
+
 def encoded(key: Any) -> tuple[int, Any]:
-    """(kind, bytes), or (how it is shown, the plain key that it equals). KeyTypeError."""
+    """Return (kind, bytes), or (original type, the equal plain key). Raises KeyTypeError."""
     kind = type(key)
     if kind is bool:
         return SHOWN_AS_BOOL, int(key)
@@ -89,7 +97,7 @@ def _equals_as(kind: type, base: type) -> bool:
 
 def _real(key: float) -> tuple[int, Any]:
     if key != key:
-        raise KeyTypeError("nan cannot be a key: it equals nothing, so nobody would find it again")
+        raise KeyTypeError("nan cannot be a key: it equals nothing, so no lookup would find it")
     return (SHOWN_AS_FLOAT, int(key)) if key.is_integer() else (REAL, struct.pack("<d", key))
 
 
@@ -140,18 +148,34 @@ def as_shown(number: int, shown: int) -> Any:
 
 
 def decoded(kind: int, data: bytes) -> Any:
-    """A key of the kinds that are ours."""
-    if kind == REAL:
-        return struct.unpack("<d", data)[0]
-    if data == b"None":
-        return None
-    what, _, text = data.decode().partition(" ")
-    if what in _MADE:
-        return _MADE[what](text)
-    if what not in ("Enum", "Flag"):
-        raise CorruptError(f"key of unknown kind {kind}: {data!r}")
-    module, name, member = text.split(" ", 2)
-    found = _attribute(module, name)
+    """Return the key for a kind and bytes from `encoded`. Raises CorruptError for any others."""
+    try:
+        if kind == REAL:
+            return struct.unpack("<d", data)[0]
+        if data == b"None":
+            return None
+        type_name, _, text = data.decode().partition(" ")
+        if type_name not in ("Enum", "Flag"):
+            return _PARSERS[type_name](text)
+        module, name, member = text.split(" ", 2)
+        member_id = member if type_name == "Enum" else int(member)
+    except (ValueError, KeyError, TypeError, OverflowError, struct.error) as error:
+        raise CorruptError(
+            f"cannot decode a stored key: {data[:80]!r} is no key of kind {kind}; "
+            f"run Cluster.check()"
+        ) from error
+    return _find_member(module, name, member_id)
+
+
+def _find_member(module: str, name: str, member: str | int) -> Any:
+    failure = f"cannot decode the stored key {module}.{name}.{member}"
+    try:
+        found = _attribute(module, name)
+    except (ModuleNotFoundError, ValueError, TypeError) as error:  # or no valid module name
+        raise _EnumModuleError(f"{failure}: {error}; install the module", name=module) from error
     if not isinstance(found, enum.EnumMeta):
-        raise AttributeError(f"a key is a member of {module}.{name}, which is no enum here")
-    return found[member] if what == "Enum" else found(int(member))
+        raise _EnumMemberError(f"{failure}: {name} is no enum here; define it in this process")
+    try:
+        return found[member] if isinstance(member, str) else found(member)
+    except (KeyError, ValueError, TypeError):
+        raise _EnumMemberError(f"{failure}: {name} has no such member here; add it") from None

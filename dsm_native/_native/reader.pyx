@@ -1,12 +1,11 @@
-# Reading one region's objects: the half of a region that changes nothing.
-# One class, longer than 400 lines.
+# Reads the objects of one region. region.pyx adds the calls that change them.
 #
-# A small value is mostly found by the inlined fast read; whatever else, the long way finds out
-# (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL, longer ones are
-# pinned and copied without it. Nothing here takes a lock or waits for a writer.
+# The inlined fast read finds most small values, and the general read handles all other cases
+# (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL. Longer values
+# are pinned and copied without it. A lookup takes no lock and never waits for a writer.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from dsm_native._native.codec cimport (
-    CODEC_BYTES, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
+    CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
     encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
@@ -21,6 +20,7 @@ from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.group cimport DSM_CODEC_ABSENT
 from dsm_native._native.pickles cimport pickle_holds
+from dsm_native._native.record_codec cimport decode_record, is_record
 from dsm_native._native.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport Patience
 from libc.string cimport memcpy
@@ -35,7 +35,6 @@ cdef extern from "Python.h":
 
 cdef enum:
     SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
-    SCRATCH_BYTES = 256  # numbers and short texts are decoded from the stack
 
 
 class Missing:
@@ -76,29 +75,43 @@ cdef inline void cut_stamp(object fresh, uint64_t length, uint64_t *version) noe
     Py_SET_SIZE(fresh, <Py_ssize_t>length)
 
 
-cdef inline object copy_fast_read(const dsm_space *space, const dsm_key *encoded,
-                                  dsm_fast_read *found, uint32_t stamp_bytes, uint64_t *version):
-    # The value, if it is true; MISSING: take the long way.
-    cdef unsigned char scratch[SCRATCH_BYTES]
+cdef inline object decode_builtin(uint8_t codec, const unsigned char *text, uint64_t length,
+                                  uint32_t stamp_bytes):
+    # A scalar or a record; NotImplemented if the value needs `RegionReader.decode`. A replica's
+    # records go that way too, because its `decode` may refuse pickles.
+    if codec == CODEC_PICKLE and stamp_bytes == 0 and is_record(text, length):
+        return decode_record(text, length)
+    return decode_plain(codec, text, length)
+
+
+cdef object decode_fast_read(const dsm_space *space, const dsm_key *encoded,
+                             dsm_fast_read *found, uint32_t stamp_bytes, uint64_t *version):
+    cdef unsigned char scratch[SMALL_BYTES]
     cdef uint64_t length = found.value_bytes
     cdef uint8_t codec = dsm_fast_read_codec(found)
-    cdef object result
+    dsm_copy_out(scratch, found.value, found.value_bytes)
+    if not dsm_fast_read_valid(space, encoded, found, scratch):
+        return MISSING
+    if stamp_bytes and codec < DSM_CODEC_ABSENT:
+        codec = strip_stamp(codec, scratch, &length, version)
+    result = decode_builtin(codec, scratch, length, stamp_bytes)
+    return MISSING if result is NotImplemented else result
+
+
+cdef inline object copy_fast_read(const dsm_space *space, const dsm_key *encoded,
+                                  dsm_fast_read *found, uint32_t stamp_bytes, uint64_t *version):
+    # The validated value, or MISSING if the general read is needed.
+    cdef uint64_t length = found.value_bytes
     version[0] = found.version
-    if codec == CODEC_BYTES and length > stamp_bytes:
-        result = PyBytes_FromStringAndSize(NULL, found.value_bytes)
-        dsm_copy_out(PyBytes_AS_STRING(result), found.value, found.value_bytes)
-        if dsm_fast_read_valid(space, encoded, found, PyBytes_AS_STRING(result)):
-            if stamp_bytes:
-                cut_stamp(result, length - stamp_bytes, version)
-            return result
-    elif found.value_bytes <= SCRATCH_BYTES:
-        dsm_copy_out(scratch, found.value, found.value_bytes)
-        if dsm_fast_read_valid(space, encoded, found, scratch):
-            if stamp_bytes and codec < DSM_CODEC_ABSENT:
-                codec = strip_stamp(codec, scratch, &length, version)
-            result = decode_plain(codec, scratch, length)
-            return MISSING if result is NotImplemented else result
-    return MISSING
+    if dsm_fast_read_codec(found) != CODEC_BYTES or length <= stamp_bytes:
+        return decode_fast_read(space, encoded, found, stamp_bytes, version)
+    cdef object result = PyBytes_FromStringAndSize(NULL, found.value_bytes)
+    dsm_copy_out(PyBytes_AS_STRING(result), found.value, found.value_bytes)
+    if not dsm_fast_read_valid(space, encoded, found, PyBytes_AS_STRING(result)):
+        return MISSING
+    if stamp_bytes:
+        cut_stamp(result, length - stamp_bytes, version)
+    return result
 
 
 cdef inline object fast_read(const dsm_space *space, const dsm_key *encoded, uint32_t stamp_bytes,
@@ -194,7 +207,7 @@ cdef class RegionReader:
             return MISSING
         if self.stamp_bytes:
             codec = strip_stamp(codec, buffer, &length, version)
-        result = decode_plain(codec, buffer, length)
+        result = decode_builtin(codec, buffer, length, self.stamp_bytes)
         if result is NotImplemented:
             result = self.decode(codec, bytearray((<char *>buffer)[:length]))
         return result

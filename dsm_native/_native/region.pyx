@@ -1,11 +1,12 @@
-# Changing one region's objects: put, delete, add.
+# Changes the objects of one region: put, delete and add.
 #
-# Changes first try with the GIL, which is enough unless somebody holds the stripe; then they wait
-# without it, in slices, so that Ctrl-C and the time-out are honoured. Nothing of Python is touched
-# while a lock is held.
+# A change first tries with the GIL held, which succeeds unless another writer holds the stripe.
+# It then waits without the GIL, in slices, so that it honors Ctrl-C and the timeout. No Python
+# code runs while a stripe is locked.
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
-    Encoded, encode_ascii_key, encode_key, encode_object, encode_plain, encode_sought_key,
+    CODEC_PICKLE, Encoded, encode_ascii_key, encode_key, encode_object, encode_plain,
+    encode_sought_key,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
@@ -16,6 +17,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport BATCH, RegionReader, level_of
+from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, encode_record
 from dsm_native._native.waiting cimport Patience
 
 from dsm_native.exceptions import UsageError, ValueTypeError
@@ -46,7 +48,14 @@ cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
     windows = []
     length[0] = 0
     for i in range(len(buffers)):
-        window = memoryview(buffers[i]).cast("B")
+        buffer = buffers[i]
+        if type(buffer) is bytes:
+            windows.append(buffer)
+            parts[i].bytes = <const char *><bytes>buffer
+            parts[i].length = len(<bytes>buffer)
+            length[0] += parts[i].length
+            continue
+        window = memoryview(buffer).cast("B")
         windows.append(window)
         parts[i].length = <uint64_t>window.shape[0]
         parts[i].bytes = <const void *>parts  # of an empty part nothing is read
@@ -105,6 +114,7 @@ cdef class RegionCore(RegionReader):
         cdef Encoded plain
         cdef dsm_value parts
         cdef Change change
+        cdef unsigned char record[RECORD_BYTES_MAX]
         keep_value = encode_plain(value, &plain)
         change.kind = OP_PUT
         change.prefetched = prefetched
@@ -113,8 +123,13 @@ cdef class RegionCore(RegionReader):
         change.condition.replicas = self.replication_factor
         change.condition.if_version = if_version
         if keep_value is NotImplemented:
-            self.store_object(&change, &parts, key, value, timeout)
-            return change.version
+            plain.length = encode_record(value, record) if self.allow_pickle else 0
+            if plain.length == 0:
+                self.store_object(&change, &parts, key, value, timeout)
+                return change.version
+            plain.codec = CODEC_PICKLE
+            plain.parts[0].bytes = record
+            plain.parts[0].length = plain.length
         parts.parts = plain.parts
         parts.part_count = 1
         parts.codec = plain.codec

@@ -79,7 +79,7 @@ class Contents:
         for key in list(entries):
             if self._marks is not None and key in self._marks:
                 self._marks[key] = (-math.inf, 0, -math.inf, "")  # due at once
-            elif backed or held[key] is Holders:
+            elif backed or (found := held[key]) is Holders or (type(found) is tuple and found[4]):
                 if self._bounded:  # it has its place in the queues until it is swept
                     entries[key] = NOTHING
                 else:
