@@ -1,15 +1,19 @@
-"""The report as a picture: how far each figure is from its bound, and the latencies."""
+"""Draw the benchmark charts: the full report, and the README's comparison with other stores."""
 
 from pathlib import Path
 
-from targets import BY_NAME
+from peers import OURS
+from targets import BY_NAME, number
 
-KEPT, BROKEN, GET, PUT = "#4a7", "#c44", "#47a", "#d84"
+MET, MISSED, GET, PUT = "#4a7", "#c44", "#47a", "#d84"
 MARKERS = {"p50": "o", "p99": "s", "p99.9": "d"}
 
 
 def draw(entries: list[dict], latencies: dict, heading: str, path: Path) -> str | None:
-    """Write a PNG; returns the reason when there is no matplotlib."""
+    """Write the report to `path` and `peers.png` beside it.
+
+    Returns the reason if matplotlib is missing, and None otherwise.
+    """
     try:
         import matplotlib
     except ImportError as error:
@@ -25,51 +29,76 @@ def draw(entries: list[dict], latencies: dict, heading: str, path: Path) -> str 
     figure.suptitle(heading, fontsize=9)
     figure.savefig(path, dpi=110)
     pyplot.close(figure)
+    if OURS in latencies:
+        figure, axes = pyplot.subplots(figsize=(8, 4), layout="constrained")
+        draw_peers(axes, latencies)
+        figure.savefig(path.with_name("peers.png"), dpi=110)
+        pyplot.close(figure)
     return None
 
 
+def draw_peers(axes, latencies: dict) -> None:
+    """Draw the median latency of get and put for each store, with the fastest reader on top."""
+    names = [name for name, latency in latencies.items() if "put" in latency]
+    names.sort(key=lambda name: latencies[name]["get"]["p50"])
+    for shift, action, color in ((-0.2, "get", GET), (0.2, "put", PUT)):
+        medians = [latencies[name][action]["p50"] for name in names]
+        positions = [position + shift for position in range(len(names))]
+        bars = axes.barh(positions, medians, height=0.38, color=color, label=action)
+        axes.bar_label(bars, [number(median) for median in medians], padding=3, fontsize=8)
+    labels = ["dict (not shared)" if name == "dict" else name for name in names]
+    axes.set_yticks(range(len(names)), labels)
+    axes.get_yticklabels()[names.index(OURS)].set_fontweight("bold")
+    axes.invert_yaxis()
+    axes.set_xscale("log")
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.set_xlabel("Median µs per call, 64-byte values (log scale, lower is better)")
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False, loc="upper right")
+
+
 def share_of_bound(name: str, value: float) -> float:
-    """The figure as a share of its bound, turned over where more is better: below 1 is kept."""
+    """Return the measurement relative to its target, scaled so that below 1 means met."""
     target = BY_NAME[name]
     return target.must / value if target.at_least else value / target.must
 
 
 def draw_targets(axes, entries: list[dict]) -> None:
-    """Bars of what was measured, marks for the aims; left of the line the bound is kept."""
-    judged = [
+    """Draw a bar per measurement and a mark per stretch goal. Left of the line is met."""
+    bounded = [
         entry
         for entry in reversed(entries)
         if entry["measured"] is not None and BY_NAME[entry["name"]].must is not None
     ]
-    for place, entry in enumerate(judged):
+    for position, entry in enumerate(bounded):
         share = share_of_bound(entry["name"], entry["measured"])
-        axes.barh(place, share, color=BROKEN if share > 1 else KEPT)
+        axes.barh(position, share, color=MISSED if share > 1 else MET)
         aim = BY_NAME[entry["name"]].aim
         if aim is not None:
             mark = share_of_bound(entry["name"], aim)
-            axes.plot(mark, place, marker="|", color="black", markersize=14)
-    axes.set_yticks(range(len(judged)), [entry["what"] for entry in judged], fontsize=7)
+            axes.plot(mark, position, marker="|", color="black", markersize=14)
+    axes.set_yticks(range(len(bounded)), [entry["what"] for entry in bounded], fontsize=7)
     axes.set_xscale("log")
     axes.axvline(1.0, color="black", linewidth=1)
-    axes.set_xlabel("share of the bound that must be kept, left is better; the mark is the aim")
+    axes.set_xlabel("Result relative to the target (left is better; the mark is the stretch goal)")
 
 
 def draw_latencies(axes, latencies: dict) -> None:
-    """From p50 to p99.9 per store, on a logarithmic scale."""
+    """Draw the range from p50 to p99.9 for each store, on a logarithmic scale."""
     from matplotlib.lines import Line2D
 
     names = list(reversed(latencies))
-    for place, name in enumerate(names):
-        for shift, action, colour in ((0.15, "get", GET), (-0.15, "put", PUT)):
-            taken = latencies[name].get(action)
-            if taken is None:
+    for position, name in enumerate(names):
+        for shift, action, color in ((0.15, "get", GET), (-0.15, "put", PUT)):
+            latency = latencies[name].get(action)
+            if latency is None:
                 continue
-            axes.plot([taken["p50"], taken["p99.9"]], [place + shift] * 2, color=colour)
+            axes.plot([latency["p50"], latency["p99.9"]], [position + shift] * 2, color=color)
             for label, marker in MARKERS.items():
-                axes.plot(taken[label], place + shift, marker, color=colour, markersize=5)
+                axes.plot(latency[label], position + shift, marker, color=color, markersize=5)
     axes.set_xscale("log")
     axes.set_yticks(range(len(names)), names, fontsize=8)
-    axes.set_xlabel("µs for one operation on 64 B")
+    axes.set_xlabel("µs per call, 64-byte values")
     legend = [Line2D([], [], color=GET, label="get"), Line2D([], [], color=PUT, label="put")]
     for label, marker in MARKERS.items():
         legend.append(Line2D([], [], color="grey", marker=marker, linestyle="", label=label))

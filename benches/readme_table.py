@@ -1,20 +1,18 @@
-"""Writes the measured figures into the documents: `python benches/readme_table.py`.
+"""Write the benchmark results into the README and docs/performance.md.
 
-A document holds places like
+Each document has marked blocks:
 
-    <!-- figures:numbers -->
+    <!-- figures:headlines -->
     <!-- /figures -->
 
-and what lies between is replaced by what `benches/results/latest.json` (for the costs of one call
-`instructions.json`) says. So no figure in a document is
-typed by hand. A quick run is refused, since its figures mean nothing; `--print` shows the blocks of
+This script fills them from `latest.json` and `instructions.json` in `benches/results/`, so no
+measurement is typed by hand. It refuses the results of a quick run. `--print` shows the blocks of
 any run and writes nothing.
 """
 
 import argparse
 import json
 import re
-import statistics
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -22,171 +20,164 @@ from pathlib import Path
 import machine
 from peers import OURS
 from table import cells
-from targets import number
+from targets import BY_NAME, number
 
 ROOT = Path(__file__).parent.parent
 RESULTS = Path(__file__).parent / "results"
-DOCUMENTS = (
-    "README.md",
-    *(f"docs/{name}.md" for name in ("guarantees", "performance", "one-call")),
-)
-PLACE = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
-# On the first screen: who is compared there, in this order.
-RIVALS = ("Manager().dict()", "Redis, unix socket", "Ray object store", "py-lmdb", OURS, "dict")
-LEVELS = {  # what a read may return, and what it is for
-    "strong": ("the latest value", "nearly everything"),
-    "sequential": ("an older value; all see one order of changes", "late reads, exact changes"),
-    "causal": ("an older value; never an answer before its question", "feeds, comments"),
-    "eventual": ("any written value; copies agree once writes stop", "likes, carts"),
+DOCUMENTS = ("README.md", "docs/performance.md")
+MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
+# Sections in page order, each with a pattern for the start of the names of its targets.
+TOPICS = {
+    "Reads and writes": r"get|put|view|items|record|memory|transact|scale_(read|write|zipf)|same",
+    "Caches": r"cache|memoize|loader|hit_ratio",
+    "Tasks": r"task",
+    "Arrays and data frames": r"page_diff|scale_(heat|kmeans)|heat|frame|data_set",
+    "Locks, queues and metrics": r"lock|queue|managed|histogram|metric",
+    "Consistency levels": r"replica|anti_entropy|vector_clock",
+    "Consensus regions": r"agreed|consensus",
+    "Failure detection and recovery": r"kill|death|dying|stall|node_serving|hung|rebuild|scrub",
+    "Startup and rebalancing": r"lifetime|start|heartbeats|rebalance|node_(add|remove)|ring",
+    "Checkpoints": r"checkpoint|restore",
+    "Multiple machines": r"near|etcd|hosts",
+    "Other measurements": r"",
+}
+INSTRUCTION_LABELS = {
+    "dict get": "`dict.get`",
+    "get": "`get`",
+    "get_many": "`get_many`, per item",
+    "put": "`put`",
+    "put_many": "`put_many`, per item",
 }
 
 
-def rows_of(heading: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
-    """A Markdown table."""
+def format_table(heading: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
+    """Return a Markdown table."""
     table = [heading, ("---",) * len(heading), *lines]
     return "".join(f"| {' | '.join(line)} |\n" for line in table)
 
 
-def percentile_pair(taken: dict, action: str) -> str:
-    found = taken.get(action)
+def format_percentiles(latency: dict, action: str) -> str:
+    found = latency.get(action)
     return f"{number(found['p50'])} / {number(found['p99'])} µs" if found else "–"
 
 
-def measured(result: dict, name: str) -> str:
+def format_measurement(result: dict, name: str) -> str:
     for row in result["rows"]:
         if row["name"] == name and row["measured"] is not None:
             return f"{number(row['measured'])} {row['unit']}"
     return "not measured"
 
 
-def where(result: dict) -> str:
-    """The machine and how quiet it was: part of every table."""
-    noise = result["noise"]
+def format_headlines(result: dict, _: dict) -> str:
+    """Return the README's three measurements, quoted from the tables of the performance page."""
+    latency = result["raw"].get("latency_us", {}).get(OURS)
+    medians = "not measured"
+    if latency:
+        medians = " / ".join(number(latency[action]["p50"]) for action in ("get", "put")) + " µs"
+    lines = [
+        ("`get` / `put` of 64 bytes with two replicas, median", medians),
+        ("Opening a 480 MB data frame with `view`", format_measurement(result, "frame_view")),
+        (
+            "Tiny tasks per second, relative to `ProcessPoolExecutor` without chunks",
+            format_measurement(result, "tasks_pool"),
+        ),
+    ]
+    host = result["machine"]
     return (
-        f"{machine.one_line(result['machine'])}; "
-        f"{machine.quietness(noise['before'], noise['after'])}."
+        f"{format_table(('Measurement', 'Result'), lines)}\n"
+        f"Measured by `make bench` on {host['cpu']} with {host['cpus']} CPUs.\n"
     )
 
 
-def guarantees(result: dict, _: dict) -> str:
-    def cost(action: str, level: str) -> str:
-        name = action if level == "strong" else f"{action}, {level}"
-        taken = result["raw"].get("ns_replicated", {}).get(name)
-        return f"{number(statistics.median(taken) / 1e3)} µs" if taken else "–"
-
-    lines = [
-        (f"`{level}`", reads, cost("get", level), cost("put", level), use)
-        for level, (reads, use) in LEVELS.items()
-    ]
-    return rows_of(("level", "what a read may return", "get", "put", "take it for"), lines)
+def format_machine(result: dict, _: dict) -> str:
+    """Return the machine and its load during the run."""
+    noise = machine.quietness(result["noise"]["before"], result["noise"]["after"])
+    repeats = "".join(f" Measured separately: {parts}." for parts in result.get("again", ()))
+    return f"Machine: {machine.one_line(result['machine'])}. Load: {noise}.{repeats}\n"
 
 
-def rivals(result: dict, names: tuple[str, ...]) -> str:
+def format_stores(result: dict, _: dict) -> str:
+    """Return the single-call latency of every store, or the reason why it was not measured."""
     latencies, absent = result["raw"].get("latency_us", {}), result["absent"]
     lines = []
-    for name in names:
-        taken = latencies.get(name)
+    for name, latency in latencies.items():
+        percentiles = (format_percentiles(latency, action) for action in ("get", "put"))
         label = f"**{name}**" if name == OURS else name
-        if taken is None:
-            reason = absent.get(name, "this part of the run was not asked for")
-            lines.append((label, "–", "–", f"not measured: {reason}"))
-        else:
-            pairs = (percentile_pair(taken, "get"), percentile_pair(taken, "put"))
-            lines.append((label, *pairs, taken.get("note") or "–"))
-    return rows_of(("64-byte values", "get p50 / p99", "put p50 / p99", "how it is used"), lines)
+        lines.append((label, *percentiles, latency.get("note") or "–"))
+    lines += [
+        (name, "–", "–", f"not measured: {reason}")
+        for name, reason in absent.items()
+        if name != "plot"
+    ]
+    return format_table(("Store", "get p50 / p99", "put p50 / p99", "Configuration"), lines)
 
 
-def numbers(result: dict, _: dict) -> str:
-    """The one table of the first screen, with the machine and the command."""
-    text = rivals(result, RIVALS)
-    text += (
-        f"\nFrom SIGKILL of a process inside `put` until the next writer of the same stripe is "
-        f"done: p50 {measured(result, 'kill_p50')}, p99 {measured(result, 'kill_p99')}. Memory "
-        f"beyond key and value per 64-byte object, one copy: {measured(result, 'memory')}.\n"
-        f"\n`make bench` reproduces this. Each single call was timed, the reading of the clock "
-        f"included. Machine: {where(result)}\n"
+def format_targets(result: dict, _: dict) -> str:
+    """Return one section per topic. Every row of the run appears in exactly one of them."""
+    sections: dict[str, list[tuple[str, ...]]] = {topic: [] for topic in TOPICS}
+    for row in result["rows"]:
+        topic = next(topic for topic, start in TOPICS.items() if re.match(start, row["name"]))
+        target = BY_NAME.get(row["name"])
+        sections[topic].append(cells(row | {"what": target.what} if target else row))
+    heading = ("Measurement", "Result", "Spread", "Target", "Stretch goal", "Verdict")
+    return "\n".join(
+        f"### {topic}\n\n{format_table(heading, lines)}"
+        for topic, lines in sections.items()
+        if lines
     )
-    return text
 
 
-def targets(result: dict, _: dict) -> str:
-    """Every promise with what was measured, missed ones included."""
-    lines = [tuple(cells(row)) for row in result["rows"]]
-    heading = ("what", "measured", "quartiles", "must", "aim", "verdict")
-    again = "".join(f" Measured again: {what}." for what in result.get("again", ()))
-    return f"{rows_of(heading, lines)}\nMachine: {where(result)}{again}\n"
-
-
-def stores(result: dict, _: dict) -> str:
-    """All stores of the run, the absent ones with the reason."""
-    known = [*result["raw"].get("latency_us", {}), *result["absent"]]
-    return rivals(result, tuple(name for name in dict.fromkeys(known) if name != "plot"))
-
-
-def costs(result: dict, instructions: dict) -> str:
-    """Time and instructions of one call, as its caller sees it."""
-    medians = result["raw"].get("median_ns", {})
-    counted = instructions.get("each", {})
-    lines = []
-    for what, timed, counts in (
-        ("`dict.get`", "get dict", "dict get"),
-        ("`get` of 64 B, 2 copies", "get dsm", "get"),
-        ("the same within `get_many`", "get_many dsm", "get_many"),
-        ("`put` of 64 B, 1 copy", "put dsm 1", None),
-        ("`put` of 64 B, 2 copies", "put dsm 2", "put"),
-        ("the same within `put_many`", "put_many dsm 2", "put_many"),
-        ("`view` of 1 MiB of `bytes`", "view bytes dsm", None),
-        ("`view` of a 1 MiB array", "view array dsm", None),
-    ):
-        time = f"{number(medians[timed])} ns" if timed in medians else "not measured"
-        entry = counted.get(counts)
-        lines.append((what, time, number(entry["instructions"]) if entry else "–"))
-    text = rows_of(("call, the loop's own step included", "median", "instructions"), lines)
-    return f"{text}\nMachine: {where(result)}\n"
+def format_instructions(_: dict, instructions: dict) -> str:
+    """Return the instruction count of each basic call."""
+    counts = instructions.get("each", {})
+    lines = [
+        (label, number(counts[name]["instructions"]) if name in counts else "not measured")
+        for name, label in INSTRUCTION_LABELS.items()
+    ]
+    return format_table(("Call", "Instructions"), lines)
 
 
 BLOCKS: dict[str, Callable[[dict, dict], str]] = {
-    "guarantees": guarantees,
-    "numbers": numbers,
-    "targets": targets,
-    "stores": stores,
-    "costs": costs,
+    "headlines": format_headlines,
+    "machine": format_machine,
+    "stores": format_stores,
+    "targets": format_targets,
+    "instructions": format_instructions,
 }
 
 
-def filled(text: str, result: dict, instructions: dict) -> str:
-    """The document with every place filled anew; an unknown place is an error."""
-    return PLACE.sub(
+def fill_blocks(text: str, result: dict, instructions: dict) -> str:
+    """Return the document with every marked block regenerated. An unknown block is an error."""
+    return MARKED_BLOCK.sub(
         lambda found: found[1] + BLOCKS[found[2]](result, instructions) + found[3], text
     )
 
 
-def read(path: Path) -> dict:
+def read_json(path: Path) -> dict:
     return json.loads(path.read_text()) if path.exists() else {}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--results", type=Path, default=RESULTS, help="folder of latest.json")
+    parser.add_argument("--results", type=Path, default=RESULTS, help="directory of latest.json")
     parser.add_argument("--print", action="store_true", help="show the blocks, write nothing")
-    asked = parser.parse_args()
-    result = read(asked.results / "latest.json")
-    instructions = read(asked.results / "instructions.json")
+    options = parser.parse_args()
+    result = read_json(options.results / "latest.json")
+    instructions = read_json(options.results / "instructions.json")
     if not result:
-        sys.exit(f"{asked.results / 'latest.json'} does not exist: run `make bench` first")
-    if asked.print:
+        sys.exit(f"{options.results / 'latest.json'} does not exist: run `make bench` first")
+    if options.print:
         for name, block in BLOCKS.items():
             print(f"== {name}\n{block(result, instructions)}")
         return
     if result["quick"]:
-        sys.exit("the results are of a quick run, whose figures mean nothing: run `make bench`")
+        sys.exit("cannot publish a quick run, because its figures mean nothing: run `make bench`")
     for name in DOCUMENTS:
         path = ROOT / name
         before = path.read_text()
-        after = filled(before, result, instructions)
+        after = fill_blocks(before, result, instructions)
         path.write_text(after)
-        places = len(PLACE.findall(before))
-        print(f"{name}: {places} places, {'changed' if after != before else 'as it was'}")
+        print(f"{name}: {'updated' if after != before else 'unchanged'}")
 
 
 if __name__ == "__main__":

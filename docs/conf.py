@@ -9,7 +9,10 @@ from dsm_native.regions.region import DirectRegion
 project = "dsm_native"
 author = "the dsm_native authors"
 version = release = dsm_native.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+napoleon_numpy_docstring = False
+napoleon_use_rtype = False
+napoleon_use_ivar = True  # an Attributes section must not define a member a second time
 html_theme = "furo"
 html_title = f"dsm_native {version}"
 html_copy_source = html_show_sourcelink = html_show_copyright = False

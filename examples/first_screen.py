@@ -1,15 +1,15 @@
-"""The first screen of the README: a process is killed in the middle of its work, the data stay."""
+"""The README example: a worker is killed during a task, and no data or result is lost."""
 
 import os
 import signal
 
 import dsm_native as dsm
 
-cluster = dsm.open("shop")  # joins the cluster of that name, or makes it
-pages = cluster.region("pages")  # works like a dict, in every process
+cluster = dsm.open("shop")  # join the cluster with this name, or create it
+pages = cluster.region("pages")  # a dict that all processes share
 
 
-def visit(number):  # runs in other processes, on all processors
+def visit(number):  # runs in worker processes, on all CPUs
     if number == 500 and pages.add("tries") == 1:
         os.kill(os.getpid(), signal.SIGKILL)  # kill -9: no handler, no clean-up
     return pages.add("visits")
