@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import typing
 
+from dsm_native._base import aliases as _aliases  # noqa: F401 - installs the former module paths
 from dsm_native._base.stale_segments import clean
 from dsm_native.attached import current
 from dsm_native.cluster.cluster import Cluster, attach
@@ -227,7 +228,7 @@ _LATE = {
     "stores": "stores",
     "verify": "cluster.restore",
 }
-_LATE_PACKAGES = ("arrays", "cache", "checkpoints", "sync", "tasks")
+_LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync", "tasks")
 
 
 def __getattr__(name: str) -> typing.Any:

@@ -1,1 +1,5 @@
 """Shared arrays: memory of numbers that processes read and write in place."""
+
+from dsm_native._base.aliases import forward
+
+__getattr__ = forward(__name__)

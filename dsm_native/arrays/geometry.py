@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.aliases.names import public
 from dsm_native._native.dtypes import text_of
 from dsm_native.exceptions import UsageError
 
@@ -22,6 +23,7 @@ PAGE_BYTES = 4096
 DATA_BYTES_MAX = 1 << 46
 
 
+@public
 @dataclass(frozen=True)
 class Tile:
     """One tile: its number, the index of its rows, the node that is to work on it, its version.

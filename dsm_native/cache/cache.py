@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from dsm_native import attached
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_level
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.entry import (
@@ -37,6 +38,7 @@ from dsm_native.exceptions import (
 from dsm_native.sync.channels import Channel
 
 
+@public
 class CacheInfo(NamedTuple):
     """As `functools.lru_cache` tells it; hits and misses are those of this process, maxsize is the
     cache's `maxsize` or `max_bytes`."""

@@ -11,6 +11,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.exceptions import ClosedError, DSMError
@@ -24,6 +25,7 @@ LISTENED = OWN_REGIONS + "listened"  # names of the caches that have had a liste
 _SLICE_S = 0.5
 
 
+@public
 class CacheMessage(NamedTuple):
     """kind "update": the key `about` has a new value. "invalidate": it was deleted or forgotten.
     "broadcast": `about` is what somebody gave to `Cache.broadcast`."""

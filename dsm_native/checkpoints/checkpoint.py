@@ -18,6 +18,7 @@ from functools import partial
 from operator import index
 from typing import Any
 
+from dsm_native._base.aliases.names import public
 from dsm_native._native.check import lost_stripes
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.groups import clock_now, open_group
@@ -30,6 +31,7 @@ from dsm_native.exceptions import LockTimeoutError
 from dsm_native.regions.agreed_transaction import DECISIONS, held
 
 
+@public
 @dataclass(frozen=True)
 class CheckpointReport:
     """What a checkpoint wrote.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsm_native._base.aliases.names import public
 from dsm_native._native.check import lost_stripes
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_filled
@@ -20,6 +21,7 @@ from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.exceptions import DSMError
 
 
+@public
 @dataclass(frozen=True)
 class FillReport:
     """What came back from checkpoints.

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import IO, Any, NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native.codec import without_stamp
 from dsm_native._native.frames import (
@@ -40,6 +41,7 @@ from dsm_native.checkpoints.frames import (
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
 
 
+@public
 class SavedObject(NamedTuple):
     """One object as it was saved; `value` decodes it."""
 

@@ -1,5 +1,6 @@
 """The class `Cluster`, a file per subject, and how processes join one."""
 
+from dsm_native._base.aliases import forward
 from dsm_native.attached import reattach, reattach_array, reattach_object, reattach_region
 from dsm_native.cluster.cluster import Cluster, attach
 
@@ -12,3 +13,4 @@ __all__ = [
     "reattach_object",
     "reattach_region",
 ]
+__getattr__ = forward(__name__)

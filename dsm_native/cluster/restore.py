@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from dsm_native._base.aliases.names import public
 from dsm_native._native.frames import record_at, sorted_marks
 from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
@@ -211,6 +212,7 @@ def restore(
     return restored(older)
 
 
+@public
 @dataclass(frozen=True)
 class VerifyReport:
     """The result of `verify`.

@@ -15,6 +15,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from dsm_native import attached
+from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_name, check_region_name
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
@@ -309,6 +310,7 @@ class EtcdSession:
         pass
 
 
+@pickled_as("dsm_native.backends.application")
 def _region_again(application: Application, name: str, level: str, pickles: bool) -> EtcdRegion:
     if name.startswith(OWN_REGIONS):
         return application.locks
@@ -337,6 +339,7 @@ def open_application(
         return found
 
 
+@pickled_as("dsm_native.backends.application")
 def arrive(url: str, host_name: str, patience_s: float, token: bytes) -> Application:
     """Where a pickled application arrives: what is read there is no older than what was seen."""
     found = _open.get((url, host_name))

@@ -14,6 +14,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.aliases.names import pickled_as
 from dsm_native._native.completion import Taken
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, left
 from dsm_native.etcd.keyspace import coded, place_of, value_bytes
@@ -36,6 +37,7 @@ LEASE_S = 10
 LOOK_S = 5.0  # that a lock was given back is told; in case it was not
 
 
+@pickled_as("dsm_native.backends.lock")
 class EtcdLock(Taken):
     """Made by `lock(key)` of a region in etcd. Interface of `threading.Lock`; the owner is a
     thread.

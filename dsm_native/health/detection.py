@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases import present
+from dsm_native._base.aliases.names import current_value, public
 from dsm_native._base.validation import check_count
 from dsm_native.exceptions import UsageError
 
@@ -17,6 +17,7 @@ RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in cs
 _MS_MAX = 3_600_000
 
 
+@public
 @dataclass(frozen=True)
 class Detection:
     """When a silent node counts as hung. All times in milliseconds.
@@ -58,7 +59,7 @@ def check_detection(value: Any) -> Detection:
 
 def check_recovery(value: Any) -> str:
     """The name of a recovery strategy."""
-    value = present(value)
+    value = current_value(value)
     if isinstance(value, str) and value in RECOVERIES:
         return value
     raise UsageError(f"recovery must be {', '.join(map(repr, RECOVERIES))}, not {value!r}")
@@ -79,4 +80,5 @@ def unpacked(numbers: tuple[int, ...]) -> tuple[Detection, str, bool]:
     """What `packed` was given; how any process learns what the cluster was made with."""
     beat, suspect, timeout, recovery, faults = numbers
     detection = Detection(beat, suspect, timeout)
-    return detection, {number: name for name, number in RECOVERIES.items()}[recovery], bool(faults)
+    names = {number: name for name, number in RECOVERIES.items()}
+    return detection, current_value(names[recovery]), bool(faults)

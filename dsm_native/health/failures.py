@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
+from dsm_native._base.aliases.names import current_value, public
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader, oldest
 
@@ -25,6 +26,7 @@ MISSED = "missed"
 DEATHS = {"dead": "node", "client_dead": "client", "owner_dead": "owner"}
 
 
+@public
 @dataclass(frozen=True)
 class NodeEvent:
     """Something that happened to a member of the cluster.
@@ -69,6 +71,7 @@ class NodeEvent:
     checkpoint_at: float | None = None  # seconds since the epoch
 
 
+@public
 @dataclass(frozen=True)
 class Failure:
     """A process of the cluster that has ended without leaving it, or a loss of objects.
@@ -121,7 +124,7 @@ def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
     """A record as the core gives it; a number stands for so many events that are gone."""
     if isinstance(entry, int):
         return NodeEvent(sequence, 0.0, MISSED, amount=entry)
-    kind = KINDS.get(entry["kind"], f"kind {entry['kind']}")
+    kind = current_value(KINDS.get(entry["kind"], f"kind {entry['kind']}"))
     as_they_are = ("sequence", "node", "incarnation", "pid", "amount", "bytes", "stripes")
     return NodeEvent(
         when=entry["realtime_ns"] / 1e9,

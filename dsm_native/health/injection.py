@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases import present
+from dsm_native._base.aliases.names import current_value, public
 from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node
 from dsm_native._native.handle import Handle
@@ -24,6 +24,7 @@ from dsm_native.regions.region import Region
 AREAS = ("header", "checksums_owed", "routes", "stripe_copies", "pages", "data", "any")
 
 
+@public
 @dataclass(frozen=True)
 class Damage:
     """What `corrupt` did: bytes changed, by their offset in the node's segment."""
@@ -79,7 +80,7 @@ class Faults:
         The same seed damages the same places while the segment has the same memory.
         """
         self.check()
-        area = present(area)
+        area = current_value(area)
         if area not in AREAS:
             raise UsageError(f"area must be one of {', '.join(map(repr, AREAS))}, not {area!r}")
         for name, value, low in (("flips", flips, 1), ("size", size, 1), ("seed", seed, 0)):

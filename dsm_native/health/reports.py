@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from dsm_native._base.aliases.names import public
 
+
+@public
 @dataclass(frozen=True)
 class NodeInfo:
     """One node: its process, and what its segment holds. A dead node's segment goes on serving."""
@@ -21,6 +24,7 @@ class NodeInfo:
     weight: float = 1.0  # its share, in relation to other nodes
 
 
+@public
 @dataclass(frozen=True)
 class CheckReport:
     """Outcome of `Cluster.check`: what was seen, the problems as text, and, item by item, what was

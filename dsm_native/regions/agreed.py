@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
@@ -34,6 +35,7 @@ CUSTOM = 4  # the number of all others, which are written in Python
 PATHS = OWN_REGIONS + "protocols"  # region's name -> where the modules of its maker are found
 
 
+@public
 class AgreementStatus(NamedTuple):
     """What the members of an agreed region know of each other, as of about now.
 

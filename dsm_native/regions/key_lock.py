@@ -16,6 +16,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.completion import Taken
 from dsm_native._native.sync import give_by, take_by
@@ -87,6 +88,7 @@ def limit_of(blocking: bool, timeout: float) -> float:
     return 0.0 if not blocking else math.inf if timeout == -1 else timeout
 
 
+@public
 class KeyLock(Taken):
     """Made by `Region.lock(key)`. Interface of `threading.Lock`; the owner is process and thread.
 

@@ -16,6 +16,7 @@ import os
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import NODES_MAX, check_level
 from dsm_native._native.groups import FIRST_COPY
 from dsm_native._native.handle import Handle
@@ -33,6 +34,7 @@ LAST, FIRST = "last_write_wins", "first_write_wins"
 _MISSING = object()
 
 
+@public
 class Lag(NamedTuple):
     """How far the copy at a node is behind: records that it has not applied, seconds since the
     first of them was written, and whether it is to be made up from another copy."""
@@ -43,6 +45,7 @@ class Lag(NamedTuple):
     lost: bool
 
 
+@public
 class Sibling(NamedTuple):
     """One of several values that were written without knowing of each other."""
 

@@ -15,6 +15,7 @@ import struct
 from _blake2 import blake2b  # hashlib's own; that would load OpenSSL into every node
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.groups import any_stamps, open_group
@@ -255,6 +256,7 @@ class _Handed:
         return _arrive, self.parts
 
 
+@pickled_as("dsm_native.objects.sessions")
 def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
     for handle in list(handles):
         if handle.name == cluster and not handle.closed:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native._native.queue import QueueCore
@@ -22,6 +23,7 @@ LISTEN_NS = 1_000_000_000  # renewed in each slice; who was killed has listened 
 TOP, STEP, LANE, MARGIN = 60, 26, 260, 90  # of a chart, in pixels
 
 
+@public
 class PassedMessage(NamedTuple):
     """A message from one node to another. sent, came: seconds, as `time.monotonic()` counts them;
     came is None if it was lost on the way. fields: its numbers, for programs: epoch, from_seat,

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dsm_native._base.aliases.names import public
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
 from dsm_native._native.rendezvous import ConditionCore, EventCore
@@ -23,6 +24,7 @@ from dsm_native.sync import waiting
 EVERYONE = (1 << 32) - 1
 
 
+@public
 class Holder(NamedTuple):
     """Who holds a lock: process, thread (a number of that process) and the kernel's letter for
     the state of the process (R, S, D; T: stopped)."""

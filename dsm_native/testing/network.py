@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from dsm_native._base.aliases import present
+from dsm_native._base.aliases.names import with_aliases
 from dsm_native.testing.protocol import AnyMessage
 
 
@@ -24,6 +24,7 @@ class Conditions:
     duplicate: float = 0.0
 
 
+@with_aliases
 class Network:
     """Decides the fate of messages. It holds none: the simulation owns the agenda."""
 
@@ -46,11 +47,6 @@ class Network:
             self._cuts[source, target] = left
         else:
             self._cuts.pop((source, target), None)
-
-    def mend(self, source: int, target: int) -> None:
-        """The former name of `heal`."""
-        present("mend")  # warns
-        self.heal(source, target)
 
     def delays(self, message: AnyMessage) -> tuple[int, ...]:
         """After how many microseconds the message arrives: not at all, once or twice."""

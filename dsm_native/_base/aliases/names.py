@@ -1,0 +1,180 @@
+"""Former names of members, keywords and string values, and the paths that pickles use.
+
+To rename a member or a keyword, add it to `MEMBERS` or `KEYWORDS` and decorate its owner with
+`with_aliases`. Decorate each class whose name appears in pickles with `public`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+Owner = TypeVar("Owner", bound=Callable[..., Any])
+
+# All four tables map a current name to its former name.
+VALUES = {
+    "takeover": "adopt",
+    "checksums_owed": "unsettled",
+    "stripe_copies": "subs",
+    "damage_repaired": "damage_mended",
+    "array_repaired": "array_mended",
+}
+STATS_KEYS = {
+    "stripes_repaired": "stripes_mended",
+    "array_copies_repaired": "array_copies_mended",
+    "takeovers": "adoptions",
+    "takeover_ms": "adoption_ms",
+    "takeover_repairs": "adoption_repairs",
+    "takeover_stripes_left": "adoption_stripes_left",
+}
+# By class name. A constructor accepts a renamed member's former name as a keyword too.
+MEMBERS = {
+    "Network": {"heal": "mend"},
+}
+# By the qualified name of a function or method.
+KEYWORDS: dict[str, dict[str, str]] = {}
+
+
+class RenamedValue(str):
+    """A string that also equals its former name. It prints and hashes as the current name."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, str) and str(other) in (str(self), VALUES[str(self)])
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+def current_value(value: Any) -> Any:
+    """Return a renamed string, given by either name, as a `RenamedValue`; others are unchanged."""
+    if isinstance(value, str):
+        for current, former in VALUES.items():
+            if value in (current, former):
+                return RenamedValue(current)
+    return value
+
+
+def pickled_as(module: str) -> Callable[[Owner], Owner]:
+    """Return a decorator that makes pickles name a class or function as a member of `module`."""
+
+    def set_module(owner: Owner) -> Owner:
+        if isinstance(owner, type):
+            _evaluate_annotations(owner)
+        owner.__module__ = module
+        return owner
+
+    return set_module
+
+
+def public(kind: Owner) -> Owner:
+    """Pickle a class as `dsm_native.<name>`, wherever it is defined, and add its aliases."""
+    return pickled_as("dsm_native")(with_aliases(kind))
+
+
+def with_aliases(owner: Owner) -> Owner:
+    """Add the former member names to a class, or the former keywords to a function."""
+    if not isinstance(owner, type):
+        return _accept_keywords(owner, KEYWORDS[owner.__qualname__])  # type: ignore[return-value]
+    renamed = MEMBERS.get(owner.__name__)
+    if renamed:
+        _alias_members(owner, renamed)
+    return owner
+
+
+def _evaluate_annotations(kind: type) -> None:
+    """Keep `typing.get_type_hints` working, which looks names up in the class's `__module__`."""
+    annotations = kind.__annotations__
+    for name, annotation in annotations.items():
+        source = getattr(annotation, "__forward_arg__", annotation)
+        if isinstance(source, str):
+            with contextlib.suppress(NameError):  # imported only for type checkers
+                annotations[name] = eval(source, vars(sys.modules[kind.__module__]))
+
+
+def _accept_keywords(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
+    import inspect
+
+    @functools.wraps(function)
+    def call(*args: Any, **keywords: Any) -> Any:
+        for current, former in renamed.items():
+            if former in keywords:
+                if current in keywords:
+                    raise TypeError(
+                        f"{function.__qualname__}() got both {current!r} and its former name "
+                        f"{former!r}; pass only {current!r}"
+                    )
+                keywords[current] = keywords.pop(former)
+        return function(*args, **keywords)
+
+    # `mock.create_autospec` and similar tools check calls against the signature.
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    for current, former in renamed.items():
+        known = signature.parameters.get(current)
+        if known is not None and known.default is not known.empty:
+            parameters.append(known.replace(name=former, kind=known.KEYWORD_ONLY))
+    parameters.sort(key=lambda parameter: parameter.kind)
+    vars(call)["__signature__"] = signature.replace(parameters=parameters)
+    return call
+
+
+def _alias_members(kind: Any, renamed: dict[str, str]) -> None:
+    for current, former in renamed.items():
+        setattr(kind, former, _alias_member(kind, current))
+    if issubclass(kind, tuple):
+        _alias_tuple_fields(kind, renamed)
+        return
+    stored = {c: f for c, f in renamed.items() if not _is_computed(getattr(kind, c, None))}
+    if not stored:
+        return
+    kind.__init__ = _accept_keywords(kind.__init__, stored)
+
+    def set_state(self: Any, state: dict[str, Any] | None) -> None:
+        current_names = {former: current for current, former in stored.items()}
+        for name, value in (state or {}).items():
+            object.__setattr__(self, current_names.get(name, name), value)
+
+    kind.__setstate__ = set_state
+    fields = getattr(kind, "__dataclass_fields__", {})
+    for current in [name for name in stored if name in fields]:  # `asdict` returns both keys
+        field = fields[stored[current]] = copy.copy(fields[current])
+        field.name, field.init, field.repr, field.compare = stored[current], False, False, False
+
+
+def _is_computed(member: object) -> bool:
+    return callable(member) or isinstance(member, property)
+
+
+def _alias_member(kind: type, current: str) -> Any:
+    member = getattr(kind, current, None)
+    if callable(member):
+
+        @functools.wraps(member)
+        def call(self: Any, *args: Any, **keywords: Any) -> Any:
+            return getattr(self, current)(*args, **keywords)
+
+        return call
+    return property(
+        lambda self: getattr(self, current),
+        lambda self, value: setattr(self, current, value),
+        doc=f"The former name of `{current}`.",
+    )
+
+
+def _alias_tuple_fields(kind: Any, renamed: dict[str, str]) -> None:
+    fields = {current: former for current, former in renamed.items() if current in kind._fields}
+    kind.__new__ = staticmethod(_accept_keywords(kind.__new__, fields))
+    kind._replace = _accept_keywords(kind._replace, fields)
+    as_dict = kind._asdict
+    kind._asdict = lambda self: as_dict(self) | {f: getattr(self, c) for c, f in fields.items()}

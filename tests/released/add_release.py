@@ -1,0 +1,42 @@
+"""Record the API and stored data of the installed release in a new fixture directory.
+
+    add_release.py [NAME]     NAME defaults to the package version
+
+It needs etcd and redis-server. Commit the directory; the tests here find it by themselves.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import dsm_native as dsm
+
+HERE = Path(__file__).resolve().parent
+
+
+def run(script: str, *arguments: object) -> bytes:
+    command = [sys.executable, HERE / script, *arguments]
+    return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
+
+
+def add_release(name: str) -> None:
+    target = HERE / name
+    if target.exists():
+        sys.exit(f"cannot add release {name}: {target} exists, and fixtures never change")
+    with tempfile.TemporaryDirectory() as scratch:  # a failed run leaves no partial fixture
+        folder = Path(scratch, "release")
+        folder.mkdir()
+        (folder / "surface.txt").write_bytes(run("surface.py", "dump"))
+        (folder / "paths.txt").write_bytes(run("paths.py"))
+        run("stored.py", "make", folder / "checkpoint")
+        run("services.py", folder)
+        shutil.copytree(folder, target)
+    print(f"added {target}")
+
+
+if __name__ == "__main__":
+    add_release(sys.argv[1] if sys.argv[1:] else dsm.__version__)

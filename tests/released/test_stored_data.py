@@ -1,0 +1,66 @@
+"""Checkpoints, etcd data and stores that earlier releases wrote are read completely."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import services
+import stored
+from etcd_members import etcd
+from processes import environment
+
+import dsm_native as dsm
+
+HERE = Path(__file__).parent
+
+
+def each_release(file: str):
+    paths = sorted(HERE.glob(f"*/{file}"))
+    assert paths, file
+    return pytest.mark.parametrize("path", paths, ids=lambda path: path.parent.name)
+
+
+def assert_complete(open_mapping) -> None:
+    for label, items in (services.contents() | {"records": services.records()}).items():
+        assert list(stored.differences(open_mapping(label), items)) == [], label
+
+
+def test_checkpoints_restore_completely(tmp_path):
+    """This runs in a new process, where no import has prepared the former paths."""
+    pytest.importorskip("pandas")
+    copies = [shutil.copytree(p, tmp_path / p.parent.name) for p in HERE.glob("*/checkpoint")]
+    command = [sys.executable, HERE / "stored.py", "check", *copies]
+    result = subprocess.run(command, capture_output=True, text=True, env=environment())
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@each_release("store.sqlite")
+def test_sqlite_store(path, tmp_path):
+    copy = shutil.copy(path, tmp_path)
+    assert_complete(lambda table: dsm.stores.SQLite(copy, table))
+
+
+@each_release("redis.txt")
+def test_redis_store(path):
+    redis = pytest.importorskip("redis")
+    if shutil.which("redis-server") is None:
+        pytest.skip("redis-server is not installed")
+    with services.redis_server() as url, redis.from_url(url) as client:
+        client.mset(dict(map(base64.b64decode, pair) for pair in services.load_pairs(path)))
+        assert_complete(lambda label: dsm.stores.Redis(url, f"{services.PREFIX}{label}:"))
+
+
+@each_release("etcd.txt")
+def test_etcd_application(path, name):
+    with etcd(1) as members:
+        for key, value in services.load_pairs(path):
+            members._ask(0, "/v3/kv/put", {"key": key, "value": value})
+        with dsm.open(f"{members.address}/{services.APPLICATION}", host=name) as application:
+            assert_complete(lambda label: application.region(label, allow_pickle=True))
+            assert_complete(lambda label: application.near(label, allow_pickle=True))
+            assert application.region("é/…").add("counter") == 8
