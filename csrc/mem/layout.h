@@ -106,12 +106,13 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 ends;       /* sealed, ms since the machine's start; 0: not as far as is known */
   /* What writers of replicated regions touch (replica/). */
   _Alignas(64) dsm_atomic_u64 clock;  /* the latest stamp (clock.h) */
-  dsm_atomic_u32 followers;           /* who applies records sleeps on it (wake.h) */
+  dsm_atomic_u32 followers;           /* nonzero: a follower may sleep (wake.h) */
   dsm_atomic_u32 linked;              /* 1: some link was set (link.h) */
   dsm_atomic_u64 sync_block_hint;     /* sealed: where to look for a free block of queues */
   dsm_atomic_u64 sync_naming;         /* sealed: the record that is being named + 1, or 0 */
   dsm_atomic_u64 sync_hand;           /* sealed: where to look for a record without a user */
   _Alignas(64) dsm_lock_shm registry; /* protects participants, regions, making of records */
+  dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 

@@ -11,10 +11,11 @@
 
 #define BATCH 128u      /* records applied under one hold of a seat's lock */
 #define SPIN_ROUNDS 400 /* about twenty microseconds: a writer that goes on wakes nobody */
-#define NAP_US 100000u  /* for a wake that was lost */
+#define NAP_US DSM_RECHECK_US
 #define LONG_NAP_US 10000000u
 #define BUSY_US 200u  /* until a seat that is in use is looked at again */
 #define HELD_US 5000u /* … and one that a cut link, or a full store, holds back */
+#define CLOSE_US 100u
 #define TIDY_NS 1000000000ull
 
 typedef struct followed {
@@ -25,6 +26,7 @@ typedef struct followed {
 struct dsm_follower {
   dsm_cluster *cluster;
   dsm_background background;
+  dsm_atomic_u32 exited;
   followed *groups;
   uint32_t count, room;
   uint64_t regions; /* of them that were looked at */
@@ -112,7 +114,6 @@ static bool writers_go_on(dsm_follower *self) {
 static void run(void *argument) {
   dsm_follower *self = argument;
   const dsm_space *space = &self->cluster->space;
-  const dsm_atomic_u32 *word = &dsm_space_control(space)->followers;
   bool applied = false;
   while (!dsm_background_stopping(&self->background)) {
     uint32_t wait_us = NAP_US;
@@ -122,12 +123,13 @@ static void run(void *argument) {
     if (applied) continue;
     tidy(self);
     if (was_busy && wait_us == NAP_US && writers_go_on(self)) continue;
-    uint32_t resting = dsm_followers_rest(space);
+    dsm_followers_rest(space);
     wait_us = self->count ? NAP_US : LONG_NAP_US;
     applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
     if (applied) continue;
-    if (!dsm_background_stopping(&self->background)) dsm_os_word_wait(word, resting, wait_us);
+    if (!dsm_background_stopping(&self->background)) dsm_followers_sleep(space, wait_us);
   }
+  dsm_store_release_u32(&self->exited, 1);
 }
 
 dsm_follower *dsm_follower_open(dsm_cluster *cluster) {
@@ -141,10 +143,11 @@ dsm_follower *dsm_follower_open(dsm_cluster *cluster) {
 
 void dsm_follower_close(dsm_follower *self) {
   if (!self) return;
-  dsm_atomic_u32 *word = &dsm_space_control(&self->cluster->space)->followers;
   dsm_store_release_u32(&self->background.stop, 1);
-  dsm_fetch_add_relaxed_u32(word, 2);
-  dsm_os_word_wake(word, UINT32_MAX);
+  while (!dsm_load_acquire_u32(&self->exited)) { /* a post may wake another node's follower */
+    dsm_followers_post(&self->cluster->space);
+    dsm_os_pause(CLOSE_US);
+  }
   dsm_background_stop(&self->background);
   free(self->groups);
   free(self);

@@ -8,6 +8,7 @@
  *   file locks  by number, on a mapping of a segment; shared or exclusive, and they end with it
  *   mutex       process-shared and robust: the death of the owner is reported to the next one
  *   words       waiting for a word of a segment to change; a wake can be lost, so waits are sliced
+ *   semaphore   POSIX, process-shared; it only signals, so waits are sliced too
  *   processes   identity is (pid, start time), so that a reused pid is told from the old one
  *   fork        a flag that is 1 in the process that opened it and 0 in its forked children
  *
@@ -129,6 +130,17 @@ bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex);
 void dsm_os_word_wait(const dsm_atomic_u32 *word, uint32_t expected, uint32_t wait_us);
 /* Wakes up to `waiters` threads of any process that sleep on the word. */
 void dsm_os_word_wake(const dsm_atomic_u32 *word, uint32_t waiters);
+
+/* A process-shared POSIX semaphore. Zeroed or corrupted bytes count as a semaphore with no post. */
+#define DSM_OS_SEMAPHORE_BYTES 32
+typedef struct dsm_os_semaphore_shm {
+  uint64_t words[DSM_OS_SEMAPHORE_BYTES / 8];
+} dsm_os_semaphore_shm;
+
+/* Wakes one waiter, now or at its next wait. Does nothing while an earlier post is pending. */
+void dsm_os_semaphore_post(dsm_os_semaphore_shm *semaphore);
+/* Takes a post, waiting at most wait_us microseconds. False after a timeout or a signal. */
+bool dsm_os_semaphore_wait(dsm_os_semaphore_shm *semaphore, uint32_t wait_us);
 
 /* DSM_OS if the kernel does not tell: nobody can join as a process that others would take for dead.
  */

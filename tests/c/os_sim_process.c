@@ -118,6 +118,18 @@ void dsm_os_word_wake(const dsm_atomic_u32 *word, uint32_t waiters) {
   (void)waiters;
 }
 
+void dsm_os_semaphore_post(dsm_os_semaphore_shm *semaphore) {
+  semaphore->words[0] = 1;
+}
+
+bool dsm_os_semaphore_wait(dsm_os_semaphore_shm *semaphore, uint32_t wait_us) {
+  dsm_atomic_u32 never = 0;
+  if (!semaphore->words[0] && wait_us) dsm_os_word_wait(&never, 0, wait_us);
+  bool posted = semaphore->words[0];
+  semaphore->words[0] = 0;
+  return posted;
+}
+
 void dsm_os_process_of(uint32_t pid, dsm_os_process *out) {
   *out = (dsm_os_process){.pid = pid, .start_ticks = (uint64_t)pid * START_TICKS_PER_PID};
 }
