@@ -31,8 +31,10 @@ from dsm_native.testing.history import (
 from dsm_native.testing.invariants import Invariant, InvariantError
 from dsm_native.testing.linearizability import check_linearizable
 from dsm_native.testing.network import Conditions
+from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Protocol
 from dsm_native.testing.recorder import Outcome, Recorder, merge
+from dsm_native.testing.scenario import rewritten
 from dsm_native.testing.sequential import check_sequential
 from dsm_native.testing.serializable import (
     SerialVerdict,
@@ -54,6 +56,7 @@ __all__ = [
     "Invariant",
     "InvariantError",
     "Message",
+    "NodeScript",
     "Operation",
     "Outcome",
     "Outputs",
@@ -76,6 +79,7 @@ __all__ = [
     "merge",
     "random_plan",
     "read_history",
+    "rewritten",
     "shortest_failure",
     "write_history",
 ]

@@ -1,11 +1,12 @@
 /* The failure detector: extremes that the Python tables do not reach, and that its states only ever
  * take the steps that its header allows, over random beats, checks and forgiveness.
  *
- * Build with csrc/proto/failure_detector.c, csrc/base/{check,status}.c.
+ * Build with csrc/proto/failure_detector.c, csrc/base/{check,status}.c and -lm.
  */
 #include "../../csrc/base/check.h"
 #include "../../csrc/proto/failure_detector.h"
 
+#include <math.h>
 #include <stdio.h>
 
 static uint64_t random_state = 88172645463325252u;
@@ -19,6 +20,22 @@ static uint64_t dice(uint64_t sides) {
 
 static const dsm_detector_options missed = {
     .interval_us = 1000, .missed_suspected = 3, .missed_dead = 6};
+static const dsm_detector_options accrual = {.interval_us = 1000,
+                                             .missed_suspected = 3,
+                                             .missed_dead = 6,
+                                             .phi_suspected = 8,
+                                             .phi_dead = 16,
+                                             .deviation_min_us = 50,
+                                             .samples = 16,
+                                             .accrual = true};
+
+static void phi_is_finite_everywhere(void) {
+  for (double elapsed = 1e-3; elapsed < 1e18; elapsed *= 7)
+    for (double deviation = 1; deviation < 1e15; deviation *= 11)
+      DSM_ASSERT(isfinite(dsm_phi(elapsed, 1000, deviation)) &&
+                 dsm_phi(elapsed, 1000, deviation) >= 0);
+}
+
 static void health_stays_in_its_range(void) {
   dsm_local_health health;
   dsm_local_health_init(&health, 7);
@@ -31,6 +48,17 @@ static void health_stays_in_its_range(void) {
   DSM_ASSERT(health.score == 7);
   dsm_local_health_note(&health, INT32_MIN);
   DSM_ASSERT(health.score == 0);
+}
+
+static void window_takes_any_interval(void) {
+  dsm_phi_window window;
+  DSM_ASSERT(dsm_phi_window_init(&window, 0) == DSM_USAGE);
+  DSM_ASSERT(dsm_phi_window_init(&window, DSM_PHI_SAMPLES_MAX + 1) == DSM_USAGE);
+  DSM_ASSERT(dsm_phi_window_init(&window, DSM_PHI_SAMPLES_MAX) == DSM_OK);
+  DSM_ASSERT(dsm_phi_window_mean(&window) == 0 && dsm_phi_window_variance(&window) == 0);
+  for (int i = 0; i < 3 * DSM_PHI_SAMPLES_MAX; i++) dsm_phi_window_add(&window, UINT64_MAX);
+  DSM_ASSERT(dsm_phi_window_mean(&window) == (double)UINT32_MAX);
+  DSM_ASSERT(dsm_phi_window_variance(&window) == 0); /* exact, where floating sums would drift */
 }
 
 static void states_take_allowed_steps_only(const dsm_detector_options *options) {
@@ -70,8 +98,11 @@ static void states_take_allowed_steps_only(const dsm_detector_options *options) 
 }
 
 int main(void) {
+  phi_is_finite_everywhere();
   health_stays_in_its_range();
+  window_takes_any_interval();
   states_take_allowed_steps_only(&missed);
+  states_take_allowed_steps_only(&accrual);
   puts("failure_detector: ok");
   return 0;
 }

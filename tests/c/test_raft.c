@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../protocols/raft_inside.h"
+#include "../../csrc/proto/raft_inside.h"
 #include "check_main.h"
 
 enum { NODES = 3, QUEUE = 4096, ENTRIES = 64, COMMANDS = 400, PAYLOAD = 24 };

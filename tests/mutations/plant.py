@@ -76,7 +76,7 @@ FACES = {
         ("test_paxos.py", "test_protocol_scenarios.py -k paxos", "test_trials.py -k paxos"),
     ),
     "detector": Face(
-        ("failure_detector",),
+        ("failure_detector", "membership", "membership_probe"),
         ("test_failure_detector",),
         ("test_detector.py", "test_protocol_scenarios.py -k detector",
          "test_trials.py -k detector"),
@@ -114,9 +114,14 @@ def compile_core(tree: Path, name: str) -> None:
     run("gcc", *FLAGS, "-I", tree / "csrc", "-c", tree / "csrc" / f"{name}.c", "-o", target)
 
 
+def folder_of(face: str) -> Path:
+    """The package ships every binding but that of the regions' two-phase commit."""
+    return PROTOCOLS if face == "two_phase" else Path("dsm_native", "_native")
+
+
 def compile_face(tree: Path, face: str) -> None:
     """A Cython face as C, once, and as an object, for each set of headers."""
-    source = ROOT / PROTOCOLS / f"{face}.pyx"
+    source = ROOT / folder_of(face) / f"{face}.pyx"
     translated = tree.parent / f"{face}.c"
     if not translated.exists():
         run(sys.executable, "-m", "cython", "-3", source, "-o", translated)
@@ -125,7 +130,7 @@ def compile_face(tree: Path, face: str) -> None:
 
 
 def link(tree: Path, face: str) -> None:
-    target = tree / PROTOCOLS / f"{face}{SUFFIX}"
+    target = tree / folder_of(face) / f"{face}{SUFFIX}"
     run("gcc", "-shared", tree / "objects" / f"{face}.o", *objects(tree, face), "-lm", "-o", target)
 
 
@@ -137,6 +142,8 @@ def clean_tree(work: Path) -> Path:
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("*.so"))
     package = tree / "dsm_native"
     shutil.copytree(ROOT / "dsm_native" / "testing", package / "testing")
+    shutil.copytree(ROOT / "dsm_native" / "_base", package / "_base")
+    (package / "_native").mkdir()
     (package / "__init__.py").touch()
     shutil.copy(ROOT / "dsm_native" / "exceptions.py", package)
     for name in sorted({name for face in EXTENSIONS for name in core_names(face)}):

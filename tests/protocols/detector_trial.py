@@ -10,9 +10,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from random import Random
 from typing import Any
 
-from detector import Detector, Observer
 from trial import Finally, Outcome, Trial, outcome_of
 
+from dsm_native._native.detector import Detector, Observer
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.network import Conditions

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from node_script import NodeScript
-from paxos_node import RegisterNode
+from dsm_native.testing.node_script import NodeScript
+from dsm_native.testing.paxos_node import RegisterNode
 
 
 def _append(value: bytes | None, text: bytes) -> bytes:
@@ -34,7 +34,7 @@ class RegisterScript(NodeScript):
 
     def build(self, node: int, durable: dict[Any, Any], seed: int) -> RegisterNode:
         return RegisterNode(
-            node, durable, seed, self.now, acceptors=range(3), changes=_CHANGES,
+            node, durable, seed, self.now, config=range(3), changes=_CHANGES,
             timeout_us=1_000, resend_us=100, backoff_us=50,
         )  # fmt: skip
 

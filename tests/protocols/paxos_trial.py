@@ -11,11 +11,11 @@ from random import Random
 from typing import Any
 
 from paxos_invariants import CHANGES, LinearizableLists, PromiseKept, RegisterClient
-from paxos_node import RegisterNode
 from trial import Finally, Outcome, Trial, outcome_of
 
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.network import Conditions
+from dsm_native.testing.paxos_node import RegisterNode
 from dsm_native.testing.protocol import CLIENT, Message
 from dsm_native.testing.simulator import Simulation
 
@@ -42,7 +42,7 @@ class RegisterTrial(Trial):
             node: int, durable: Mapping[Hashable, Any], seed: int, now: int
         ) -> RegisterNode:
             return RegisterNode(
-                node, durable, seed, now, acceptors=range(self.nodes), changes=CHANGES,
+                node, durable, seed, now, config=range(self.nodes), changes=CHANGES,
                 timeout_us=300_000,
             )  # fmt: skip
 

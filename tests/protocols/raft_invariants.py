@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from raft import Raft, RaftEntry, RaftSnapshot
-
+from dsm_native._native.raft import Raft, RaftApplied, RaftEntry, RaftSnapshot
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.protocol import Outputs
 
@@ -105,7 +104,8 @@ class StateMachineSafety(Invariant):
 
     def stepped(self, node: int, protocol: Any, outputs: Outputs, now: int) -> None:
         for item in outputs[3]:
-            if type(item) is RaftEntry:
+            if type(item) is RaftApplied:
+                item = item.entry
                 self._compare(node, item)
             elif type(item) is RaftSnapshot:
                 self._next[node] = item.index + 1

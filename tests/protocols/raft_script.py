@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from node_script import NodeScript
-from raft import Raft, RaftEntry, RaftRefusedError
-
+from dsm_native._native.raft import Raft, RaftEntry, RaftRefusedError
+from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import Outputs
 
 _DEFAULTS: dict[str, Any] = {

@@ -6,7 +6,7 @@ ticks, so `run(10)` lets an election time-out pass.
 
 from __future__ import annotations
 
-from raft import Raft, RaftEntry, RaftMessage
+from dsm_native._native.raft import Raft, RaftApplied, RaftEntry, RaftMessage
 
 ELECTION = 10
 
@@ -36,7 +36,7 @@ class Stepper:
         for message in outputs.send_now + outputs.send_after_persist:
             (own if message.target == self.node else self.sent).append(message)
         self.written.update(outputs.persist)
-        self.applied += [item for item in outputs.apply if isinstance(item, RaftEntry)]
+        self.applied += [item.entry for item in outputs.apply if isinstance(item, RaftApplied)]
         for message in own:
             self._take(self.raft.step(message, self.now))
         return outputs

@@ -3,8 +3,9 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paxos import Acceptor, Ballot, Identity, Options, PaxosMessage, Register
-from paxos_node import RegisterNode
+
+from dsm_native._native.paxos import Acceptor, Ballot, Identity, Options, PaxosMessage, Register
+from dsm_native.testing.paxos_node import RegisterNode
 
 NONE = Ballot(0, 0, 0)
 BALLOTS = st.builds(Ballot, st.integers(1, 4), st.integers(5, 6), st.integers(1, 2))
@@ -182,7 +183,7 @@ def test_a_restarted_node_never_uses_a_ballot_twice():
 
     ballots, durable = set(), {}
     for _ in range(3):
-        node = RegisterNode(0, durable, 1, 0, acceptors=range(3), changes={})
+        node = RegisterNode(0, durable, 1, 0, config=range(3), changes={})
         outputs = node.step(Ask(), 0)
         durable |= dict(outputs.persist)
         assert durable["identity"]

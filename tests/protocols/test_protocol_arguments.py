@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from detector import Detector, LocalHealth, Observer
 
 import dsm_native as dsm
+from dsm_native._native.detector import Detector, LocalHealth, Observer
 
 NAN = float("nan")
 # For a number, each of these is wrong in every place below.

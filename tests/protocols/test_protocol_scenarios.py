@@ -5,16 +5,22 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from detector_script import DetectorScript
+from detector_script import DetectorScript, MembershipScript
+from logged_commit_script import TwoPhaseScript as LoggedCommitScript
 from paxos_script import RegisterScript
-from scenario import rewritten
+from replica_script import ReplicaScript
 from two_phase_script import TwoPhaseScript
+
+from dsm_native.testing.scenario import rewritten
 
 FOLDER = Path(__file__).parent / "scenarios"
 SCRIPTS = {
     "two_phase": TwoPhaseScript,
     "paxos": RegisterScript,
     "detector": DetectorScript,
+    "membership": MembershipScript,
+    "anti_entropy": ReplicaScript,
+    "logged_commit": LoggedCommitScript,
 }
 NAMES = [(path.name, start) for start in SCRIPTS for path in sorted(FOLDER.glob(f"{start}_*.txt"))]
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 from raft_stepping import Stepper, accept, deliver, log_of
+
+from dsm_native._native.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 
 
 def leader(voters=(0, 1, 2), **settings):
@@ -77,7 +78,7 @@ def test_a_follower_behind_the_log_gets_the_snapshot_with_its_state():
     (reply,) = empty.take_sent()
     assert (reply.kind, reply.index) == ("append_reply", 3)
     outputs = empty.step("append", 0, 1, index=3, log_term=1, entries=log_of(1, first=4), commit=4)
-    assert [entry.index for entry in outputs.apply] == [4]
+    assert [item.entry.index for item in outputs.apply] == [4]
 
 
 def test_a_snapshot_without_an_answer_is_sent_again():

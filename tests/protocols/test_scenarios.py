@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from raft_script import RaftScript
-from scenario import rewritten
+
+from dsm_native.testing.scenario import rewritten
 
 FOLDER = Path(__file__).parent / "scenarios"
 

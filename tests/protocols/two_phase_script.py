@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from node_script import NodeScript
 from two_phase import Options
 from two_phase_node import TwoPhaseNode
+
+from dsm_native.testing.node_script import NodeScript
 
 
 class TwoPhaseScript(NodeScript):

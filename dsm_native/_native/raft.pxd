@@ -86,7 +86,7 @@ cdef extern from "proto/raft.h" nogil:
         uint64_t learners
 
 
-cdef extern from "raft_inside.h" nogil:
+cdef extern from "proto/raft_inside.h" nogil:
     ctypedef struct dsm__raft_log:
         uint64_t first
         uint64_t last

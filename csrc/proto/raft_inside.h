@@ -1,10 +1,10 @@
 /* What tests do inside a Raft node, and no product does: look whether every relation holds that
  * must hold between two inputs; begin an election, or know of a commit, at a moment of their
  * choice. */
-#ifndef RAFT_INSIDE_H
-#define RAFT_INSIDE_H
+#ifndef DSM_PROTO_RAFT_INSIDE_H
+#define DSM_PROTO_RAFT_INSIDE_H
 
-#include "../../csrc/proto/raft_state.h"
+#include "raft_state.h"
 
 static inline bool raft_log_valid(const dsm__raft_log *log) {
   if (log->last + 1 < log->first || log->last + 1 - log->first > log->slot_capacity) return false;

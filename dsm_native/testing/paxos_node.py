@@ -1,4 +1,4 @@
-"""Nodes of CASPaxos: acceptors and proposers of any number of registers.
+"""Nodes of Paxos and CASPaxos: acceptors and proposers of any number of registers.
 
 They speak the interface of `protocol.py`. Durable: ("acceptor", key) holds (promised, accepted,
 value), "identity" holds (counter, incarnation).
@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
-from paxos import Acceptor, Identity, Options, PaxosMessage, Register
-
-from dsm_native.testing.protocol import CLIENT, NOTHING, Outputs, Write
+from dsm_native._native.paxos import Acceptor, Config, Identity, Options, PaxosMessage, Register
+from dsm_native.exceptions import UsageError
+from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Write
 
 _Sent: TypeAlias = tuple[tuple[PaxosMessage, ...], tuple[PaxosMessage, ...]]
 _Request: TypeAlias = tuple[Any, str, tuple[Any, ...]]
@@ -36,7 +36,8 @@ class RegisterNode:
     A client's message has kind "change" and body (request, key, name, arguments); `changes[name]`
     is called as (value, *arguments) and returns the new value (those named in `repeatable` may be
     applied twice). Each is answered once, by "done", "refused" or "unknown" with body (request,
-    key, value).
+    key, value). `config` is `majority(nodes)`, or the acceptors themselves. Any node may propose,
+    so `proposers` is not used.
     """
 
     def __init__(
@@ -46,7 +47,8 @@ class RegisterNode:
         seed: int,
         now: int,
         *,
-        acceptors: Iterable[int],
+        config: Config | Iterable[int],
+        proposers: Iterable[int] = (),
         changes: Mapping[str, Callable[..., bytes | None]],
         repeatable: Iterable[str] = ("read",),
         timeout_us: int = 2_000_000,
@@ -64,7 +66,7 @@ class RegisterNode:
         }
         # No ballot may leave before the incarnation in it is durable.
         self.owed: tuple[Write, ...] = (("identity", self.identity.durable),)
-        self.accepting_nodes = tuple(acceptors)
+        self.config = config if isinstance(config, Config) else tuple(config)
         self.changes = changes
         self.repeatable = frozenset(repeatable)
         self.timeout_us = timeout_us
@@ -81,6 +83,11 @@ class RegisterNode:
             outputs = self._pull(key, now)
         elif message.kind in ("prepare", "accept"):
             outputs = self._accept(message)
+        elif message.kind in ("collect", "configure"):
+            raise UsageError(
+                f"RegisterNode cannot handle a {message.kind!r} message: its acceptors are fixed "
+                "and keep every register; clients can only send 'change'"
+            )
         elif message.key in self.registers:
             register = self.registers[message.key]
             outputs = self._drive(message.key, register, register.receive(message, now), now)
@@ -114,7 +121,7 @@ class RegisterNode:
         if key not in self.registers:
             seed = self.seed ^ (key + 1) * 0x9E3779B97F4A7C15
             self.registers[key] = Register(
-                key, self.accepting_nodes, self.identity, Options(seed=seed, **self.options)
+                key, self.config, self.identity, Options(seed=seed, **self.options)
             )
         register = self.registers[key]
         request = self.running[key] = queue.popleft()
@@ -136,6 +143,78 @@ class RegisterNode:
             outputs = _joined(outputs, Outputs((reply,), (), (), ()))
             outputs = _joined(outputs, self._pull(key, now))
         return outputs
+
+
+class PaxosNode(RegisterNode):
+    """Acceptor, proposer and learner of single decrees, each under its own key.
+
+    A decree is a register that keeps its first value. A client's message has kind "propose" and
+    body (key, value). The answer has kind "chosen" and body (key, chosen value). `apply` holds
+    ("chosen", key, value) once per incarnation of each node that learns the value.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        durable: Mapping[Any, Any],
+        seed: int,
+        now: int,
+        *,
+        nodes: Iterable[int],
+        **options: Any,
+    ) -> None:
+        self.nodes = tuple(nodes)
+        self.chosen: dict[int, bytes] = {}
+        self.proposals: dict[int, bytes] = {}
+        changes = {"propose": lambda held, value: value if held is None else held}
+        options |= {"config": self.nodes, "changes": changes, "repeatable": changes}
+        super().__init__(node, durable, seed, now, **options)
+
+    def step(self, message: Any, now: int) -> Outputs:
+        """Handle a message from a peer or a client."""
+        if message.kind == "learn":
+            return self._paid(self._learn(*message.body))
+        if message.kind != "propose":
+            return self._conclude(super().step(message, now), now)
+        key, value = message.body
+        if key in self.chosen:
+            reply = ClientMessage(self.node, CLIENT, "chosen", (key, self.chosen[key]))
+            return self._paid(Outputs((reply,)))
+        self.proposals.setdefault(key, value)
+        return self._conclude(self._paid(self._propose(key, now)), now)
+
+    def tick(self, now: int) -> Outputs:
+        """Resend and retry the open proposals."""
+        return self._conclude(super().tick(now), now)
+
+    def _propose(self, key: int, now: int) -> Outputs:
+        if key in self.running or key not in self.proposals:
+            return NOTHING
+        self.queues.setdefault(key, deque()).append((key, "propose", (self.proposals[key],)))
+        return self._pull(key, now)
+
+    def _conclude(self, outputs: Outputs, now: int) -> Outputs:
+        """Replace the register's answers by announcements of the value, or by another attempt."""
+        answers = [sent for sent in outputs.send_now if isinstance(sent, ClientMessage)]
+        others = tuple(sent for sent in outputs.send_now if not isinstance(sent, ClientMessage))
+        outputs = outputs._replace(send_now=others)
+        for answer in answers:
+            _, key, value = answer.body
+            if answer.kind != "done":
+                outputs = _joined(outputs, self._propose(key, now))
+                continue
+            peers = [peer for peer in self.nodes if peer != self.node]
+            news = tuple(Message(self.node, peer, "learn", (key, value)) for peer in peers)
+            outputs = _joined(_joined(outputs, Outputs(news)), self._learn(key, value))
+        return outputs
+
+    def _learn(self, key: int, value: bytes) -> Outputs:
+        if key in self.chosen:
+            return NOTHING
+        self.chosen[key] = value
+        reply = ClientMessage(self.node, CLIENT, "chosen", (key, value))
+        replies = () if self.proposals.pop(key, None) is None else (reply,)
+        return Outputs(replies, apply=(("chosen", key, value),))
 
 
 def _joined(first: Outputs, second: Outputs) -> Outputs:

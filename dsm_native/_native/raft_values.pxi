@@ -104,6 +104,16 @@ cdef int snapshot_to_c(snapshot, dsm_raft_snapshot *out) except -1:
     return 0
 
 
+class RaftApplied(NamedTuple):
+    """A committed entry. The verdict is always "apply": the application detects duplicates."""
+
+    entry: RaftEntry
+    verdict: str
+
+    def __repr__(self):
+        return repr(self.entry)
+
+
 class RaftRead(NamedTuple):
     """A confirmed read: serve it from a state with `index` in it."""
 

@@ -209,7 +209,7 @@ cdef class Raft:
         if out.apply_snapshot:
             items.append(self.snapshot())
         for index in range(out.apply_first, out.apply_last + 1):
-            items.append(self.entry_object(index))
+            items.append(tuple_new(RaftApplied, (self.entry_object(index), "apply")))
         for i in range(out.read_count):
             items.append(RaftRead(out.reads[i].context, out.reads[i].index))
         return tuple(items)

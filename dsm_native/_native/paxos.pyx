@@ -1,10 +1,11 @@
 # cython: language_level=3
-"""Paxos for tests: the C cores of acceptors and registers behind `receive` and `tick`.
+"""Paxos for simulations: the C cores of acceptors and registers behind `receive` and `tick`.
 
 `Acceptor`, `Register` and `Identity` are handles of one C struct each; a method that drives one
 returns (messages to send now, messages to send once durable) and leaves what else it asked for in
 the handle's attributes. The core has no keys: a message here names the register that it is for.
-Whole nodes are in `paxos_node`. A value is `bytes` of at most 120, or None for the empty one. Not
+Whole nodes are in `dsm_native.testing.paxos_node`.
+A value is `bytes` of at most 120, or None for the empty one. Not
 thread-safe. Times are microseconds. Errors: UsageError (a ValueError) for an argument out of its
 range, and for a call that does not fit the state; TypeError for one of another type.
 """
@@ -12,6 +13,7 @@ range, and for a call that does not fit the state; TypeError for one of another 
 from collections import namedtuple
 
 Ballot = namedtuple("Ballot", "counter node incarnation")
+Config = namedtuple("Config", "prepare_nodes accept_nodes prepare_quorum accept_quorum")
 
 KINDS = ("", "prepare", "promise", "accept", "accepted", "refuse", "chosen")
 OUTCOMES = ("none", "done", "refused", "unknown")
@@ -19,6 +21,12 @@ NO_BALLOT = Ballot(0, 0, 0)
 
 include "arguments.pxi"
 include "paxos_values.pxi"
+
+
+def majority(nodes):
+    """Return the config in which both phases need a majority of `nodes`."""
+    members = frozenset([_node(node) for node in nodes])
+    return Config(members, members, len(members) // 2 + 1, len(members) // 2 + 1)
 
 
 cdef class _Machine:
@@ -61,6 +69,8 @@ cdef class Identity:
 
 
 cdef class Acceptor(_Machine):
+    """The acceptor of one register on one node."""
+
     cdef dsm_acceptor core
     cdef uint32_t node
 
@@ -86,6 +96,8 @@ cdef class Acceptor(_Machine):
 
 
 cdef class Options:
+    """The resend interval, the first back-off and the random seed of a proposer."""
+
     cdef dsm_paxos_options raw
 
     def __init__(self, *, resend_us=50_000, backoff_us=20_000, seed=0):
@@ -95,7 +107,7 @@ cdef class Options:
 
 
 cdef class Register(_Machine):
-    """The proposer's side of one CASPaxos register; `nodes` are its acceptors."""
+    """The proposer's side of one CASPaxos register; `nodes` are its acceptors, or a `Config`."""
 
     cdef dsm_register core
     cdef Identity identity
@@ -107,6 +119,11 @@ cdef class Register(_Machine):
     def __init__(self, key, nodes, Identity identity not None, Options options not None):
         self.identity = identity
         self.key = _key(key)
+        if isinstance(nodes, Config):
+            if nodes != majority(nodes.accept_nodes):
+                raise UsageError(f"cannot create a register with {nodes}: both phases use a "
+                                 f"majority of the same acceptors; pass majority(nodes)")
+            nodes = nodes.accept_nodes
         dsm_register_init(&self.core, _set_of(nodes), &options.raw)
 
     @property

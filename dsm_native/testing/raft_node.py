@@ -1,10 +1,15 @@
 """A Raft node with a key-value state machine on top, as a `Protocol` for the simulation.
 
-Clients send, as `Message`s, bodies that begin with a request number of their choice: `put` (number,
-key, value, session, sequence); `get` (number, key); and the operator's `transfer` (number, target).
-The answer is a `reply` with body (number, outcome, value, index): outcome `ok` or `retry` (value:
-the node to ask, or None). A get that is answered is linearizable; a put that is asked for again is
-done once.
+A client sends a `Message` whose body starts with a request number of its choice:
+
+- `open` (number,) starts a session. The index in the reply identifies the session.
+- `put` (number, key, value, session, sequence) is applied once, however often it is sent.
+  Session 0 means no session: every such put is applied.
+- `get` (number, key) is a linearizable read.
+- `transfer` (number, target) hands leadership to another voter.
+
+The node answers with a `reply` whose body is (number, outcome, value, index). The outcome is `ok`
+or `retry`. With `retry`, the value is the node to ask next, or None.
 """
 
 from __future__ import annotations
@@ -12,11 +17,20 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any, cast
 
-from raft import Raft, RaftEntry, RaftMessage, RaftOutputs, RaftRead, RaftRefusedError
-
+from dsm_native._native.raft import (
+    Raft,
+    RaftApplied,
+    RaftEntry,
+    RaftMessage,
+    RaftOutputs,
+    RaftRead,
+    RaftRefusedError,
+)
+from dsm_native.exceptions import UsageError
 from dsm_native.testing.protocol import CLIENT, Message, Outputs
 
-_SEPARATOR = b" "
+# Settings of an earlier core. Reads always ask a quorum, and sessions never expire.
+_UNUSED_SETTINGS = ("lease_reads", "clock_drift_ppm", "session_capacity")
 
 
 class RaftNode:
@@ -47,6 +61,7 @@ class RaftNode:
         snapshot = durable.get("snapshot")
         if snapshot is not None:
             self._install(snapshot)
+        settings = {name: settings[name] for name in settings if name not in _UNUSED_SETTINGS}
         self.raft = Raft(node, voters, seed=seed, durable=durable, now=now, **settings)
         self._unsent: Outputs | None = None
         """What starting asked for; it leaves with the first input's outputs."""
@@ -86,8 +101,8 @@ class RaftNode:
     def _apply(self, applied: tuple[Any, ...]) -> list[Message]:
         replies: list[Message] = []
         for item in applied:
-            if type(item) is RaftEntry:
-                replies += self._apply_entry(item)
+            if type(item) is RaftApplied:
+                replies += self._apply_entry(item.entry)
             elif type(item) is RaftRead:
                 replies += self._serve(item)
             else:
@@ -96,9 +111,10 @@ class RaftNode:
 
     def _apply_entry(self, entry: RaftEntry) -> list[Message]:
         self._applied = entry.index
-        if entry.kind == "command":
-            key, value, session, sequence = entry.payload.split(_SEPARATOR)
-            if int(sequence) > self.done.get(int(session), 0):
+        if entry.kind == "command" and entry.payload:
+            assignment, session, sequence = entry.payload.rsplit(b" ", 2)
+            key, value = assignment.split(b"=", 1)
+            if session == b"0" or int(sequence) > self.done.get(int(session), 0):
                 self.done[int(session)] = int(sequence)
                 self.values[key] = value
         term, number = self._waiting.pop(entry.index, (0, 0))
@@ -130,16 +146,21 @@ class RaftNode:
                 outputs = self._get(number, arguments[0], now)
             elif message.kind == "transfer":
                 outputs = self.raft.transfer(arguments[0], now)
+            elif message.kind == "open":
+                outputs = self._propose(number, b"", now)
+            elif message.kind == "put":
+                outputs = self._propose(number, b"%b=%b %d %d" % tuple(arguments), now)
             else:
-                outputs = self._propose(number, arguments, now)
+                raise UsageError(
+                    f"RaftNode cannot handle a {message.kind!r} message: its voters are fixed, "
+                    "and it takes 'open', 'put', 'get' and 'transfer'"
+                )
         except RaftRefusedError as refusal:
             return Outputs(send_now=(self._reply(number, "retry", refusal.leader, 0),))
         return self._carry(outputs, now)
 
-    def _propose(self, number: int, arguments: list[Any], now: int) -> RaftOutputs:
-        key, value, session, sequence = arguments
-        entry = RaftEntry(payload=b"%b %b %d %d" % (key, value, session, sequence))
-        outputs = self.raft.propose([entry], now)
+    def _propose(self, number: int, payload: bytes, now: int) -> RaftOutputs:
+        outputs = self.raft.propose([RaftEntry(payload=payload)], now)
         self._waiting[self.raft.last_index] = (self.raft.term, number)
         return outputs
 
