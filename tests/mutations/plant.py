@@ -267,14 +267,14 @@ def page(caught: list[Caught], before: str) -> str:
     seconds = sum(float(line.split("|")[-2].split()[0]) for line in lines)
     per_face = ", ".join(f"{name} {n}" for name, n in Counter(bug.face for bug in BUGS).items())
     table = "\n".join([*rows([]).splitlines(), *lines])
-    return f"""# Bugs planted in the core, and what catches them
+    return f"""# Mutation tests
 
-Written by `make mutations` (`tests/mutations/plant.py --write`); nothing here is typed by hand.
+`make mutations` (`tests/mutations/plant.py --write`) generates this page.
 
-A test that cannot fail proves nothing. Each line below is a change of a few words in one file of
-`csrc/proto`, or of the engine in the folders beside it, kept in `tests/mutations/*_bugs.py`:
-it is built into a copy of the core, and the tests of that core run against it, quickest first,
-until one fails. First all of them run against the core without a bug, and must pass.
+Mutation tests show that the test suite can detect bugs. Each row is a small, deliberate bug in one
+file of `csrc/`, defined in `tests/mutations/*_bugs.py`. The script first checks that the tests pass
+on the unmodified core. It then builds a copy of the core with one bug and runs that core's tests,
+fastest first, until one fails.
 
 **{found} of {len(BUGS)} bugs caught** ({per_face}), in {seconds:.0f} s, one at a time, with
 Python {platform.python_version()} on {platform.machine()}. The last column is the time from
