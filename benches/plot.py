@@ -64,7 +64,7 @@ def share_of_bound(name: str, value: float) -> float:
 
 
 def draw_targets(axes, entries: list[dict]) -> None:
-    """Draw a bar per measurement and a mark per stretch goal. Left of the line is met."""
+    """Draw a bar per measurement and a mark per aim. Left of the line is met."""
     bounded = [
         entry
         for entry in reversed(entries)
@@ -80,7 +80,7 @@ def draw_targets(axes, entries: list[dict]) -> None:
     axes.set_yticks(range(len(bounded)), [entry["what"] for entry in bounded], fontsize=7)
     axes.set_xscale("log")
     axes.axvline(1.0, color="black", linewidth=1)
-    axes.set_xlabel("Result relative to the target (left is better; the mark is the stretch goal)")
+    axes.set_xlabel("Result relative to the target (left is better; the mark is the aim)")
 
 
 def draw_latencies(axes, latencies: dict) -> None:

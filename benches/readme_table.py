@@ -119,7 +119,7 @@ def format_targets(result: dict, _: dict) -> str:
         topic = next(topic for topic, start in TOPICS.items() if re.match(start, row["name"]))
         target = BY_NAME.get(row["name"])
         sections[topic].append(cells(row | {"what": target.what} if target else row))
-    heading = ("Measurement", "Result", "Spread", "Target", "Stretch goal", "Verdict")
+    heading = ("Measurement", "Result", "Spread", "Target", "Aim", "Verdict")
     return "\n".join(
         f"### {topic}\n\n{format_table(heading, lines)}"
         for topic, lines in sections.items()

@@ -1,7 +1,6 @@
-"""The table to be met: what is measured, what it must reach, what it aims at, and the verdict.
+"""The benchmark rows: each has a label, a target that it must meet, an aim and a verdict.
 
-The bounds are the project's own promises and are typed in here and nowhere else. A row never
-disappears: what could not be measured says why.
+Targets are defined only here. A row that could not be measured stays in the report with the reason.
 """
 
 from dataclasses import dataclass
@@ -47,15 +46,15 @@ def number(value: float) -> str:
 
 
 TARGETS = (
-    Target("get_dict", "get 64 B, replication 2 / dict.get", 2.5, 1.7),
-    Target("get_lmdb", "get 64 B, replication 2 / py-lmdb, a transaction per read", 0.28, None),
-    Target("get_lmdb_long", "get 64 B, replication 2 / py-lmdb, one long transaction", None, 0.5),
-    Target("put_1_lmdb", "put 64 B, replication 1 / py-lmdb, a transaction per put", 0.30, 0.20),
-    Target("put_2_lmdb", "put 64 B, replication 2 / py-lmdb, a transaction per put", 0.45, 0.30),
+    Target("get_dict", "get, 64 B, 2 replicas / dict.get", 2.5, 1.7),
+    Target("get_lmdb", "get, 64 B, 2 replicas / py-lmdb, one transaction per read", 0.28, None),
+    Target("get_lmdb_long", "get, 64 B, 2 replicas / py-lmdb, one long transaction", None, 0.5),
+    Target("put_1_lmdb", "put, 64 B, 1 replica / py-lmdb, one transaction per put", 0.30, 0.20),
+    Target("put_2_lmdb", "put, 64 B, 2 replicas / py-lmdb, one transaction per put", 0.45, 0.30),
     Target("get_many", "get_many of 1,000, per item / get", 0.6, 0.35),
-    Target("put_many_1", "put_many of 1,000, replication 1, per item / put", 0.6, 0.35),
-    Target("put_many_2", "put_many of 1,000, replication 2, per item / put", 0.6, 0.35),
-    Target("put_large", "put 1 MiB bytes, replication 1 / np.copyto", 1.3, 1.1),
+    Target("put_many_1", "put_many of 1,000, 1 replica, per item / put", 0.6, 0.35),
+    Target("put_many_2", "put_many of 1,000, 2 replicas, per item / put", 0.6, 0.35),
+    Target("put_large", "put, 1 MiB, 1 replica / np.copyto", 1.3, 1.1),
     Target("view_bytes", "view 1 MiB memoryview / py-lmdb buffers=True", 0.5, 0.25),
     Target("view_array", "view 1 MiB ndarray / py-lmdb buffers=True", 0.7, 0.5),
     Target("scale_read", "2 processes, reads: scaling / two dict loops", 0.93, 0.98, at_least=True),
@@ -73,7 +72,7 @@ TARGETS = (
         0.95,
         at_least=True,
     ),
-    Target("same_total", "2 processes, same key: total / one alone", 0.4, 0.6, at_least=True),
+    Target("same_total", "2 processes, same key: total rate / 1 process", 0.4, 0.6, at_least=True),
     Target(
         "same_share",
         "2 processes, same key: smaller share of the operations",
@@ -82,54 +81,56 @@ TARGETS = (
         "%",
         at_least=True,
     ),
-    Target("kill_p99", "SIGKILL of a lock holder to next writer done, p99", 1000.0, 100.0, "µs"),
-    Target("kill_p50", "SIGKILL of a lock holder to next writer done, p50", None, None, "µs"),
-    Target("death_p99", "death of a lock holder to next writer done, p99", None, None, "µs"),
-    Target("dying_p99", "SIGKILL of a lock holder to its death, p99", None, None, "µs"),
-    Target("death_known", "SIGKILL of a node to all survivors told, p99", 5.0, 1.0, "ms"),
+    Target("kill_p99", "SIGKILL of a lock holder until the next write, p99", 1000.0, 100.0, "µs"),
+    Target("kill_p50", "SIGKILL of a lock holder until the next write, p50", None, None, "µs"),
+    Target("death_p99", "exit of a lock holder until the next write, p99", None, None, "µs"),
+    Target("dying_p99", "SIGKILL of a lock holder until it has exited, p99", None, None, "µs"),
+    Target(
+        "death_known", "SIGKILL of a node until all survivors are notified, p99", 5.0, 1.0, "ms"
+    ),
     Target(
         "stall_reader",
-        "longest stall of a reader at a node's death, beyond control",
+        "extra stall of a reader when a node dies",
         5.0,
         1.0,
         "ms",
     ),
     Target(
         "stall_writer",
-        "longest stall of a writer at a node's death, beyond control",
+        "extra stall of a writer when a node dies",
         20.0,
         None,
         "ms",
     ),
     Target(
-        "node_serving", "SIGKILL of a node to its next incarnation serving, p99", 500.0, None, "ms"
+        "node_serving", "SIGKILL of a node until its replacement serves, p99", 500.0, None, "ms"
     ),
     Target(
         "hung_replaced",
-        "SIGSTOP of a node to its next incarnation serving, beyond the time-out, p99",
+        "SIGSTOP of a node until its replacement serves, minus the timeout, p99",
         500.0,
         None,
         "ms",
     ),
     Target(
         "rebuild_copy",
-        "re-replication of 1 GiB, pages touched / np.copyto",
+        "re-replication rate, 1 GiB of touched pages / np.copyto",
         0.5,
         None,
         at_least=True,
     ),
-    Target("scrub_put_p99", "put p99 while scrubbing / quiet", 3.0, None),
+    Target("scrub_put_p99", "put p99 during scrubbing / without", 3.0, None),
     Target(
-        "rebalance_share", "copies that a rebalance moves / the ideal share, the most", 1.15, None
+        "rebalance_share", "data moved by a rebalance / the ideal share, worst case", 1.15, None
     ),
-    Target("rebalance_put_p99", "p99 of a put while stripes move / quiet", 3.0, None),
-    Target("rebalance_put_max", "slowest put while stripes move", None, None, "µs"),
-    Target("node_add", "add_node, until its process runs tasks", None, None, "ms"),
-    Target("node_remove", "remove_node of one with its share, until it is gone", None, None, "ms"),
-    Target("heartbeats", "16 idle nodes, of one processor", 1.0, None, "%"),
+    Target("rebalance_put_p99", "put p99 during a rebalance / without", 3.0, None),
+    Target("rebalance_put_max", "slowest put during a rebalance", None, None, "µs"),
+    Target("node_add", "add_node until the node runs tasks", None, None, "ms"),
+    Target("node_remove", "remove_node, including the move of its data", None, None, "ms"),
+    Target("heartbeats", "CPU use of 16 idle nodes, share of one CPU", 1.0, None, "%"),
     Target(
         "page_diff",
-        "page diff and copy of 256 MiB, 1% of the pages changed / memory bandwidth",
+        "page diff and copy rate, 256 MiB with 1% changed / memory bandwidth",
         0.7,
         None,
         at_least=True,
@@ -150,48 +151,74 @@ TARGETS = (
     ),
     Target("heat_joblib", "2 workers, heat equation / joblib, memmapping", None, None),
     Target("heat_ray", "2 workers, heat equation / Ray", None, None),
-    Target("replica_get", "replicated region, 3 copies: get at home / strong get", 1.1, None),
-    Target("replica_strong", "… strong get / strong get of a strong region", 5.0, None),
-    Target("replica_put_sequential", "… sequential put / strong put, replication 2", 3.0, 2.0),
-    Target("replica_put_causal", "… causal put / strong put, replication 2", 3.0, 2.0),
-    Target("replica_put_eventual", "… eventual put / strong put, replication 2", 3.0, 2.0),
-    Target("replica_seen", "… until another copy shows a put, p50", 100.0, None, "µs"),
-    Target("replica_seen_late", "… until another copy shows a put, p99", 2_000.0, None, "µs"),
-    Target("replica_idle", "… 5 idle regions, of one processor", None, None, "%"),
-    Target("replica_memory", "… memory per object of 64 B, all copies together", None, None, "B"),
-    Target("agreed_put", "put through Raft, 3 members, one at a time, p50", 250.0, None, "µs"),
-    Target("agreed_pysyncobj", "… many at once / PySyncObj", 10.0, None, at_least=True),
-    Target("agreed_etcd", "… many at once / etcd without fsync", 20.0, None, at_least=True),
-    Target("agreed_kill", "SIGKILL of the leader to the next put done, p99", 50.0, None, "ms"),
     Target(
-        "agreed_cut", "the leader cut off until another leads, the most", 3.0, None, "time-outs"
+        "replica_get", "get from the home replica, 3 replicas / get in a strong region", 1.1, None
     ),
-    Target("agreed_idle", "5 idle regions, all nodes together, of one processor", 1.0, None, "%"),
-    Target("near_get", "region in etcd, from the host's copy: get / local get", 1.5, None),
-    Target("near_seen", "… until another host shows a put that returned, p50", 5.0, None, "ms"),
-    Target("etcd_put", "… puts per second / the bare gateway's", 0.8, None, at_least=True),
-    Target("etcd_get", "… strong gets per second / the bare gateway's", 0.8, None, at_least=True),
+    Target("replica_strong", "get with consistency=strong / get in a strong region", 5.0, None),
+    Target("replica_put_sequential", "sequential put / strong put with 2 replicas", 3.0, 2.0),
+    Target("replica_put_causal", "causal put / strong put with 2 replicas", 3.0, 2.0),
+    Target("replica_put_eventual", "eventual put / strong put with 2 replicas", 3.0, 2.0),
+    Target("replica_seen", "replication lag of a put, p50", 100.0, None, "µs"),
+    Target("replica_seen_late", "replication lag of a put, p99", 2_000.0, None, "µs"),
+    Target(
+        "replica_idle", "CPU use of 5 idle replicated regions, share of one CPU", None, None, "%"
+    ),
+    Target("replica_memory", "memory per 64 B object, all 3 replicas", None, None, "B"),
+    Target("agreed_put", "Raft put, 3 members, one at a time, p50", 250.0, None, "µs"),
+    Target(
+        "agreed_pysyncobj",
+        "Raft puts per second, concurrent / PySyncObj",
+        10.0,
+        None,
+        at_least=True,
+    ),
+    Target(
+        "agreed_etcd",
+        "Raft puts per second, concurrent / etcd without fsync",
+        20.0,
+        None,
+        at_least=True,
+    ),
+    Target("agreed_kill", "SIGKILL of the leader until the next put, p99", 50.0, None, "ms"),
+    Target(
+        "agreed_cut",
+        "partition of the leader until a new one leads, worst case",
+        3.0,
+        None,
+        "timeouts",
+    ),
+    Target("agreed_idle", "CPU use of 5 idle consensus regions, share of one CPU", 1.0, None, "%"),
+    Target("near_get", "get from the host's replica of an etcd region / local get", 1.5, None),
+    Target(
+        "near_seen", "replication lag to another host after a put returns, p50", 5.0, None, "ms"
+    ),
+    Target("etcd_put", "puts per second / direct requests to etcd", 0.8, None, at_least=True),
+    Target(
+        "etcd_get", "strong gets per second / direct requests to etcd", 0.8, None, at_least=True
+    ),
     Target("hosts_dask", "tiny tasks per second, 2 hosts / Dask alone", 50.0, None, at_least=True),
     Target("transaction_put", "transaction that writes 4 keys / four puts", 3.0, None),
     Target(
         "transaction_update", "transaction that reads and writes 4 keys / four puts", None, None
     ),
-    Target("cache_hit", "hit of a cache, 64 B / get", 1.5, None),
-    Target("cache_hit_ttl", "the same, values expire", 1.5, None),
+    Target("cache_hit", "cache hit, 64 B / get", 1.5, None),
+    Target("cache_hit_ttl", "cache hit with a TTL, 64 B / get", 1.5, None),
     Target("cache_hit_live", "hit on a list of 10,000 numbers, live=True", 1.0, None, "µs"),
-    Target("memoize_lru", "memoize, a hit / functools.lru_cache", 3.0, None),
-    Target("memoize_diskcache", "diskcache's memoize, a hit / ours", 20.0, None, at_least=True),
-    Target("memoize_dogpile", "dogpile.cache with Redis, a hit / ours", 20.0, None, at_least=True),
-    Target("memoize_django", "Django's Redis backend, a hit / ours", 20.0, None, at_least=True),
-    Target("loader_killed", "SIGKILL of a loader until the next one loads", 1.0, None, "ms"),
-    Target("hit_ratio", "hit ratio at 1,024 entries, beyond LRU", 2.0, None, "points", True),
-    Target("lock_alone", "lock by name, alone / multiprocessing.Lock", None, None),
-    Target("lock_contended", "lock by name, 2 processes / multiprocessing.Lock", None, None),
-    Target("lock_handoff", "lock by name, to a sleeper / multiprocessing.Lock", None, None),
-    Target("queue_echo", "queue by name, round trip of 64 B / multiprocessing.Queue", None, None),
+    Target("memoize_lru", "memoize hit / functools.lru_cache", 3.0, None),
+    Target("memoize_diskcache", "diskcache memoize hit / dsm_native", 20.0, None, at_least=True),
+    Target(
+        "memoize_dogpile", "dogpile.cache hit with Redis / dsm_native", 20.0, None, at_least=True
+    ),
+    Target("memoize_django", "Django Redis backend hit / dsm_native", 20.0, None, at_least=True),
+    Target("loader_killed", "SIGKILL of a loader until the next one starts", 1.0, None, "ms"),
+    Target("hit_ratio", "hit ratio at 1,024 entries, gain over LRU", 2.0, None, "points", True),
+    Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
+    Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
+    Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
+    Target("queue_echo", "queue round trip, 64 B / multiprocessing.Queue", None, None),
     Target(
         "queue_throughput",
-        "queue by name, items of 64 B per second / multiprocessing.Queue",
+        "queue items per second, 64 B / multiprocessing.Queue",
         5.0,
         None,
         at_least=True,
@@ -208,14 +235,14 @@ TARGETS = (
     Target("tasks_joblib", "tiny tasks per second / joblib's batches", 1.0, 2.0, at_least=True),
     Target(
         "task_array_pool",
-        "ProcessPoolExecutor / us: a task with a 1 MiB array",
+        "task with a 1 MiB array: ProcessPoolExecutor / dsm_native",
         30.0,
         60.0,
         at_least=True,
     ),
     Target(
         "task_array_pool_seasoned",
-        "the same in a program that has freed a block of 31 MiB before",
+        "task with a 1 MiB array, after freeing 31 MiB: ProcessPoolExecutor / dsm_native",
         None,
         None,
         at_least=True,
@@ -223,26 +250,38 @@ TARGETS = (
     Target("task_asleep_ray", "task round trip, worker asleep / Ray", None, None),
     Target("task_spinning_ray", "task round trip, worker spins / Ray", None, None),
     Target("tasks_ray", "tiny tasks per second / Ray", None, None, at_least=True),
-    Target("task_array_ray", "Ray / us: a task with a 1 MiB array", None, None, at_least=True),
-    Target("frame_view", "DataFrame of 480 MB opened by 4 workers at once", 2.0, 1.0, "ms"),
-    Target("frame_joblib", "… joblib.load, mapped / us", 1.0, None, at_least=True),
-    Target("frame_pickle", "… pickle.load / us", 100.0, None, at_least=True),
-    Target("frame_ray", "… ray.get / us", None, None, at_least=True),
-    Target("data_set", "reading one of 200,000 records at random, 4 loaders", None, None, "µs"),
-    Target("data_set_lmdb", "the same / py-lmdb, one transaction an epoch", None, None),
+    Target(
+        "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
+    ),
+    Target("frame_view", "view of a 480 MB DataFrame, 4 workers at once", 2.0, 1.0, "ms"),
+    Target(
+        "frame_joblib",
+        "opening the DataFrame: joblib.load with mmap / view",
+        1.0,
+        None,
+        at_least=True,
+    ),
+    Target("frame_pickle", "opening the DataFrame: pickle.load / view", 100.0, None, at_least=True),
+    Target("frame_ray", "opening the DataFrame: ray.get / view", None, None, at_least=True),
+    Target("data_set", "random read of one of 200,000 records, 4 loaders", None, None, "µs"),
+    Target("data_set_lmdb", "random record read / py-lmdb, one transaction per epoch", None, None),
     Target("lifetime", "opening and closing a cluster of 4 nodes", 0.8, None, "s"),
-    Target("checkpoint_dd", "checkpoint of 1 GiB / dd with fsync", 0.5, None, at_least=True),
+    Target(
+        "checkpoint_dd", "checkpoint rate, 1 MiB values / dd with fsync", 0.5, None, at_least=True
+    ),
     Target(
         "checkpoint_dd_small",
-        "checkpoint of objects of 1,000 B / dd with fsync",
+        "checkpoint rate, 1,000 B values / dd with fsync",
         0.5,
         0.8,
         at_least=True,
     ),
-    Target("restore", "restoring 1 GiB, values of 1 MiB", None, None, "GB/s", at_least=True),
-    Target("restore_small", "the same, objects of 1,000 B", None, None, "GB/s", at_least=True),
-    Target("checkpoint_put_p99", "p99 of a put beside checkpoints / without", 3.0, None),
-    Target("checkpoint_put_max", "slowest put beside checkpoints", None, None, "µs"),
-    Target("memory", "memory per 64 B object beyond key and value", 96.0, 64.0, "B"),
+    Target("restore", "restore rate, 1 GiB of 1 MiB values", None, None, "GB/s", at_least=True),
+    Target(
+        "restore_small", "restore rate, 1 GiB of 1,000 B values", None, None, "GB/s", at_least=True
+    ),
+    Target("checkpoint_put_p99", "put p99 during checkpoints / without", 3.0, None),
+    Target("checkpoint_put_max", "slowest put during checkpoints", None, None, "µs"),
+    Target("memory", "memory overhead per 64 B object, 1 replica", 96.0, 64.0, "B"),
 )
 BY_NAME = {target.name: target for target in TARGETS}

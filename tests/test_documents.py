@@ -1,7 +1,7 @@
-"""What README and docs/ show runs as it stands there, and prints what they say.
+"""The examples, commands, links and names in the README and docs/ are correct.
 
-The `python` blocks of a page are one program, its `text` blocks what that prints. Every page calls
-its cluster "shop", in whose place the tests put a name of their own.
+The `python` blocks of a page form one program, and its `text` blocks are the expected output. Every
+page names its cluster "shop", and the tests substitute a unique name.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dsm_native.regions.region import DirectRegion
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
 README_LINES_MAX = 200
-ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # of pages; the tests start one
+ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
 
 def blocks(page: str, *kinds: str) -> list[str]:
@@ -35,7 +35,7 @@ def blocks(page: str, *kinds: str) -> list[str]:
 
 
 def commands(page: str) -> list[list[str]]:
-    """The lines that a page shows behind a `$`, as words."""
+    """The page's shell commands, each split into words."""
     lines = "".join(blocks(page, "console")).splitlines()
     return [shlex.split(line[2:]) for line in lines if line.startswith("$ ")]
 
@@ -77,21 +77,20 @@ def test_the_commands_of_a_page_work(page, name):
 
 @pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
 def test_the_first_pages_can_be_typed_at_the_prompt(page):
-    """There a block needs an empty line after it, and has none within."""
+    """At the prompt, a block must end with an empty line and must not contain one."""
     typed = ""
     for line in "\n".join(blocks(page, "python")).splitlines():
         typed = "" if code.compile_command(typed + line) else f"{typed}{line}\n"
 
 
 def test_every_page_can_be_reached():
-    """Each page stands in the contents of another, and README names all but the innermost."""
+    """Each page is listed in a table of contents."""
     listed = {"docs/index.md"}
     for page, path in PAGES.items():
         for contents in re.findall(r"^```\{toctree\}\n(.*?)^```$", path.read_text(), re.M | re.S):
             for entry in re.findall(r"^[^:\s].*$", contents, re.M):
                 found = path.parent.glob(f"{entry}.md")
                 listed |= {one.relative_to(ROOT).as_posix() for one in found}
-            assert page in PAGES
     assert listed == {page for page in PAGES if page.startswith("docs/")}
 
 
@@ -141,21 +140,48 @@ def test_names_that_the_documents_use_exist():
             )
 
 
-def test_every_command_and_option_is_told():
+def test_every_command_and_option_is_documented():
     page = PAGES["docs/commands.md"].read_text()
     (commands,) = cli._parser()._subparsers._group_actions
     for name, parser in commands.choices.items():
         assert re.search(rf"^\| `dsm {name}\b", page, re.M), name
-        told = {option for action in parser._actions for option in action.option_strings}
-        assert [option for option in told - {"-h", "--help"} if option not in page] == []
+        documented = {option for action in parser._actions for option in action.option_strings}
+        assert [option for option in documented - {"-h", "--help"} if option not in page] == []
 
 
 def test_every_public_name_is_in_the_reference():
     reference = "".join(path.read_text() for path in (ROOT / "docs/api").glob("*.md"))
-    told = set(re.findall(r"^\.\. auto\w+:: dsm_native\.([\w.]+)$", reference, re.M))
+    documented = set(re.findall(r"^\.\. auto\w+:: dsm_native\.([\w.]+)$", reference, re.M))
     of_cluster = {f"Cluster.{name}" for name in dir(dsm.Cluster) if not name.startswith("_")}
-    assert {"open", *dsm.__all__, *of_cluster} <= told
+    assert {"open", *dsm.__all__, *of_cluster} <= documented
 
 
 def test_the_readme_is_short():
     assert README.read_text().count("\n") <= README_LINES_MAX
+
+
+def test_the_readme_starts_with_the_commands():
+    first_screen = README.read_text().splitlines()[:25]
+    assert {"$ make demo", "$ make test", "$ pip install ."} <= set(first_screen)
+
+
+def test_the_readme_links_every_guide():
+    """Only the appendices of the internals are left to the site's own contents."""
+    linked = set(re.findall(r"\]\((docs/[\w-]+\.md)\)", README.read_text()))
+    unlinked = {path.stem for path in ROOT.glob("docs/*.md") if f"docs/{path.name}" not in linked}
+    assert unlinked <= {"index", "one-call", "conformance", "mutations"}
+
+
+def test_the_published_measurements_are_those_of_the_last_run():
+    called = [sys.executable, ROOT / "benches/readme_table.py", "--print"]
+    printed = subprocess.run(called, capture_output=True, text=True, check=True).stdout
+    published = {
+        (page, name): block
+        for page, path in PAGES.items()
+        for name, block in re.findall(
+            r"<!-- figures:(\w+) -->\n(.*?)<!-- /figures -->", path.read_text(), re.S
+        )
+    }
+    assert {page for page, _ in published} == {"README.md", "docs/performance.md"}
+    for (page, name), block in published.items():
+        assert f"== {name}\n{block}\n" in printed, f"{page}: run benches/readme_table.py"
