@@ -59,6 +59,7 @@ from dsm_native.regions.transaction import Transaction, TransactionRegion
 
 if typing.TYPE_CHECKING:
     from dsm_native import stores
+    from dsm_native._native.vector_clock import VectorClock
     from dsm_native.arrays.array import Array
     from dsm_native.arrays.geometry import Tile
     from dsm_native.cache.cache import Cache, CacheInfo
@@ -168,6 +169,7 @@ __all__ = [
     "UnreachableError",
     "UsageError",
     "ValueTypeError",
+    "VectorClock",
     "VerifyReport",
     "VersionConflictError",
     "WaitTimeoutError",
@@ -221,6 +223,7 @@ _LATE = {
     "Session": "regions.sessions",
     "Sibling": "regions.replicated",
     "Tile": "arrays.geometry",
+    "VectorClock": "_native.vector_clock",
     "VerifyReport": "cluster.restore",
     "WorkerLostError": "exceptions",
     "memoize": "cache.memoize",
