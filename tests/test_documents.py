@@ -86,7 +86,7 @@ def test_the_first_pages_can_be_typed_at_the_prompt(page):
 def test_every_page_can_be_reached():
     """Each page is listed in a table of contents."""
     listed = {"docs/index.md"}
-    for page, path in PAGES.items():
+    for path in PAGES.values():
         for contents in re.findall(r"^```\{toctree\}\n(.*?)^```$", path.read_text(), re.M | re.S):
             for entry in re.findall(r"^[^:\s].*$", contents, re.M):
                 found = path.parent.glob(f"{entry}.md")
@@ -118,7 +118,7 @@ def test_files_that_the_documents_name_exist():
 
 @pytest.mark.parametrize("page", ["architecture", "development", "one-call", "segment-format"])
 def test_sources_that_a_page_names_without_their_folder_exist(page):
-    named = re.findall(r"\b\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
+    named = re.findall(r"\b(?!test_)\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
     there = {path.name for top in ("csrc", "dsm_native") for path in (ROOT / top).rglob("*.*")}
     assert set(named) <= there
 
