@@ -1,8 +1,14 @@
-"""A protocol of one's own: first in the simulator, then as the way in which a region is written.
+"""Write a consensus protocol, test it in the simulator, then run a region with it.
 
-Three nodes agree on a list by Paxos (Lamport 2001), place after place. The class has `step` and
-`tick`: it is told what happens, and returns what to do. Whoever drives it, what it returns in
-`apply` must be the same list everywhere, whatever messages are lost and whoever crashes.
+Three nodes agree on a list by Paxos (Lamport 2001), one slot after the other. The class receives
+events through `step` and `tick`, and returns the actions to take. The values that it returns in
+`apply` must form the same list on every node, whichever messages are lost and nodes crash.
+
+Plain Paxos is safe, but may never finish and stores every slot. Three additions fix that:
+
+- Only the node with the highest ballot proposes. The others forward their values to it.
+- Timeouts follow the measured round trip, so slow links do not make proposers preempt each other.
+- A slot is deleted once every node has applied it.
 """
 
 from random import Random
@@ -19,123 +25,195 @@ from dsm_native.testing import (
 )
 
 NODES, MAJORITY = 3, 2
-RETRY_US = 30_000
+TIMEOUT_US = 50_000  # without progress, plus a random share of it and three round trips
+PING_US = 100_000
+BATCH, CATCH_UP = 32, 4  # values in a slot, and slots in a message; a message has 4,000 bytes
 
 
 class Synod:
-    """One node. `durable` is what it had kept before it crashed."""
+    """One node. `durable` holds what it had persisted before a crash."""
 
     def __init__(self, node, durable, seed, now):
-        self.node, self.seed, self.draw = node, seed, Random(seed)
-        self.kept = dict(durable)  # (what, place) -> what was promised, accepted, chosen there
-        self.place = 0  # the first one that was not applied since this node has started
-        self.wanted = []  # what clients asked for
-        self.round = None  # of this node's own: its ballot, and who has answered
-        self.counter, self.retry_at = 0, now
+        self.node, self.seed, self.random = node, seed, Random(seed)
+        # ("vote", slot): (promised ballot, accepted ballot and batch); ("chosen", slot): batch
+        self.saved = dict(durable)
+        self.first = self.saved.pop("first", 0)  # earlier slots are deleted
+        self.slot = self.first  # the next one to apply
+        self.peer_slots = {peer: 0 for peer in range(NODES) if peer != node}
+        self.wanted = []  # values that clients have proposed
+        self.highest = (0, 0, 0)  # the highest ballot seen: counter, node, seed
+        self.round = None  # this node's attempt at `slot`
+        self.round_trip, self.ping_at = 0, now
+        self.restart_timer(now)
 
     def step(self, message, now):
         if message.kind == "propose":
-            if message.body not in self.wanted:
-                self.wanted.append(message.body)
-            return self.begin(now) if self.round is None else Outputs()
-        place, ballot, *body = message.body
-        if message.kind == "chosen":
-            return self.learn(place, body[0], now)
-        if ("chosen", place) in self.kept and message.kind in ("prepare", "accept"):
-            return self.say(message.source, "chosen", place, ballot, self.kept["chosen", place])
-        if message.kind in ("prepare", "accept"):
-            return self.answer(message.kind, message.source, place, ballot, *body)
-        return self.count(message, place, ballot, body, now)
+            return self.on_propose(message.source, message.body, now)
+        return getattr(self, "on_" + message.kind)(message.source, *message.body, now)
 
     def tick(self, now):
-        done = self.apply()
-        if done.apply or now < self.retry_at or not self.wanted:
-            return done
-        return self.begin(now)
-
-    def say(self, target, kind, *body):
-        targets = range(NODES) if target is None else (target,)
-        return Outputs(send_now=tuple(Message(self.node, to, kind, body) for to in targets))
-
-    def begin(self, now):
-        """Asks for the next place, with a ballot above all that this node has met."""
-        self.counter += 1
-        self.retry_at = now + RETRY_US + self.draw.randrange(RETRY_US)
-        ballot = (self.counter, self.node, self.seed)  # no other round has this one
-        self.round = {"ballot": ballot, "promise": {}, "accepted": set()}
-        return self.say(None, "prepare", self.place, ballot)
-
-    def answer(self, kind, source, place, ballot, value=None):
-        """An acceptor's part: it keeps its word before it gives it."""
-        self.counter = max(self.counter, ballot[0])
-        if ballot < self.kept.get(("promised", place), ()):
+        if ("chosen", self.slot) in self.saved:  # after a restart
+            return self.on_chosen(self.node, (), now)
+        if self.wanted and now > self.deadline + 3 * self.round_trip:
+            return self.begin_round(now)
+        if now < self.ping_at:
             return Outputs()
-        writes = [(("promised", place), ballot)]
-        said = ("promise", (place, ballot, self.kept.get(("accepted", place))))
-        if kind == "accept":
-            writes.append((("accepted", place), (ballot, value)))
-            said = ("accepted", (place, ballot))
-        self.kept.update(writes)
-        reply = Message(self.node, source, *said)
-        return Outputs(persist=tuple(writes), send_after_persist=(reply,))
+        self.ping_at = now + PING_US
+        pings = self.messages(self.peer_slots, "ping", now, self.slot)
+        return Outputs(persist=self.truncate(), send_after_persist=pings)
 
-    def count(self, message, place, ballot, body, now):
-        """A proposer's part: two majorities, and the value that the first one tells of."""
-        work = self.round
-        if work is None or ballot != work["ballot"] or place != self.place:
+    def messages(self, targets, kind, *body):
+        return tuple(Message(self.node, target, kind, body) for target in targets)
+
+    def restart_timer(self, now):
+        self.deadline = now + TIMEOUT_US + self.random.randrange(TIMEOUT_US)
+
+    def observe(self, ballot, now):
+        """Yield to a higher ballot, and give its proposer time to finish."""
+        if ballot > self.highest:
+            self.highest, self.round = ballot, None
+        if ballot == self.highest:
+            self.restart_timer(now)
+
+    # The proposer
+
+    def on_propose(self, source, value, now):
+        if not self.wanted:
+            self.restart_timer(now)
+        if value not in self.wanted:  # clients repeat a value that is dropped here
+            self.wanted = [*self.wanted, value][-BATCH:]
+        leader = self.highest[1]
+        if leader == self.node:
+            return Outputs() if self.round else self.begin_round(now)
+        forwarded = Message(self.node, leader, "propose", value)
+        return Outputs(send_now=(forwarded,) if source == CLIENT else ())
+
+    def begin_round(self, now):
+        ballot = (self.highest[0] + 1, self.node, self.seed)  # the seed differs after a restart
+        self.observe(ballot, now)
+        self.round = {"id": (self.slot, ballot), "promises": {}, "accepted": set()}
+        return Outputs(send_now=self.messages(range(NODES), "prepare", self.slot, ballot))
+
+    def on_promise(self, source, slot, ballot, accepted, now):
+        if not self.round or self.round["id"] != (slot, ballot) or "batch" in self.round:
             return Outputs()
-        if message.kind == "promise":
-            work["promise"][message.source] = body[0]
-            if len(work["promise"]) != MAJORITY:
-                return Outputs()
-            earlier = max((told for told in work["promise"].values() if told), default=None)
-            work["value"] = earlier[1] if earlier else self.wanted[0]
-            return self.say(None, "accept", place, ballot, work["value"])
-        work["accepted"].add(message.source)
-        if len(work["accepted"]) != MAJORITY:
+        promises = self.round["promises"]
+        promises[source] = accepted
+        if len(promises) < MAJORITY:
             return Outputs()
-        return self.say(None, "chosen", place, ballot, work["value"])
+        # A batch that was accepted earlier may have been chosen, so it takes precedence.
+        earlier = max(filter(None, promises.values()), default=None)
+        batch = self.round["batch"] = earlier[1] if earlier else tuple(self.wanted)
+        return Outputs(send_now=self.messages(range(NODES), "accept", slot, ballot, batch))
 
-    def learn(self, place, value, now):
-        write = (("chosen", place), value)
-        self.kept.update([write])
-        done = self.apply()
-        more = self.begin(now) if self.wanted and done.apply else Outputs()
-        return Outputs(send_now=more.send_now, persist=(write,), apply=done.apply)
+    def on_accepted(self, source, slot, ballot, now):
+        if not self.round or self.round["id"] != (slot, ballot):
+            return Outputs()
+        self.round["accepted"].add(source)
+        if len(self.round["accepted"]) != MAJORITY:
+            return Outputs()
+        entries = ((slot, self.round["batch"]),)
+        return Outputs(send_now=self.messages(range(NODES), "chosen", entries))
 
-    def apply(self):
-        """What is chosen without a gap; each wish once."""
-        done = []
-        while ("chosen", self.place) in self.kept:
-            done.append(self.kept["chosen", self.place])
-            self.place, self.round = self.place + 1, None
-        self.wanted = [value for value in self.wanted if value not in done]
-        return Outputs(apply=tuple(done))
+    def on_refuse(self, source, ballot, now):
+        self.observe(ballot, now)
+        return Outputs()
+
+    # The acceptor
+
+    def on_prepare(self, source, slot, ballot, now):
+        return self.on_accept(source, slot, ballot, None, now)
+
+    def on_accept(self, source, slot, ballot, batch, now):
+        """Answer a prepare (`batch` is None) or an accept. The vote is persisted first."""
+        if slot < self.first or ("chosen", slot) in self.saved:
+            return Outputs(send_now=self.messages([source], "chosen", self.chosen_from(slot)))
+        self.observe(ballot, now)
+        promised, accepted = self.saved.get(("vote", slot), ((), None))
+        if ballot < promised:
+            return Outputs(send_now=self.messages([source], "refuse", promised))
+        if batch is None:
+            reply = self.messages([source], "promise", slot, ballot, accepted)
+        else:
+            accepted, reply = (ballot, batch), self.messages([source], "accepted", slot, ballot)
+        vote = self.saved["vote", slot] = ballot, accepted
+        return Outputs(persist=((("vote", slot), vote),), send_after_persist=reply)
+
+    # The learner
+
+    def on_chosen(self, source, entries, now):
+        writes, values, before = [], [], self.slot
+        for slot, batch in entries:
+            if slot >= self.first and ("chosen", slot) not in self.saved:
+                self.saved["chosen", slot] = batch
+                self.saved.pop(("vote", slot), None)
+                writes += [(("chosen", slot), batch), (("vote", slot), None)]
+        while ("chosen", self.slot) in self.saved:
+            values += self.saved["chosen", self.slot]
+            self.slot += 1
+        messages = ()
+        if self.slot > before:
+            self.wanted = [value for value in self.wanted if value not in values]
+            self.round = None
+            self.restart_timer(now)
+            if self.wanted and self.highest[1] == self.node:
+                messages = self.begin_round(now).send_now
+            if len(entries) == CATCH_UP:  # the sender may have more
+                messages += self.messages([source], "ping", now, self.slot)
+        return Outputs(persist=tuple(writes), send_after_persist=messages, apply=tuple(values))
+
+    def chosen_from(self, first):
+        slots = range(first, first + CATCH_UP)
+        return tuple((at, self.saved["chosen", at]) for at in slots if ("chosen", at) in self.saved)
+
+    def on_ping(self, source, sent, slot, now):
+        self.peer_slots[source] = slot
+        return Outputs(send_now=self.messages([source], "pong", sent, self.chosen_from(slot)))
+
+    def on_pong(self, source, sent, entries, now):
+        self.round_trip = max(0, now - sent)
+        return self.on_chosen(source, entries, now)
+
+    def truncate(self):
+        """Return the writes that delete the slots that every node has applied."""
+        first = min(self.slot, *self.peer_slots.values())
+        if first <= self.first:
+            return ()
+        self.first = first
+        obsolete = [key for key in self.saved if key[1] < first]
+        for key in obsolete:
+            del self.saved[key]
+        return (("first", first), *((key, None) for key in obsolete))
 
 
 class SameList(Invariant):
-    """Whatever a node applies stands at that place of everybody's list."""
+    """Every node applies the same values in the same order."""
 
     name, part = "same list", 3
 
     def __init__(self):
         super().__init__()
-        self.agreed, self.places = [], {}
+        self.values, self.positions = [], {}
+        self.slot_sizes = {}
 
     def started(self, node, protocol, durable, now):
-        self.places[node] = 0
+        self.positions[node] = sum(self.slot_sizes[slot] for slot in range(protocol.first))
 
     def stepped(self, node, protocol, outputs, now):
+        for key, batch in outputs.persist:
+            if key[0] == "chosen" and batch is not None:
+                self.slot_sizes[key[1]] = len(batch)
         for value in outputs.apply:
-            place = self.places[node]
-            self.places[node] += 1
-            if place == len(self.agreed):
-                self.agreed.append(value)
-            self.require(self.agreed[place] == value, f"{value} and {self.agreed[place]} differ")
+            position = self.positions[node]
+            self.positions[node] += 1
+            if position == len(self.values):
+                self.values.append(value)
+            expected = self.values[position]
+            self.require(value == expected, f"{value} and {expected} differ")
 
 
 class Clients:
-    """They want numbers to be in the list, and ask one node after the other."""
+    """Proposes numbers to one node after the other."""
 
     def __init__(self):
         self.number = 0
@@ -158,7 +236,7 @@ def simulate(seeds):
             client=Clients(), invariants=[same], conditions=Conditions(drop=0.1, duplicate=0.1),
         )  # fmt: skip
         simulation.run_until(900_000)
-        agreed, checks = agreed + len(same.agreed), checks + same.checks
+        agreed, checks = agreed + len(same.values), checks + same.checks
     print(f"{seeds} simulated runs: {agreed} numbers agreed on, {checks} looks, no two differ")
 
 

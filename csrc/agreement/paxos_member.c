@@ -1,19 +1,17 @@
-/* Multi-Paxos for a member, over the register and the acceptor of proto/caspaxos.h.
+/* Multi-Paxos for a member, built on the register and the acceptor of proto/caspaxos.h.
  *
- * Instance n decides step n (steps.h). As only the latest step matters all instances share one
- * register, and an acceptor keeps one record.
+ * Instance n decides step n (steps.h). Only the latest step matters, so all instances share one
+ * register and an acceptor saves one record.
  *
- *   I  a value that a prepare has found, and that is not known to be chosen, is proposed unchanged:
- *      it may be chosen. Hence what is accepted above the ballot of a chosen step is that step, or
- *      one that came after it
- *   I  an acceptor's record, with the incarnation that ballots name, is kept before it answers
+ *   I  a value that a prepare finds, and that is not known to be chosen, is proposed unchanged. Any
+ *      value accepted above the ballot of a chosen step is therefore that step or a later one
+ *   I  an acceptor saves its record, with the incarnation that its ballots name, before it answers
  *
- * Reading: each majority has an acceptor which took the step that was chosen last, or a later one.
- * So the member asks a majority for their numbers, and answers once it knows the highest.
+ * Every majority has an acceptor that accepted the latest chosen step or a later one. For a read
+ * the member asks a majority for their step numbers, and answers once it knows the highest step.
  *
- * Who prepared last leads, as long as nobody else prepares: its acceptors' promises are carried
- * along, so that a step takes one round. Killed anywhere: what a majority has accepted is found by
- * the next one that prepares, and the rest is asked for again.
+ * The member that prepared last is the leader. Each accept carries the promise for the next one, so
+ * a step takes one round. After a kill, the next prepare finds what a majority has accepted.
  */
 #include <inttypes.h>
 #include <stdio.h>
@@ -158,6 +156,8 @@ static void begin(dsm_member *member, uint64_t now_us) {
   dsm_paxos_outputs out;
   dsm_paxos_outputs_clear(&out);
   self->steps.lead = false;
+  self->latest.options.resend_us = RESEND_US + member->round_trip_us / 4;
+  self->latest.options.backoff_us = BACKOFF_US + member->round_trip_us / 4;
   if (self->identity.counter < self->acceptor.promised.counter)
     self->identity.counter = self->acceptor.promised.counter;
   dsm_register_begin(&self->latest, &self->identity, true, now_us, UINT64_MAX, &out);
@@ -256,16 +256,16 @@ static void paxos_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
   go_on(member, now_us);
 }
 
-static void paxos_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+static void paxos_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
   paxos_state *self = member->state;
-  dsm_paxos_message message;
-  if (!dsm_steps_receive(member, &self->steps, letter, leader_of(member), accepted_number(self))) {
-    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof message) return;
-    memcpy(&message, letter->body, sizeof message);
-    if (message.from != letter->from || message.kind != letter->kind ||
-        (message.value.present && message.value.size != sizeof(dsm_step)))
+  dsm_paxos_message decoded;
+  if (!dsm_steps_receive(member, &self->steps, message, leader_of(member), accepted_number(self))) {
+    if (message->bytes != DSM_MESSAGE_HEAD_BYTES + sizeof decoded) return;
+    memcpy(&decoded, message->body, sizeof decoded);
+    if (decoded.from != message->from || decoded.kind != message->kind ||
+        (decoded.value.present && decoded.value.size != sizeof(dsm_step)))
       return;
-    take(member, &message, now_us);
+    take(member, &decoded, now_us);
   }
   go_on(member, now_us);
 }
@@ -275,7 +275,7 @@ static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   dsm_steps_ask(member, &self->steps, upto, accepted_number(self), now_us);
   /* What was begun there nobody has ended. */
   if (dsm_steps_told(member, &self->steps) &&
-      dsm_steps_late(&self->steps, &self->steps.asking.since_us, now_us))
+      dsm_steps_late(member, &self->steps, &self->steps.asking.since_us, now_us))
     self->steps.lead = true;
   go_on(member, now_us);
 }
@@ -294,22 +294,22 @@ static uint64_t rank_of(dsm_ballot ballot) {
   return ballot.counter << 19 | ballot.node << 16 | (uint16_t)ballot.incarnation;
 }
 
-static int describe(const dsm_letter *letter, char *text, size_t room) {
+static int describe(const dsm_message *message, char *text, size_t room) {
   static const char *const names[] = {"?",        "prepare", "promise", "accept",
                                       "accepted", "refuse",  "chosen"};
   dsm_paxos_message said;
-  if (letter->kind >= sizeof names / sizeof *names) return dsm_steps_describe(letter, text, room);
-  memcpy(&said, letter->body, sizeof said);
+  if (message->kind >= sizeof names / sizeof *names) return dsm_steps_describe(message, text, room);
+  memcpy(&said, message->body, sizeof said);
   dsm_step step = step_of(&said.value);
   char ballot[48] = "", number[32] = "";
-  if (letter->kind != DSM_PAXOS_CHOSEN)
+  if (message->kind != DSM_PAXOS_CHOSEN)
     snprintf(ballot, sizeof ballot, " ballot %" PRIu64 ".%u%s", said.ballot.counter,
              said.ballot.node, step.number ? "," : "");
   if (step.number) snprintf(number, sizeof number, " step %" PRIu64, step.number);
   return snprintf(text, room,
                   "%s%s%s\tballot=%" PRIu64 " accepted=%" PRIu64 " step=%" PRIu64 " value=%u",
-                  names[letter->kind], ballot, number, rank_of(said.ballot), rank_of(said.accepted),
-                  step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));
+                  names[message->kind], ballot, number, rank_of(said.ballot),
+                  rank_of(said.accepted), step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));
 }
 
 const dsm_protocol dsm_paxos_protocol = {.name = "paxos",

@@ -1,20 +1,21 @@
-/* Raft for a member: what proto/raft.h wants carried out.
+/* Raft for a member: carries out the outputs of proto/raft.h.
  *
- * An entry of its log is a cut. Kept are the vote with its term, each entry under its index modulo
- * the log's capacity, and what the log was cut off at; the commit index is learnt anew. An entry
- * that does not follow the one before it is from before a cut, and is not loaded.
+ * A log entry is a cut. The journal holds the vote with its term, the latest snapshot, and each
+ * later entry under its index modulo the log's capacity. The commit index is learned again after a
+ * restart. An entry that does not follow its predecessor was truncated, and is not loaded.
  *
- * All members that a region will ever have are its seats: a node that goes leaves its seat, with
- * all that was kept, to another node. So there are no changes of membership.
+ * The members are the region's seats. A node that leaves passes its seat, with the journal, to
+ * another node, so the membership never changes.
  */
 #include <stdlib.h>
 
-#include "raft_letter.h"
+#include "raft_message.h"
 
 #define LOG_ENTRIES 4096u
-#define SNAPSHOT_EVERY (LOG_ENTRIES / 4)
+#define SNAPSHOT_EVERY 256u /* so that the live entries fill a fraction of the journal */
 #define OWN_MAX 64u
 #define ELECTION_US 300000u /* to twice that, without a word from the leader */
+#define ELECTION_TRIPS 2u   /* added to it on slow links */
 #define HEARTBEAT_US 100000u
 #define TURN_US 5000u  /* for each of those who may take a dead leader's place */
 #define FRESH_US 1000u /* between looks whether the members of a new region are there */
@@ -52,6 +53,15 @@ static void keep_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_
                   sizeof kept);
 }
 
+/* Discards the entries that the snapshot has replaced. */
+static void discard_entries(dsm_member *member, const raft_state *self) {
+  dsm_raft_entry entry;
+  uint64_t index = self->snapshot.index + 1;
+  while (dsm_raft_entry_at(self->raft, index, &entry)) index++;
+  for (; index <= self->snapshot.index + LOG_ENTRIES; index++)
+    dsm_journal_discard(&member->journal, KEPT_ENTRIES + (uint32_t)(index % LOG_ENTRIES));
+}
+
 static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
   if (out->persist_vote) {
     dsm_raft_state state;
@@ -59,8 +69,10 @@ static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs
     kept_vote vote = {state.term, state.vote};
     dsm_member_keep(member, KEPT_VOTE, &vote, sizeof vote);
   }
-  if (out->persist_snapshot)
+  if (out->persist_snapshot) {
     dsm_member_keep(member, KEPT_SNAPSHOT, &self->snapshot, sizeof self->snapshot);
+    discard_entries(member, self);
+  }
   for (uint64_t i = out->persist_first; out->persist_entries && i <= out->persist_last; i++) {
     dsm_raft_entry entry;
     if (dsm_raft_entry_at(self->raft, i, &entry)) keep_entry(member, self->raft, &entry);
@@ -155,12 +167,12 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
   for (;;) {
     const dsm_raft_outputs *out = dsm_raft_outputs_get(self->raft);
     for (uint32_t i = 0; i < out->send_now_count; i++)
-      dsm_raft_letter_send(member, self->raft, &self->snapshot, &out->send_now[i]);
+      dsm_raft_message_send(member, self->raft, &self->snapshot, &out->send_now[i]);
     persist(member, self, out);
     for (uint32_t i = 0; i < out->send_after_persist_count; i++) {
       const dsm_raft_message *message = &out->send_after_persist[i];
       if (message->target != member->seat)
-        dsm_raft_letter_send(member, self->raft, &self->snapshot, message);
+        dsm_raft_message_send(member, self->raft, &self->snapshot, message);
       else if (own_count < OWN_MAX)
         own[own_count++] = *message;
     }
@@ -274,6 +286,7 @@ static void raft_tick(dsm_member *member, uint64_t now_us) {
     self->lead_us = 0;
     take_the_lead(member, now_us);
   }
+  dsm_raft_set_election_timeout(self->raft, ELECTION_US + ELECTION_TRIPS * member->round_trip_us);
   if (dsm_raft_tick(self->raft, now_us) == DSM_OK) carry_out(member, now_us);
   trim(member, now_us);
   hand_over(member, now_us);
@@ -286,7 +299,7 @@ static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
   dsm_raft_state_get(self->raft, &state);
   if (state.role != DSM_RAFT_LEADER) {
     if (state.leader != DSM_RAFT_NONE)
-      dsm_member_send(member, state.leader, DSM_LETTER_PROPOSE, &packed, sizeof packed);
+      dsm_member_send(member, state.leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
     return;
   }
   if (self->led_term != state.term) {
@@ -300,20 +313,21 @@ static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
   carry_out(member, now_us);
 }
 
-static void raft_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+static void raft_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_raft_received in;
-  if (letter->kind == DSM_LETTER_PROPOSE) {
+  if (message->kind == DSM_MESSAGE_PROPOSE) {
     uint64_t packed;
-    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof packed) return;
-    memcpy(&packed, letter->body, sizeof packed);
+    if (message->bytes != DSM_MESSAGE_HEAD_BYTES + sizeof packed) return;
+    memcpy(&packed, message->body, sizeof packed);
     raft_propose(member, dsm_cut_unpack(packed), now_us);
     return;
   }
-  if (!dsm_raft_letter_read(letter, &in)) return;
+  if (!dsm_raft_message_read(message, &in)) return;
   dsm_raft_point ours = self->snapshot;
   bool is_snapshot = in.message.kind == DSM_RAFT_SNAPSHOT;
   if (is_snapshot) self->snapshot = in.point;
+  dsm_raft_set_election_timeout(self->raft, ELECTION_US + ELECTION_TRIPS * member->round_trip_us);
   dsm_status status = dsm_raft_step(self->raft, &in.message, now_us);
   if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
     self->snapshot = ours;
@@ -354,7 +368,7 @@ static void raft_died(dsm_member *member, unsigned seat, uint64_t now_us) {
 }
 
 const dsm_protocol dsm_raft_protocol = {.name = "raft",
-                                        .describe = dsm_raft_letter_describe,
+                                        .describe = dsm_raft_message_describe,
                                         .open = raft_open,
                                         .close = raft_close,
                                         .receive = raft_receive,

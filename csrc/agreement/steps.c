@@ -4,6 +4,9 @@
 #include <stdio.h>
 
 #define PATIENCE_US 100000u /* with who leads; doubled each time that leading oneself was in vain */
+/* A leader may need this many round trips: for the cut and its result, for the step that is under
+ * way, and for both phases of the next one. Any shorter timeout lets proposers preempt each other. */
+#define PATIENCE_TRIPS 4u
 #define TRIES_MAX 3u
 
 typedef struct question {
@@ -11,13 +14,14 @@ typedef struct question {
 } question;
 
 void dsm_steps_learn(dsm_member *member, dsm_steps *self, const dsm_step *decided) {
-  uint64_t before = member->walk[member->seat];
   if (decided->number <= self->latest.number) return;
   self->latest = *decided;
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
+  for (unsigned seat = 0; seat < member->group.seat_count; seat++) {
+    if (self->latest.walk[seat] <= member->walk[seat]) continue;
     dsm_member_decide(member, (dsm_cut){self->latest.walk[seat], (uint8_t)seat});
-  dsm_member_publish(member);
-  if (member->walk[member->seat] > before) self->since_us = self->tries = 0;
+    if (self->since_us[seat]) self->tries = 0;
+    self->since_us[seat] = 0;
+  }
 }
 
 bool dsm_steps_wanted(const dsm_member *member, const dsm_steps *self) {
@@ -39,9 +43,12 @@ void dsm_steps_yield(dsm_member *member, dsm_steps *self) {
   dsm_member_ask_anew(member);
 }
 
-bool dsm_steps_late(dsm_steps *self, uint64_t *since_us, uint64_t now_us) {
+bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us,
+                    uint64_t now_us) {
   if (*since_us == 0) *since_us = now_us;
-  if (now_us - *since_us < (uint64_t)PATIENCE_US << self->tries) return false;
+  uint64_t timeout_us = ((uint64_t)PATIENCE_US << self->tries) +
+                        (PATIENCE_TRIPS + self->tries) * member->round_trip_us;
+  if (now_us - *since_us < timeout_us) return false;
   *since_us = now_us;
   if (self->tries < TRIES_MAX) self->tries++;
   return true;
@@ -55,22 +62,22 @@ static void want(const dsm_member *member, dsm_steps *self, dsm_cut cut) {
 void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigned leader,
                        uint64_t now_us) {
   uint64_t packed = dsm_cut_pack(cut);
-  if (leader == member->seat || dsm_steps_late(self, &self->since_us, now_us))
+  if (leader == member->seat || dsm_steps_late(member, self, &self->since_us[cut.seat], now_us))
     want(member, self, cut);
   else
-    dsm_member_send(member, leader, DSM_LETTER_PROPOSE, &packed, sizeof packed);
+    dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
 }
 
 /* A cut is passed on once at most, so that it cannot go round for ever. */
-static void receive_cut(dsm_member *member, dsm_steps *self, const dsm_letter *letter,
+static void receive_cut(dsm_member *member, dsm_steps *self, const dsm_message *message,
                         unsigned leader) {
   uint64_t packed;
-  memcpy(&packed, letter->body, sizeof packed);
+  memcpy(&packed, message->body, sizeof packed);
   dsm_cut cut = dsm_cut_unpack(packed);
-  if (leader == member->seat || letter->from != cut.seat)
+  if (leader == member->seat || message->from != cut.seat)
     want(member, self, cut);
   else
-    dsm_member_send(member, leader, DSM_LETTER_PROPOSE, &packed, sizeof packed);
+    dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
 }
 
 void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
@@ -85,7 +92,7 @@ void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t 
   question asked = {.ticket = asking->ticket};
   for (unsigned seat = 0; seat < member->group.seat_count; seat++)
     if (!(asking->told & dsm_seat_bit(seat)))
-      dsm_member_send(member, seat, DSM_LETTER_ASK, &asked, sizeof asked);
+      dsm_member_send(member, seat, DSM_MESSAGE_ASK, &asked, sizeof asked);
 }
 
 bool dsm_steps_told(const dsm_member *member, const dsm_steps *self) {
@@ -99,27 +106,27 @@ void dsm_steps_answer(dsm_member *member, dsm_steps *self) {
   dsm_member_answer(member, upto);
 }
 
-bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_letter *letter,
+bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *message,
                        unsigned leader, uint64_t number) {
   question said;
-  uint32_t bytes = letter->bytes - (uint32_t)DSM_LETTER_HEAD_BYTES;
-  if (letter->kind < DSM_LETTER_ASK) return false;
-  if (letter->kind == DSM_LETTER_PROPOSE) {
-    if (bytes == sizeof(uint64_t)) receive_cut(member, self, letter, leader);
+  uint32_t bytes = message->bytes - (uint32_t)DSM_MESSAGE_HEAD_BYTES;
+  if (message->kind < DSM_MESSAGE_ASK) return false;
+  if (message->kind == DSM_MESSAGE_PROPOSE) {
+    if (bytes == sizeof(uint64_t)) receive_cut(member, self, message, leader);
     return true;
   }
   if (bytes != sizeof said) return true;
-  memcpy(&said, letter->body, sizeof said);
-  if (letter->kind == DSM_LETTER_ASK) {
+  memcpy(&said, message->body, sizeof said);
+  if (message->kind == DSM_MESSAGE_ASK) {
     said.number = number;
-    dsm_member_send(member, letter->from, DSM_LETTER_TELL, &said, sizeof said);
+    dsm_member_send(member, message->from, DSM_MESSAGE_TELL, &said, sizeof said);
   } else if (said.ticket == self->asking.ticket) {
-    self->asking.told |= dsm_seat_bit(letter->from);
+    self->asking.told |= dsm_seat_bit(message->from);
     if (said.number > self->asking.number) self->asking.number = said.number;
   }
   return true;
 }
 
-int dsm_steps_describe(const dsm_letter *letter, char *text, size_t room) {
-  return snprintf(text, room, letter->kind == DSM_LETTER_ASK ? "what was decided?" : "told");
+int dsm_steps_describe(const dsm_message *message, char *text, size_t room) {
+  return snprintf(text, room, message->kind == DSM_MESSAGE_ASK ? "what was decided?" : "told");
 }

@@ -1,23 +1,21 @@
-/* Steps: what Paxos and two-phase commit decide one after the other.
+/* Steps: the values that Paxos and two-phase commit decide one after the other.
  *
- * Step n says up to where the requests of every seat have come by then. Those of one step follow
- * each other in the order of their seats.
+ * Step n gives the position that the requests of every seat have reached. Within one step, requests
+ * follow each other in the order of their seats.
  *
- *   I  who proposes step n + 1 knows step n to be decided, and has moved its requests. So whoever
- *      learns of step n finds all before it in the ordered log: nobody keeps, tells or needs an
- *      older one
+ *   I  a member proposes step n + 1 only after it has published step n. A member that learns of a
+ *      step therefore needs no earlier one, and no member stores or sends one
  *
- * Somebody leads: who that is the protocol says. Others send their cuts there, and propose them
- * themselves when that takes too long. A read asks a majority of the members; what follows from
- * their answers is the protocol's.
+ * The protocol names a leader. Other members send it their cuts, and propose them themselves after
+ * a timeout that grows with the round trip. A read asks a majority of the members.
  */
 #ifndef DSM_AGREEMENT_STEPS_H
 #define DSM_AGREEMENT_STEPS_H
 
 #include "member.h"
 
-#define DSM_LETTER_ASK 253u /* and its answer; the protocols' own kinds are below */
-#define DSM_LETTER_TELL 254u
+#define DSM_MESSAGE_ASK 253u /* and its answer; the protocols' own kinds are below */
+#define DSM_MESSAGE_TELL 254u
 
 typedef struct dsm_step {
   uint64_t number, walk[DSM_SEATS_MAX];
@@ -29,11 +27,11 @@ typedef struct dsm_asking {
 } dsm_asking;
 
 typedef struct dsm_steps {
-  dsm_step latest;                /* that is known to be decided */
-  uint64_t wanted[DSM_SEATS_MAX]; /* cuts that we are to propose */
-  bool lead;                      /* propose a step though no cut is wanted */
-  unsigned tries;                 /* to lead, in vain */
-  uint64_t since_us;              /* our own requests have waited; 0: none do */
+  dsm_step latest;                  /* that is known to be decided */
+  uint64_t wanted[DSM_SEATS_MAX];   /* cuts that we are to propose */
+  bool lead;                        /* propose a step though no cut is wanted */
+  unsigned tries;                   /* to lead, in vain */
+  uint64_t since_us[DSM_SEATS_MAX]; /* that a seat's requests have waited; 0: none do */
   dsm_asking asking;
 } dsm_steps;
 
@@ -58,7 +56,7 @@ dsm_step dsm_steps_next(const dsm_member *member, const dsm_steps *self);
 void dsm_steps_yield(dsm_member *member, dsm_steps *self);
 
 /* Whether something has waited so long for the one who leads that we had better lead. */
-bool dsm_steps_late(dsm_steps *self, uint64_t *since_us, uint64_t now_us);
+bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us, uint64_t now_us);
 /* A cut of our own seat: wanted, or sent to whoever leads. */
 void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigned leader,
                        uint64_t now_us);
@@ -71,10 +69,10 @@ bool dsm_steps_told(const dsm_member *member, const dsm_steps *self);
 /* The read may go on: all that it must see is known. */
 void dsm_steps_answer(dsm_member *member, dsm_steps *self);
 
-/* A cut of another's, a question or an answer. False: it is the protocol's own letter. */
-bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_letter *letter,
+/* A cut of another's, a question or an answer. False: it is the protocol's own message. */
+bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *message,
                        unsigned leader, uint64_t number);
 
-int dsm_steps_describe(const dsm_letter *letter, char *text, size_t room);
+int dsm_steps_describe(const dsm_message *message, char *text, size_t room);
 
 #endif

@@ -15,28 +15,28 @@ static bool open_queue(dsm_member *member) {
   return dsm_sync_open(&call, &request, &member->trace) == DSM_OK;
 }
 
-void dsm_trace_write(dsm_member *member, const dsm_letter *letter, uint64_t came_ns) {
+void dsm_trace_write(dsm_member *member, const dsm_message *message, uint64_t received_ns) {
   char item[DSM_SYNC_ITEM_BYTES];
   if (!member->trace.record && !open_queue(member)) return;
   dsm_call call = dsm_call_make(member->space, 0);
   const dsm_group *group = &member->group;
-  dsm_trace_item head = {.sent_ns = letter->sent_ns,
-                         .came_ns = came_ns,
-                         .epoch = letter->epoch,
-                         .from_seat = letter->from,
-                         .to_seat = letter->to,
-                         .from = (uint8_t)dsm_group_driver(member->space, group, letter->from),
-                         .to = (uint8_t)dsm_group_driver(member->space, group, letter->to)};
+  dsm_trace_item head = {.sent_ns = message->sent_ns,
+                         .received_ns = received_ns,
+                         .epoch = message->epoch,
+                         .from_seat = message->from,
+                         .to_seat = message->to,
+                         .from = (uint8_t)dsm_group_driver(member->space, group, message->from),
+                         .to = (uint8_t)dsm_group_driver(member->space, group, message->to)};
   memcpy(item, &head, DSM_TRACE_HEAD_BYTES);
   int length;
-  if (letter->kind == DSM_LETTER_PROPOSE) {
+  if (message->kind == DSM_MESSAGE_PROPOSE) {
     uint64_t packed;
-    memcpy(&packed, letter->body, sizeof packed);
+    memcpy(&packed, message->body, sizeof packed);
     dsm_cut cut = dsm_cut_unpack(packed);
     length = snprintf(item + DSM_TRACE_HEAD_BYTES, sizeof item - DSM_TRACE_HEAD_BYTES,
                       "propose seat %u up to %llu", cut.seat, (unsigned long long)cut.upto);
   } else {
-    length = member->protocol->describe(letter, item + DSM_TRACE_HEAD_BYTES,
+    length = member->protocol->describe(message, item + DSM_TRACE_HEAD_BYTES,
                                         sizeof item - DSM_TRACE_HEAD_BYTES);
   }
   uint32_t bytes = DSM_TRACE_HEAD_BYTES + (length > 0 ? (uint32_t)length : 0);

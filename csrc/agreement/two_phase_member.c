@@ -1,27 +1,26 @@
-/* Two-phase commit for a member, over the coordinator and participant of proto/two_phase_commit.h.
+/* Two-phase commit for a member, built on proto/two_phase_commit.h.
  *
- * Transaction after transaction decides a step (steps.h). Whoever coordinates prepares the members
- * that answer, and when all have voted yes it writes the step into one record that all share, if
- * that still holds the step before. This write is the decision; after it nobody is waited for.
+ * Each transaction decides one step (steps.h). The coordinator prepares the members that respond.
+ * When all have voted yes, it swaps the step into the shared record (decision_record.h), if that
+ * still holds the previous step. The swap is the decision, and no member is awaited after it.
  *
- *   I  the record's steps are the only order, whatever two coordinators believe of themselves. One
- *      that finds the number taken has been aborted, and learns what was decided
- *   I  only who has just heard from a majority looks at the record: it is a store beside the links,
- *      which a side that is cut off does not reach, so that side neither decides nor learns
- *   I  who has not voted in time is left out as long as a majority is left, until it answers again
+ *   I  the record defines the only order, even with two coordinators. A coordinator that finds its
+ *      step number taken aborts, and learns the decided step
+ *   I  a member reads the record only after it has heard from a majority. The record bypasses the
+ *      emulated links, so this keeps a minority from deciding or learning
+ *   I  a member that votes too late is left out until it responds again, if a majority remains
  *
- * Reading: a majority has answered, so the record may be looked at; it has all that was decided.
+ * A read asks a majority and then reads the record.
  *
- * What is prepared are requests, which lie in their logs anyway, and who has voted is bound to
- * nothing. So no member keeps anything, and a participant has no doubts to clear. Killed before
- * the write: the cuts are asked for again; after it: the next one finds it.
+ * The prepared data are the requests, which are in their logs already, and a vote binds no member.
+ * Members therefore save no state. After a kill before the swap, the cuts are proposed again.
  */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 
 #include "../proto/two_phase_commit.h"
-#include "steps.h"
+#include "decision_record.h"
 
 #define VOTE_US 60000u /* doubled while no majority votes in that time: links may be slow */
 #define DOUBLINGS_MAX 4u
@@ -29,16 +28,10 @@
 #define REMIND_US 100000u /* who leads tells again what was decided, and finds out who answers */
 #define OWN_MAX 8u
 
-/* A step, and which transaction decided it: number << 19 | serial << 3 | coordinator. */
-typedef struct decision {
-  dsm_step step;
-  uint64_t transaction;
-} decision;
-
-/* Every letter says what its sender knows to be decided. */
+/* Every message says what its sender knows to be decided. */
 typedef struct wire_message {
   dsm_two_phase_message message;
-  decision latest;
+  dsm_decision latest;
 } wire_message;
 
 typedef struct two_phase_state {
@@ -69,7 +62,7 @@ static unsigned leader_of(const dsm_member *member) {
   return is_there ? last : dsm_member_first(member, DSM_SEATS_MAX);
 }
 
-static void learn(dsm_member *member, const decision *decided) {
+static void learn(dsm_member *member, const dsm_decision *decided) {
   two_phase_state *self = member->state;
   if (decided->step.number <= self->steps.latest.number) return;
   self->transaction = decided->transaction;
@@ -90,30 +83,32 @@ static void say(dsm_member *member, const dsm_two_phase_message *messages, uint3
 /* ---- the record --------------------------------------------------------------------------------
  */
 
-/* For who has just heard from a majority. */
-static dsm_status look(dsm_member *member, uint64_t *version) {
-  decision held = {0};
-  DSM_TRY(dsm_member_shared(member, &held, sizeof held, version));
-  learn(member, &held);
-  return DSM_OK;
+/* Learns the latest decision and returns the record's version. A majority has just responded. If
+ * the record is corrupt, the published cuts stand in for it until the next decision replaces it. */
+static uint64_t read_record(dsm_member *member) {
+  dsm_decision held;
+  uint64_t version;
+  if (dsm_decision_read(member, &held, &version)) {
+    learn(member, &held);
+    return version;
+  }
+  for (uint8_t seat = 0; seat < member->group.seat_count; seat++)
+    dsm_member_decide(member,
+                      (dsm_cut){dsm_requests_decided(member->space, &member->group, seat), seat});
+  return version;
 }
 
-/* All have voted yes: writes the step, unless another one has that number. */
+/* All have voted yes. Records the step, unless another transaction has taken its number. */
 static dsm_two_phase_outcome decide(dsm_member *member) {
   two_phase_state *self = member->state;
-  decision ours = {self->proposed, self->coordinator.transaction};
-  while (!dsm_member_stops(member)) {
-    uint64_t version;
-    dsm_status status = look(member, &version);
-    if (status == DSM_NO_REPLICAS || (status == DSM_OK && !version && ours.step.number > 1))
-      break; /* lost */
-    if (status != DSM_OK) continue;
-    if (self->steps.latest.number >= ours.step.number)
-      return self->transaction == ours.transaction ? DSM_OUTCOME_COMMITTED : DSM_OUTCOME_ABORTED;
-    dsm_member_share(member, &ours, sizeof ours, version); /* the next look tells what came of it */
+  dsm_decision ours = {self->proposed, self->coordinator.transaction};
+  for (;;) {
+    uint64_t version = read_record(member);
+    if (self->steps.latest.number >= ours.step.number) return DSM_OUTCOME_ABORTED;
+    if (dsm_decision_replace(member, &ours, version)) break;
   }
-  memset(self->steps.wanted, 0, sizeof self->steps.wanted); /* until it is asked for again */
-  return DSM_OUTCOME_ABORTED;
+  learn(member, &ours);
+  return DSM_OUTCOME_COMMITTED;
 }
 
 /* ---- the two sides -----------------------------------------------------------------------------
@@ -180,7 +175,10 @@ static void begin(dsm_member *member, uint64_t now_us) {
   self->proposed = dsm_steps_next(member, &self->steps);
   uint64_t transaction = self->proposed.number << 19 | (uint64_t)++self->serial << 3 | member->seat;
   dsm_two_phase_outputs_clear(&out);
-  dsm_two_phase_options options = {VOTE_US << self->doublings, RESEND_US};
+  /* At first only the nearest majority is awaited. */
+  uint64_t trip_us = self->doublings ? member->round_trip_us : member->majority_trip_us;
+  dsm_two_phase_options options = {(VOTE_US << self->doublings) + trip_us + trip_us / 4,
+                                   RESEND_US + trip_us / 4};
   dsm_coordinator_init(&self->coordinator, transaction, member->seat, seats, &options);
   dsm_coordinator_begin(&self->coordinator, now_us, &out);
   coordinate(member, &out);
@@ -201,7 +199,6 @@ static void remind(dsm_member *member, uint64_t now_us) {
 /* After anything that has happened. */
 static void go_on(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
-  uint64_t version;
   while (self->own_count || (!is_preparing(self) && dsm_steps_wanted(member, &self->steps))) {
     dsm_two_phase_message first = self->own[0];
     if (self->own_count) {
@@ -211,8 +208,10 @@ static void go_on(dsm_member *member, uint64_t now_us) {
       begin(member, now_us);
     }
   }
-  if (dsm_steps_told(member, &self->steps) && look(member, &version) == DSM_OK)
+  if (dsm_steps_told(member, &self->steps)) {
+    read_record(member);
     dsm_steps_answer(member, &self->steps);
+  }
   unsigned leader = leader_of(member);
   dsm_member_show(member, self->steps.latest.number, leader);
   self->leader = leader;
@@ -265,13 +264,13 @@ static void two_phase_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) 
   go_on(member, now_us);
 }
 
-static void two_phase_receive(dsm_member *member, const dsm_letter *letter, uint64_t now_us) {
+static void two_phase_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
   two_phase_state *self = member->state;
   wire_message wire;
-  if (!dsm_steps_receive(member, &self->steps, letter, leader_of(member), 0)) {
-    if (letter->bytes != DSM_LETTER_HEAD_BYTES + sizeof wire) return;
-    memcpy(&wire, letter->body, sizeof wire);
-    if (wire.message.from != letter->from || wire.message.kind != letter->kind) return;
+  if (!dsm_steps_receive(member, &self->steps, message, leader_of(member), 0)) {
+    if (message->bytes != DSM_MESSAGE_HEAD_BYTES + sizeof wire) return;
+    memcpy(&wire, message->body, sizeof wire);
+    if (wire.message.from != message->from || wire.message.kind != message->kind) return;
     learn(member, &wire.latest);
     take(member, &wire.message, now_us);
   }
@@ -301,15 +300,15 @@ static void two_phase_died(dsm_member *member, unsigned seat, uint64_t now_us) {
   go_on(member, now_us);
 }
 
-static int describe(const dsm_letter *letter, char *text, size_t room) {
+static int describe(const dsm_message *message, char *text, size_t room) {
   static const char *const names[] = {"?", "prepare", "vote", "commit", "abort", "acknowledge"};
   wire_message said;
-  if (letter->kind >= sizeof names / sizeof *names) return dsm_steps_describe(letter, text, room);
-  memcpy(&said, letter->body, sizeof said);
+  if (message->kind >= sizeof names / sizeof *names) return dsm_steps_describe(message, text, room);
+  memcpy(&said, message->body, sizeof said);
   const char *no = said.message.vote == DSM_VOTE_NO ? ": no" : "";
   uint64_t transaction = said.message.transaction, step = transaction >> 19;
   return snprintf(text, room, "%s step %" PRIu64 "%s\tstep=%" PRIu64 " transaction=%" PRIu64,
-                  names[letter->kind], step, no, step, transaction);
+                  names[message->kind], step, no, step, transaction);
 }
 
 const dsm_protocol dsm_two_phase_protocol = {.name = "two_phase_commit",

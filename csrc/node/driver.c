@@ -1,4 +1,4 @@
-/* Letters, seats and sleep. */
+/* Messages, seats and sleep. */
 #include "driver.h"
 
 #include <stdlib.h>
@@ -15,10 +15,11 @@
 #define TAKE_OVER_US 3000u   /* until others know as well that a process has ended */
 #define REOPEN_US 1000000u   /* until a member that could not begin tries again */
 #define HUNG_NS 100000000ull /* so old is a request that its own member does not look after */
+#define HUNG_TRIPS 4u        /* and so many round trips */
 #define AGAIN_US 20000u      /* until a proposal, or a read, is asked for again */
 #define IDLE_MS 100u
 #define BUSY_ROUNDS 64u
-#define LETTERS_AT_ONCE 256u
+#define MESSAGES_AT_ONCE 256u
 
 #define SOCKET (DSM_POST_INBOX + 1u) /* in the poller */
 
@@ -55,8 +56,8 @@ bool dsm_driver_wanted(const dsm_space *space, bool custom, uint64_t *regions) {
   return false;
 }
 
-static bool post(void *context, dsm_member *member, dsm_letter *letter) {
-  return dsm_post_send(((dsm_driver *)context)->post, member, letter);
+static bool post(void *context, dsm_member *member, dsm_message *message) {
+  return dsm_post_send(((dsm_driver *)context)->post, member, message);
 }
 
 static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned seat) {
@@ -66,21 +67,21 @@ static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned seat) {
   return NULL;
 }
 
-static void deliver(dsm_driver *self, const dsm_letter *letter) {
-  dsm_member *member = member_at(self, letter->region, letter->to);
-  if (!member || !member->state || letter->epoch != member->epoch ||
-      letter->from >= member->group.seat_count)
+static void deliver(dsm_driver *self, const dsm_message *message) {
+  dsm_member *member = member_at(self, message->region, message->to);
+  if (!member || !member->state || message->epoch != member->epoch ||
+      message->from >= member->group.seat_count)
     return;
-  dsm_trace(member, letter, dsm_os_monotonic_ns());
-  member->protocol->receive(member, letter, now_us());
+  dsm_trace(member, message, dsm_os_monotonic_ns());
+  member->protocol->receive(member, message, now_us());
 }
 
 /* Takes what has come. True if there was something. */
-static bool read_letters(dsm_driver *self) {
-  dsm_letter letter;
+static bool read_messages(dsm_driver *self) {
+  dsm_message message;
   bool news = false;
-  for (unsigned i = 0; i < LETTERS_AT_ONCE && dsm_post_take(self->post, &letter); i++) {
-    deliver(self, &letter);
+  for (unsigned i = 0; i < MESSAGES_AT_ONCE && dsm_post_take(self->post, &message); i++) {
+    deliver(self, &message);
     news = true;
   }
   return news;
@@ -112,7 +113,7 @@ static const dsm_protocol *protocol_of(const dsm_driver *self, uint8_t id) {
 static void resign(dsm_driver *self, uint32_t index) {
   dsm_member *member = self->members[index];
   dsm_member_shm *words = dsm_member_words(member);
-  if (member->state) member->protocol->close(member);
+  dsm_member_close(member);
   if (dsm_load_relaxed_u64(&words->driver) == self->self) dsm_store_release_u64(&words->driver, 0);
   self->members[index] = self->members[--self->member_count];
   free(member);
@@ -160,7 +161,10 @@ static void look_at_seats(dsm_driver *self) {
   uint64_t count;
   self->look_us = now_us() + LOOK_US;
   for (uint32_t i = self->member_count; i-- > 0;)
-    if (is_over(self, self->members[i])) resign(self, i);
+    if (is_over(self, self->members[i]))
+      resign(self, i);
+    else
+      dsm_member_republish(self->members[i]);
   if (dsm_region_count(&call, &count) != DSM_OK) return;
   for (uint32_t region = 0; region < count; region++) {
     const dsm_region_shm *record = dsm_region_record(space, region);
@@ -186,7 +190,8 @@ static bool is_left_alone(const dsm_member *member, unsigned seat) {
   return !dsm_member_is_driven(member, seat) ||
          dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_SILENT ||
          (dsm_oplog_read(&member->group, DSM_REQUESTS(seat), member->walk[seat], &next) == DSM_OK &&
-          dsm_os_monotonic_ns() > next.written_ns + HUNG_NS);
+          dsm_os_monotonic_ns() >
+              next.written_ns + HUNG_NS + HUNG_TRIPS * member->round_trip_us * 1000);
 }
 
 /* Whether this member looks after the requests of that seat: its own, and those that are left alone
@@ -227,6 +232,12 @@ static bool propose(dsm_member *member, uint64_t now) {
 static bool serve(dsm_member *member) {
   dsm_member_shm *words = dsm_member_words(member);
   uint64_t now = now_us(), reads = dsm_load_acquire_u64(&words->reads);
+  if (DSM_UNLIKELY(member->state_lost) && member->state) {
+    member->protocol->close(member);
+    dsm_member_fall_silent(member);
+    member->wake_us = now + REOPEN_US;
+  }
+  dsm_member_measure_links(member);
   bool busy = member->state && propose(member, now);
   if (dsm_load_relaxed_u64(&words->answered) >= member->reads_asked) member->reads_asked = 0;
   if (member->state && reads > dsm_load_relaxed_u64(&words->answered) &&
@@ -288,7 +299,7 @@ static void run(void *argument) {
     bool busy = false;
     if (now_us() >= self->look_us && dsm_cluster_running(self->cluster)) look_at_seats(self);
     for (uint32_t i = 0; i < BUSY_ROUNDS; i++) {
-      busy = read_letters(self);
+      busy = read_messages(self);
       for (uint32_t at = 0; at < self->member_count; at++) busy |= serve(self->members[at]);
       if (!busy) break;
     }

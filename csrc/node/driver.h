@@ -1,19 +1,19 @@
-/* The native thread that drives the members of agreed regions (agreement/member.h).
+/* The native thread that drives the members of consensus regions (agreement/member.h).
  *
- * A node has one, from the first such region on, for all regions and whatever their protocols; but
- * protocols written in Python have another, since they wait for the interpreter. It drives the
- * members of the seats that sit at its node (replica/group.h), and sleeps on
+ * A node starts one with its first consensus region, and uses it for all regions. Protocols written
+ * in Python have a second one, because they wait for the interpreter. The thread drives the members
+ * whose seats are at its node (replica/group.h), and sleeps on
  *
- *   its pipe      letters of other members
- *   its socket    a client has left a request, or wants to read
- *   processes     of the other drivers: their end is told to the members at once
- *   the clock     for the next election, heartbeat, or letter that a slow link holds back
+ *   its pipe      messages of other members
+ *   its socket    a client has written a request, or wants to read
+ *   processes     the other drivers, whose exit is reported to the members at once
+ *   the clock     the next election, heartbeat, or message that a slow link holds back
  *
- *   I  a seat's word says who drives it. It is taken only from a process that has ended, or given
- *      back by one that sees that the seat has moved; so nobody votes twice
- *   I  a letter is written whole or not at all, and what comes in is looked at as input
+ *   I  a word in each seat names its driver. The word is taken only from a process that has exited,
+ *      or released by one whose seat has moved, so no member votes twice
+ *   I  a message is written completely or not at all, and received bytes are validated
  *
- * Killed anywhere: the seats go to other nodes, whose drivers go on from what was kept.
+ * After a kill the seats move to other nodes, whose drivers continue from the members' journals.
  */
 #ifndef DSM_NODE_DRIVER_H
 #define DSM_NODE_DRIVER_H

@@ -40,7 +40,9 @@ static void find_groups(dsm_follower *self) {
   if (dsm_region_count(&call, &count) != DSM_OK) return;
   for (; self->regions < count; self->regions++) {
     const dsm_region_shm *record = dsm_region_record(call.space, (uint32_t)self->regions);
-    if (!record || record->level == DSM_LEVEL_STRONG) continue;
+    /* Nodes are the members of consensus regions, and must hold none of their locks (applier.h). */
+    if (!record || record->level == DSM_LEVEL_STRONG || record->protocol != DSM_PROTOCOL_DIRECT)
+      continue;
     if (self->count == self->room) {
       uint32_t room = self->room ? self->room * 2 : 4;
       followed *groups = realloc(self->groups, room * sizeof *groups);

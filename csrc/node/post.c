@@ -1,4 +1,4 @@
-/* Pipes, and letters that wait. */
+/* Pipes, and messages that wait. */
 #include "post.h"
 
 #include <stdlib.h>
@@ -7,7 +7,7 @@
 #include "../replica/link.h"
 
 #define INBOX_BYTES 65536u
-#define HELD_MAX 4096u /* letters that slow links hold back; more are lost */
+#define HELD_MAX 4096u /* messages that slow links hold back; more are lost */
 
 /* Another process that drives members, as we know it. */
 typedef struct peer {
@@ -18,7 +18,7 @@ typedef struct peer {
 typedef struct held {
   struct held *next;
   uint64_t due_ns;
-  dsm_letter letter;
+  dsm_message message;
 } held;
 
 struct dsm_post {
@@ -28,7 +28,7 @@ struct dsm_post {
   uint32_t held_count, begin, end; /* of what was read and not taken */
   held *held;
   peer peers[DSM_NODES_MAX + 1];
-  uint8_t inbox[INBOX_BYTES + sizeof(dsm_letter)];
+  uint8_t inbox[INBOX_BYTES + sizeof(dsm_message)];
 };
 
 uint64_t dsm_post_address(const dsm_post *post) {
@@ -64,45 +64,45 @@ static int pipe_to(dsm_post *post, const dsm_member_shm *seat) {
   return other->pipe;
 }
 
-/* Whether a link loses the letter, or repeats it. */
+/* Whether a link loses the message, or repeats it. */
 static bool happens(uint16_t thousandths) {
   return thousandths && dsm_os_random_u64() % 1000 < thousandths;
 }
 
-static bool lose(dsm_member *member, const dsm_letter *letter) {
-  dsm_trace(member, letter, 0);
+static bool lose(dsm_member *member, const dsm_message *message) {
+  dsm_trace(member, message, 0);
   return false;
 }
 
-bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_letter *letter) {
+bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_message *message) {
   unsigned copies = 1;
-  letter->sent_ns = dsm_os_monotonic_ns();
-  letter->node = (uint8_t)post->node;
+  message->sent_ns = dsm_os_monotonic_ns();
+  message->node = (uint8_t)post->node;
   if (!dsm_links_clean(post->space)) {
-    unsigned to = dsm_group_driver(post->space, &member->group, letter->to);
+    unsigned to = dsm_group_driver(post->space, &member->group, message->to);
     dsm_link link = dsm_link_get(post->space, post->node, to);
-    if (link.cut || happens(link.loss)) return lose(member, letter);
+    if (link.cut || happens(link.loss)) return lose(member, message);
     copies += happens(link.repeat);
-    dsm_link_used(post->space, post->node, to, letter->bytes);
+    dsm_link_used(post->space, post->node, to, message->bytes);
   }
-  int pipe = pipe_to(post, &member->group.seats[letter->to].state->member);
-  if (pipe < 0) return lose(member, letter);
+  int pipe = pipe_to(post, &member->group.seats[message->to].state->member);
+  if (pipe < 0) return lose(member, message);
   while (copies--)
-    if (!dsm_os_pipe_write(pipe, letter, letter->bytes)) return lose(member, letter);
+    if (!dsm_os_pipe_write(pipe, message, message->bytes)) return lose(member, message);
   return true;
 }
 
-/* Keeps a letter that its link has not let pass yet. */
-static bool hold_back(dsm_post *post, const dsm_letter *letter) {
+/* Keeps a message that its link has not let pass yet. */
+static bool hold_back(dsm_post *post, const dsm_message *message) {
   uint64_t due_ns = UINT64_MAX;
-  if (dsm_links_clean(post->space) || letter->node >= DSM_NODES_MAX ||
-      dsm_link_passed(post->space, letter->node, post->node, letter->sent_ns, letter->sent_ns,
+  if (dsm_links_clean(post->space) || message->node >= DSM_NODES_MAX ||
+      dsm_link_passed(post->space, message->node, post->node, message->sent_ns, message->sent_ns,
                       &due_ns))
     return false;
   held *kept = due_ns == UINT64_MAX || post->held_count == HELD_MAX ? NULL : malloc(sizeof *kept);
   if (!kept) return true; /* cut, or lost for want of room */
   kept->due_ns = due_ns;
-  memcpy(&kept->letter, letter, letter->bytes);
+  memcpy(&kept->message, message, message->bytes);
   held **place = &post->held;
   while (*place && (*place)->due_ns <= due_ns) place = &(*place)->next;
   kept->next = *place;
@@ -111,22 +111,22 @@ static bool hold_back(dsm_post *post, const dsm_letter *letter) {
   return true;
 }
 
-static bool take_held(dsm_post *post, dsm_letter *out) {
+static bool take_held(dsm_post *post, dsm_message *out) {
   held *first = post->held;
   if (DSM_LIKELY(!first) || first->due_ns > dsm_os_monotonic_ns()) return false;
   post->held = first->next;
   post->held_count--;
-  memcpy(out, &first->letter, first->letter.bytes);
+  memcpy(out, &first->message, first->message.bytes);
   free(first);
   return true;
 }
 
-/* The next whole letter of what was read. */
-static bool parse(dsm_post *post, dsm_letter *out) {
+/* The next whole message of what was read. */
+static bool parse(dsm_post *post, dsm_message *out) {
   uint32_t left = post->end - post->begin;
-  if (left < DSM_LETTER_HEAD_BYTES) return false;
-  memcpy(out, post->inbox + post->begin, DSM_LETTER_HEAD_BYTES);
-  if (out->bytes < DSM_LETTER_HEAD_BYTES || out->bytes > sizeof *out) {
+  if (left < DSM_MESSAGE_HEAD_BYTES) return false;
+  memcpy(out, post->inbox + post->begin, DSM_MESSAGE_HEAD_BYTES);
+  if (out->bytes < DSM_MESSAGE_HEAD_BYTES || out->bytes > sizeof *out) {
     post->begin = post->end; /* somebody else's bytes: what comes next may be ours again */
     return false;
   }
@@ -136,7 +136,7 @@ static bool parse(dsm_post *post, dsm_letter *out) {
   return true;
 }
 
-bool dsm_post_take(dsm_post *post, dsm_letter *out) {
+bool dsm_post_take(dsm_post *post, dsm_message *out) {
   if (take_held(post, out)) return true;
   for (;;) {
     while (parse(post, out))

@@ -1,14 +1,13 @@
-/* Letters between the drivers of members: each has a pipe, to which all others write.
+/* Messages between the drivers of members. Each driver has a pipe, to which all others write.
  *
- * A seat's word names the process that drives it and the number of its pipe there; who has
- * something to say opens that pipe through the kernel, and keeps it for as long as the process
- * lives. Emulated links act here: the sender's side cuts, loses and repeats letters, the receiver's
- * holds them back.
+ * A seat's word names the process that drives it and the descriptor of that process's pipe. A
+ * sender opens the pipe through the kernel and keeps it open while the receiver lives. Emulated
+ * links act here: the sender cuts, loses and repeats messages, and the receiver delays them.
  *
- *   I  a letter is written whole or not at all, and nobody waits: without room it is lost
- *   I  what comes in is looked at as input; after bytes that make no sense the rest is dropped
+ *   I  a message is written completely or not at all. A full pipe loses it, so no sender waits
+ *   I  received bytes are validated. After an invalid header the buffered rest is dropped
  *
- * Private to one driver's thread.
+ * Only the thread of one driver may use a dsm_post.
  */
 #ifndef DSM_NODE_POST_H
 #define DSM_NODE_POST_H
@@ -28,9 +27,9 @@ void dsm_post_close(dsm_post *post);
 uint64_t dsm_post_address(const dsm_post *post);
 
 /* False if it is lost. */
-bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_letter *letter);
-/* The next letter that has arrived, if there is one. */
-bool dsm_post_take(dsm_post *post, dsm_letter *out);
+bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_message *message);
+/* The next message that has arrived, if there is one. */
+bool dsm_post_take(dsm_post *post, dsm_message *out);
 /* When a slow link lets the next one pass; UINT64_MAX: none is held back. */
 uint64_t dsm_post_due_ns(const dsm_post *post);
 /* That process has ended: what seats say of it as their driver; 0 if we had not met it. */

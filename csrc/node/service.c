@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "applier.h"
 #include "integrity_worker.h"
 #include "background_worker.h"
 #include "driver.h"
@@ -27,6 +28,8 @@ struct dsm_service {
   dsm_follower *follower; /* of a node */
   dsm_driver *drivers[2]; /* of a node, once there is an agreed region; [1]: in Python … */
   uint64_t regions[2];    /* … and how many regions they know of */
+  dsm_applier *applier;   /* of the coordinator, once there is a consensus region … */
+  uint64_t checked[2];    /* … and how many regions were checked for one */
   dsm_liveness *liveness;
   dsm_watch watch;
 };
@@ -52,6 +55,13 @@ static void beat(struct dsm_service *self, uint64_t now_ns) {
   if (dsm_load_relaxed_u32(&slot->beating) != 1) dsm_store_release_u32(&slot->beating, 1);
 }
 
+static void run_applier(struct dsm_service *self, bool serves) {
+  for (unsigned custom = 0; serves && !self->applier && custom < 2; custom++)
+    if (dsm_driver_wanted(&self->cluster->space, custom, &self->checked[custom]))
+      self->applier = dsm_applier_open(self->cluster);
+  if (self->applier) dsm_applier_serves(self->applier, serves);
+}
+
 static void look(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = brief(self);
@@ -65,6 +75,7 @@ static void look(struct dsm_service *self, uint64_t now_ns) {
   bool serves = dsm_node_coordinator_serves(space, self->liveness);
   dsm_background_worker_tick(self->worker, serves);
   dsm_integrity_worker_serves(self->integrity, serves);
+  run_applier(self, serves);
 }
 
 static void replace(struct dsm_service *self, uint64_t now_ns) {
@@ -134,6 +145,7 @@ static void run(void *argument) {
 static void dispose(struct dsm_service *self) {
   for (unsigned custom = 0; custom < 2; custom++) dsm_driver_close(self->drivers[custom]);
   dsm_follower_close(self->follower);
+  dsm_applier_close(self->applier);
   dsm_integrity_worker_close(self->integrity);
   dsm_background_worker_close(self->worker);
   dsm_watch_close(&self->watch);

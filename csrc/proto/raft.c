@@ -62,6 +62,19 @@ void dsm__raft_reset_election_timer(dsm_raft *raft) {
   raft->election_at = raft->now + timeout + draw(raft) % timeout;
 }
 
+static void move_timer(uint64_t *at, uint64_t before, uint64_t after) {
+  *at = *at + after > before ? *at + after - before : 0;
+}
+
+void dsm_raft_set_election_timeout(dsm_raft *raft, uint64_t timeout_us) {
+  uint64_t before = raft->config.election_timeout_us;
+  if (timeout_us == before || timeout_us <= raft->config.heartbeat_us) return;
+  raft->config.election_timeout_us = timeout_us;
+  move_timer(&raft->quorum_check_at, before, timeout_us);
+  move_timer(&raft->promised_until, before, timeout_us);
+  dsm__raft_reset_election_timer(raft);
+}
+
 void dsm__raft_set_vote(dsm_raft *raft, uint64_t term, uint8_t vote) {
   DSM_DEBUG(term >= raft->term);
   if (term == raft->term && vote == raft->vote) return;

@@ -3,7 +3,7 @@
 
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
-#include "oplog.h"
+#include "consensus_state.h"
 
 /* A seat's record of synchronisation is named by the region's number and its own; the ordered log
  * has one behind the seats'. */
@@ -34,6 +34,7 @@ dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
                      .replicas = record->replicas};
   bool ordered = dsm_group_ordered(out), agreed = dsm_group_agreed(out);
   uint64_t records = ordered && !agreed ? 0 : DSM_OPLOG_SLOTS;
+  if (agreed) records += dsm_consensus_slots(out->protocol);
   out->log_count = ordered ? 1 : out->seat_count;
   memcpy(out->nodes, record->seat_nodes, sizeof out->nodes);
   for (unsigned seat = 0; seat < out->seat_count; seat++) {

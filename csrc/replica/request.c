@@ -1,4 +1,4 @@
-/* Writing, moving and withdrawing requests. */
+/* Writing, deciding, moving and withdrawing requests. */
 #include "request.h"
 
 #include "../base/crash.h"
@@ -7,23 +7,19 @@
 #include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
+#include "submit.h"
+#include "waiters.h"
 
 #define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that few answers have to be set aside */
-#define SPARE                                                                                      \
-  8u /* requests that several clients write at once, none of which has counted the others */
-#define BUSY_US 50u
+/* Requests that several clients write at once, none of which has counted the others. */
+#define SPARE 8u
 
-/* What a request's slot has as its outcome: */
-#define SLEEPS 1u    /* its client waits for the word to change */
-#define MOVED 2u     /* with the stamp in the ordered log, whose position is the result */
+/* The outcome in a request's slot. Until it is moved, the slot's result is the position in the
+ * ordered log that the members have decided for it. */
+#define MOVED 2u     /* with the stamp in the ordered log */
 #define WITHDRAWN 3u /* alone */
 
-/* The half of a word that changes with it, to sleep on. */
-static dsm_atomic_u32 *low_half(dsm_atomic_u64 *word) {
-  return (dsm_atomic_u32 *)(void *)word + (__BYTE_ORDER__ == __ORDER_BIG_ENDIAN__);
-}
-
-/* Who drives the seat; while nobody does, those who drive the others look after it. */
+/* Wakes the seat's driver or, while it has none, the driver of the next seat. */
 static void wake_driver(const dsm_space *space, const dsm_group *group, unsigned seat) {
   dsm_fence_seq_cst(); /* either we see that it sleeps, or it sees what we have left */
   for (unsigned i = 0; i < group->seat_count; i++) {
@@ -102,62 +98,102 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned home, 
   unsigned log = DSM_REQUESTS(home);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
   uint64_t ordered = dsm_requests_ordered(call->space, group, home);
-  if (DSM_UNLIKELY(ordered == DSM_REQUESTS_UNKNOWN)) {
-    DSM_TRY(dsm_requests_order(call, group, home, 0)); /* counts anew */
-    return DSM_RETRY;
-  }
-  if (tail - ordered >= OUTSTANDING_MAX) return DSM_RETRY;
+  if (ordered == DSM_REQUESTS_UNKNOWN || tail - ordered >= OUTSTANDING_MAX) return DSM_RETRY;
   DSM_TRY(acceptable(call, group, ordered, tail, record));
   return dsm_oplog_append(call, group, log, tail, record);
 }
 
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record) {
-  uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   uint8_t flags = record->flags;
   record->home = (uint8_t)home;
   record->stamp = 0;
-  for (;;) {
-    DSM_TRY(dsm_sync_take(call, &group->seats[home].sync));
-    dsm_status status = append(call, group, home, record);
-    dsm_lock_drop(&group->seats[home].sync.record->lock);
-    if (status == DSM_OK) break;
+  DSM_TRY(dsm_sync_take(call, &group->seats[home].sync));
+  dsm_status status = append(call, group, home, record);
+  dsm_lock_drop(&group->seats[home].sync.record->lock);
+  if (status == DSM_OK) {
+    wake_driver(call->space, group, home);
+  } else {
     record->flags = flags;
     record->stamp = 0;
-    if (status != DSM_RETRY || dsm_os_monotonic_ns() >= until_ns) return status;
-    dsm_os_pause(BUSY_US);
   }
-  wake_driver(call->space, group, home);
-  return DSM_OK;
+  return status;
+}
+
+/* A count that was never written, or is corrupt, is at least the count of moved requests. The
+ * members publish the rest again. */
+uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned seat) {
+  bool ok;
+  uint64_t decided = dsm_sync_get(space, &dsm_consensus_state(group, seat)->decided, &ok);
+  if (DSM_LIKELY(ok)) return decided;
+  uint64_t ordered = dsm_requests_ordered(space, group, seat);
+  return ordered == DSM_REQUESTS_UNKNOWN ? 0 : ordered;
+}
+
+static void raise_word(dsm_atomic_u64 *word, uint64_t value) {
+  uint64_t before = dsm_load_relaxed_u64(word);
+  while (before < value && !dsm_cas_acq_rel_u64(word, &before, value)) {
+  }
+}
+
+/* Every word only grows, so a member that was stopped here changes nothing when it continues. */
+void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned seat,
+                         uint64_t upto) {
+  dsm_consensus_shm *state = dsm_consensus_state(group, seat);
+  uint64_t others = 0, salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, &state->decided);
+  /* The other seats are read first. If ours is still behind then, no later cut was counted. */
+  for (unsigned other = 0; other < group->seat_count; other++)
+    if (other != seat) others += dsm_requests_decided(space, group, other);
+  uint64_t position = dsm_requests_decided(space, group, seat);
+  for (unsigned i = 0; position < upto && i < DSM_OPLOG_SLOTS; i++, position++)
+    raise_word(&dsm_oplog_slot(group, DSM_REQUESTS(seat), position)->result, others + position);
+  DSM_CRASH_POINT("request.placed");
+  uint64_t word = dsm_load_relaxed_u64(&state->decided);
+  bool ok;
+  while (dsm_unseal(word, salt, &ok) < upto &&
+         !dsm_cas_acq_rel_u64(&state->decided, &word, dsm_seal(upto, salt))) {
+  }
+  dsm_waiters_wake(state, DSM_WAIT_DECISION, upto);
+}
+
+/* Whether the members that can save their state are no majority. */
+static bool is_store_full(const dsm_group *group) {
+  unsigned voters = group->seat_count - group->learners, able = 0;
+  for (unsigned seat = 0; seat < voters; seat++)
+    able += dsm_load_relaxed_u32(&dsm_consensus_state(group, seat)->store_full) != 1;
+  return able <= voters / 2;
+}
+
+static bool is_decided(const dsm_space *space, const dsm_group *group, const dsm_op *record) {
+  return dsm_requests_decided(space, group, record->home) > record->position;
 }
 
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record) {
-  dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
   uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   for (;;) {
     dsm_outcome found;
+    bool decided = is_decided(call->space, group, record);
+    dsm_status status = decided ? dsm_requests_advance(call, group) : DSM_RETRY;
     DSM_TRY(dsm_outcome_find(call, group, record, &found));
-    uint64_t said = found.said;
-    if (said == WITHDRAWN)
+    if (found.said == WITHDRAWN)
       return dsm_fail(call, DSM_UNREACHABLE, "a majority", -1, -1, record->home, 0);
-    if (said > SLEEPS) {
+    if (found.said) {
       dsm_outcome_forget(call->space, group, record);
       record->log = 0;
       record->position = found.result;
-      record->stamp = said & ~(uint64_t)MOVED;
+      record->stamp = found.said & ~(uint64_t)MOVED;
       return DSM_OK;
     }
+    if (decided) return status == DSM_OK ? DSM_RETRY : status;
     uint64_t now_ns = dsm_os_monotonic_ns();
-    if (now_ns >= until_ns) return DSM_RETRY;
-    if (said == SLEEPS || dsm_cas_acq_rel_u64(&slot->outcome, &said, SLEEPS))
-      dsm_os_word_wait(low_half(&slot->outcome), SLEEPS, (uint32_t)((until_ns - now_ns) / 1000));
+    if (now_ns >= until_ns)
+      return is_store_full(group) ? dsm_fail(call, DSM_STORE_FULL, "the store is full", 0, -1,
+                                             dsm_journal_half_bytes(group->protocol), 0)
+                                  : DSM_RETRY;
+    dsm_waiter_shm *waiter = dsm_waiter_enter(dsm_consensus_state(group, record->home),
+                                              DSM_WAIT_DECISION, record->position + 1);
+    dsm_waiter_sleep(waiter,
+                     is_decided(call->space, group, record) ? 0 : (until_ns - now_ns) / 1000);
   }
-}
-
-static void tell(dsm_op_shm *slot, uint64_t said) {
-  uint64_t before = dsm_load_relaxed_u64(&slot->outcome);
-  while (!dsm_cas_acq_rel_u64(&slot->outcome, &before, said)) {
-  }
-  if (before == SLEEPS) dsm_os_word_wake(low_half(&slot->outcome), 1);
 }
 
 /* What follows from a record's being in the ordered log. Twice does no harm. */
@@ -169,7 +205,7 @@ static void complete(const dsm_space *space, const dsm_group *group, const dsm_o
   dsm_store_release_u64(&slot->payload, 0); /* the ordered log names it by now */
   if (moved->operation != DSM_OP_NONE) {
     dsm_store_release_u64(&slot->result, moved->position);
-    tell(slot, moved->stamp | MOVED);
+    dsm_store_release_u64(&slot->outcome, moved->stamp | MOVED);
   }
   DSM_CRASH_POINT("request.told");
   dsm_sync_set(space, &group->seats[moved->home].state->member.ordered, position + 1);
@@ -198,7 +234,7 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   bool whole = dsm_oplog_read(group, log, position, &request) == DSM_OK;
   if (!whole) { /* damaged: its place is kept, so that all members count alike */
     request = (dsm_op){0};
-    tell(slot, WITHDRAWN);
+    dsm_store_release_u64(&slot->outcome, WITHDRAWN);
   }
   if (dsm_load_acquire_u64(&slot->outcome) == WITHDRAWN) request.operation = DSM_OP_NONE;
   request.home = (uint8_t)seat;
@@ -211,22 +247,57 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
   return DSM_OK;
 }
 
-dsm_status dsm_requests_order(dsm_call *call, const dsm_group *group, unsigned seat,
-                              uint64_t upto) {
-  uint64_t tail, ordered = dsm_requests_ordered(call->space, group, seat);
-  if (ordered >= upto && ordered != DSM_REQUESTS_UNKNOWN) return DSM_OK;
-  DSM_TRY(dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(seat)], &tail));
-  if (upto > tail) upto = tail;
-  DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
-  dsm_status status = count_anew(call, group, seat);
-  if (status == DSM_OK) status = complete_last(call, group);
-  while (status == DSM_OK) {
-    uint64_t next = dsm_requests_ordered(call->space, group, seat);
-    if (next >= upto) break;
-    status = move(call, group, seat, next);
+/* Also true while a count of moved requests is corrupt, so that it is recomputed. */
+bool dsm_requests_pending(const dsm_space *space, const dsm_group *group) {
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t ordered = dsm_requests_ordered(space, group, seat);
+    if (ordered == DSM_REQUESTS_UNKNOWN || ordered < dsm_requests_decided(space, group, seat))
+      return true;
   }
-  dsm_lock_drop(&group->logs[0].sync.record->lock);
-  return status;
+  return false;
+}
+
+/* The seat whose next request is decided and has the lowest *place in the ordered log; or -1. */
+static int find_next_seat(dsm_call *call, const dsm_group *group, uint64_t *place) {
+  int found = -1;
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    uint64_t tail, next = dsm_requests_ordered(call->space, group, seat);
+    if (next >= dsm_requests_decided(call->space, group, seat) ||
+        dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(seat)], &tail) != DSM_OK || next >= tail)
+      continue;
+    uint64_t own = dsm_load_acquire_u64(&dsm_oplog_slot(group, DSM_REQUESTS(seat), next)->result);
+    if (found >= 0 && own >= *place) continue;
+    *place = own;
+    found = (int)seat;
+  }
+  return found;
+}
+
+/* The ordered log's lock is held. */
+static dsm_status move_decided(dsm_call *call, const dsm_group *group) {
+  uint64_t tail, place = 0;
+  for (unsigned seat = 0; seat < group->seat_count; seat++) DSM_TRY(count_anew(call, group, seat));
+  DSM_TRY(complete_last(call, group));
+  for (;;) {
+    DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
+    int seat = find_next_seat(call, group, &place);
+    /* An earlier cut was published while we searched. It is visible by now. */
+    if (seat >= 0 && place != tail) seat = find_next_seat(call, group, &place);
+    if (seat < 0) return DSM_OK;
+    DSM_TRY(move(call, group, (unsigned)seat,
+                 dsm_requests_ordered(call->space, group, (unsigned)seat)));
+  }
+}
+
+dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group) {
+  if (!dsm_requests_pending(call->space, group)) return DSM_OK;
+  for (;;) {
+    DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
+    dsm_status status = move_decided(call, group);
+    dsm_lock_drop(&group->logs[0].sync.record->lock);
+    if (status != DSM_RETRY) return status;
+    DSM_TRY(dsm_make_room(call, group, 0));
+  }
 }
 
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record) {
@@ -235,9 +306,29 @@ dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const ds
   if (status == DSM_OK) status = complete_last(call, group);
   if (status == DSM_OK && dsm_requests_ordered(call->space, group, record->home) > record->position)
     status = DSM_RETRY;
-  if (status == DSM_OK) tell(dsm_oplog_slot(group, record->log, record->position), WITHDRAWN);
+  if (status == DSM_OK)
+    dsm_store_release_u64(&dsm_oplog_slot(group, record->log, record->position)->outcome,
+                          WITHDRAWN);
   dsm_lock_drop(&group->logs[0].sync.record->lock);
   return status;
+}
+
+/* The stamp of the last of so many ordered records. A later one serves if that one is gone. */
+static dsm_status find_stamp(dsm_call *call, const dsm_group *group, uint64_t records,
+                             uint64_t *stamp) {
+  uint64_t tail;
+  dsm_op last;
+  *stamp = 0;
+  if (records == 0) return DSM_OK;
+  dsm_requests_advance(call, group);
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
+  if (records > tail) records = tail; /* no write has returned that is not in the log */
+  for (; records && records <= tail; records++)
+    if (dsm_oplog_read(group, 0, records - 1, &last) == DSM_OK) {
+      *stamp = last.stamp;
+      return DSM_OK;
+    }
+  return records ? DSM_RETRY : DSM_OK;
 }
 
 dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home, uint64_t *ticket,
@@ -246,20 +337,20 @@ dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
   uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   if (*ticket == 0) *ticket = dsm_fetch_add_relaxed_u64(&member->reads, 1) + 1;
   wake_driver(call->space, group, home);
-  for (;;) {
-    uint64_t answered = dsm_load_acquire_u64(&member->answered), now_ns = dsm_os_monotonic_ns();
-    *stamp = dsm_load_acquire_u64(&member->read_stamp);
-    if (answered >= *ticket) return DSM_OK;
+  while (dsm_load_acquire_u64(&member->answered) < *ticket) {
+    uint64_t now_ns = dsm_os_monotonic_ns();
     if (now_ns >= until_ns) return DSM_RETRY;
-    dsm_os_word_wait(low_half(&member->answered), (uint32_t)answered,
-                     (uint32_t)((until_ns - now_ns) / 1000));
+    dsm_waiter_shm *waiter =
+        dsm_waiter_enter(dsm_consensus_state(group, home), DSM_WAIT_READ, *ticket);
+    bool answered = dsm_load_acquire_u64(&member->answered) >= *ticket;
+    dsm_waiter_sleep(waiter, answered ? 0 : (until_ns - now_ns) / 1000);
   }
+  return find_stamp(call, group, dsm_load_acquire_u64(&member->read_records), stamp);
 }
 
-void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t stamp) {
+void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t records) {
   dsm_member_shm *member = &group->seats[seat].state->member;
-  if (dsm_load_relaxed_u64(&member->read_stamp) < stamp)
-    dsm_store_release_u64(&member->read_stamp, stamp);
+  raise_word(&member->read_records, records);
   dsm_store_release_u64(&member->answered, upto);
-  dsm_os_word_wake(low_half(&member->answered), UINT32_MAX);
+  dsm_waiters_wake(dsm_consensus_state(group, seat), DSM_WAIT_READ, upto);
 }

@@ -1,58 +1,68 @@
-/* Requests: changes of an agreed region on their way into its ordered log.
+/* Requests: changes of a consensus region on their way into its ordered log.
  *
- *   1 the client writes its request into the log of its home's seat, and wakes who drives the seat
- *   2 the members agree on a cut: up to which position a seat's requests come next
- *   3 whoever learns of the cut first moves these requests into the ordered log
- *   4 the client applies the ordered log to its home's copy, as in a sequential region
+ *   1 the client writes its request into the log of its home seat and wakes that seat's driver
+ *   2 the members decide a cut: the position up to which a seat's requests come next
+ *   3 a member that learns of the cut publishes it and wakes the waiting clients (waiters.h)
+ *   4 a client moves all decided requests into the ordered log
+ *   5 the client applies the ordered log to its home replica, and then to the others
  *
- *   I  every member learns the same cuts in the same order, so it does not matter who moves them
- *   I  a request is moved once: its record in the ordered log names its place, so whoever takes
- *      that log's lock next knows what a killed one has moved
- *   I  a request is moved or withdrawn, never both; the ordered log's lock covers both
+ * Members do steps 2 and 3, which take no lock, so a stopped member blocks no other process. The
+ * applier (node/applier.h) does steps 4 and 5 when no client does.
  *
- * operation             blocks                           killed
- * dsm_request           home's lock, room, ≤ wait_ms     the request is there or not
- * dsm_request_wait      ≤ wait_ms                        the request goes on
- * dsm_request_withdraw  the ordered log's lock           as above
- * dsm_requests_order    the same                         the next one goes on
+ *   I  all members learn the same cuts in the same order, so any of them may publish a cut
+ *   I  a request is moved once. Its record in the ordered log names its position, so the next
+ *      holder of that log's lock knows what a killed process has moved
+ *   I  a request is moved or withdrawn, never both. The ordered log's lock covers both
+ *
+ * operation             blocks                  killed
+ * dsm_request           the home's lock         the request is there or not
+ * dsm_requests_decide   no                      the next member publishes the cut
+ * dsm_request_wait      at most wait_ms         the request continues
+ * dsm_request_withdraw  the ordered log's lock  the request is withdrawn or continues
+ * dsm_requests_advance  the ordered log's lock  the next caller continues
  */
 #ifndef DSM_REPLICA_REQUEST_H
 #define DSM_REPLICA_REQUEST_H
 
 #include "oplog.h"
 
-/* Whether the ordered log has room for one more, and for all that wait for a decision: else those
- * who move them would wait, and they serve other groups too. For anybody. */
+/* Whether the ordered log has space for one more request and for all that wait for a decision. */
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group);
 
-/* Writes the request. DSM_LOCK_TIMEOUT, DSM_STORE_FULL …: nothing was changed. DSM_RETRY: the same,
- * as too much of that seat waits for a decision. */
+/* Writes the request. After any failure nothing was changed. DSM_RETRY: too many requests of that
+ * seat are not ordered yet. */
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record);
 
-/* Waits until it is in the ordered log; the record is then that log's. DSM_RETRY: not yet.
- * DSM_BEHIND: nobody knows any more (outcome.h). DSM_UNREACHABLE: withdrawn. */
+/* Waits for the decision and moves the request into the ordered log. `record` then describes the
+ * record of that log. DSM_RETRY: not decided yet. DSM_BEHIND: the outcome is lost (outcome.h).
+ * DSM_UNREACHABLE: it was withdrawn. DSM_STORE_FULL: too many members cannot save their state. */
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record);
 
-/* It will never be moved. DSM_RETRY: it was already. */
+/* Ensures that the request never takes effect. DSM_RETRY: it was moved already. */
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record);
 
-/* Moves the seat's requests up to that position, where they are not moved yet. DSM_RETRY: the
- * ordered log is full (dsm_make_room). */
-dsm_status dsm_requests_order(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t upto);
-/* How many of a seat's requests were moved; or that the word is damaged, until it is counted anew.
- */
+/* Publishes that the seat's requests before `upto` are decided. All earlier cuts are published. */
+void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned seat,
+                         uint64_t upto);
+/* How many requests of a seat are decided. */
+uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned seat);
+/* Whether a decided request is not in the ordered log yet. */
+bool dsm_requests_pending(const dsm_space *space, const dsm_group *group);
+/* Moves all decided requests into the ordered log. DSM_RETRY: that log stayed full. */
+dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group);
+
+/* How many requests of a seat were moved. DSM_REQUESTS_UNKNOWN while that count is corrupt. */
 #define DSM_REQUESTS_UNKNOWN UINT64_MAX
 uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned seat);
 
-/* Asks the home's member what a read must see by now: *stamp of the ordered log. DSM_RETRY: no
- * answer within wait_ms; *ticket, 0 at first, lets the next call go on. */
+/* Asks the home's member which *stamp of the ordered log a read must see. DSM_RETRY: no answer came
+ * within wait_ms. *ticket is 0 at first and lets the next call continue. */
 dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home, uint64_t *ticket,
                           uint64_t *stamp);
-/* By the member: all who have asked up to `upto` must see that. */
-void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t stamp);
+/* Called by the member: reads with tickets up to `upto` must see that many ordered records. */
+void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t records);
 
-/* What a seat's word says of its driver: a dsm_sync_party, and the number that the writing end of
- * his pipe has there (node/post.h). */
+/* A seat's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/post.h). */
 static inline uint64_t dsm_driver_address(dsm_sync_party party, uint32_t pipe) {
   return (uint64_t)pipe << 32 | party;
 }

@@ -220,6 +220,39 @@ static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *
   return DSM_OK;
 }
 
+/* Writes a request as soon as both logs have space for it. Ordering and applying the requests that
+ * are decided creates that space. */
+static dsm_status write_request(dsm_call *call, const dsm_group *group, unsigned home,
+                                dsm_op *record) {
+  uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
+  for (;;) {
+    bool fits = dsm_requests_fit(call, group);
+    if (DSM_UNLIKELY(!fits)) dsm_requests_advance(call, group);
+    if (DSM_UNLIKELY(!fits) && dsm_make_room(call, group, 0) != DSM_OK) {
+      if (call->wait_ms) dsm_os_pause(BUSY_US);
+      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
+    }
+    dsm_status status = dsm_request(call, group, home, record);
+    if (status != DSM_RETRY || dsm_os_monotonic_ns() >= until_ns) return status;
+    if (!dsm_requests_pending(call->space, group)) dsm_os_pause(BUSY_US);
+    DSM_TRY(dsm_requests_advance(call, group));
+  }
+}
+
+/* Applies the ordered log to the other replicas, because members apply nothing (request.h). A
+ * replica that is locked or must be resynchronized is left to the applier. */
+static void update_other_replicas(dsm_space *space, const dsm_group *group, unsigned home) {
+  dsm_call brief = dsm_call_make(space, 0);
+  uint64_t tail, position;
+  if (dsm_oplog_tail(&brief, &group->logs[0], &tail) != DSM_OK) return;
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    if (seat == home || !dsm_seat_is_whole(space, &group->seats[seat]) ||
+        dsm_seat_position(&brief, group, seat, 0, &position) != DSM_OK || position >= tail)
+      continue;
+    dsm_seat_follow(&brief, group, seat, &DSM_FOLLOW_ALL);
+  }
+}
+
 dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                       uint64_t *result) {
   dsm_status status;
@@ -230,11 +263,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   memset(record->sums, 0, sizeof record->sums);
   if (record->operation != DSM_OP_TRANSACTION) memset(record->seen, 0, sizeof record->seen);
   if (dsm_group_agreed(group)) {
-    if (DSM_UNLIKELY(!dsm_requests_fit(call, group)) && dsm_make_room(call, group, 0) != DSM_OK) {
-      if (call->wait_ms) dsm_os_pause(BUSY_US);
-      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
-    }
-    DSM_TRY(dsm_request(call, group, home, record));
+    DSM_TRY(write_request(call, group, home, record));
     return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
   }
   record->home = (uint8_t)home;
@@ -263,7 +292,9 @@ dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home
   if (status != DSM_RETRY) return status;
   dsm_follow all = DSM_FOLLOW_ALL;
   DSM_TRY(dsm_seat_follow(call, group, home, &all));
-  return submit_done(call, group, home, record, result);
+  status = submit_done(call, group, home, record, result);
+  if (dsm_group_agreed(group)) update_other_replicas(call->space, group, home);
+  return status;
 }
 
 /* The stamp of the last record, which may be another one by the time that it is read. If it is
@@ -288,6 +319,8 @@ static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned log, u
 dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
                     bool *behind) {
   *behind = false;
+  /* The request of a killed client takes effect now. If this fails, no such write has returned. */
+  if (dsm_group_agreed(group)) dsm_requests_advance(call, group);
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position, tail;
     stamps[log] = 0;

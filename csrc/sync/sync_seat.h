@@ -29,11 +29,11 @@ typedef struct dsm_applied_shm {
 
 /* Of an agreed region: the member of its protocol that sits here (agreement/member.h). */
 typedef struct dsm_member_shm {
-  dsm_atomic_u64 ordered;    /* sealed: so many requests of this seat are in the ordered log */
-  dsm_atomic_u64 known;      /* sealed: so many records of the ordered log its member knows of */
-  dsm_atomic_u64 reads;      /* asked for so far … */
-  dsm_atomic_u64 answered;   /* … and answered, with … */
-  dsm_atomic_u64 read_stamp; /* … the stamp of what they must see */
+  dsm_atomic_u64 ordered;      /* sealed: so many requests of this seat are in the ordered log */
+  dsm_atomic_u64 known;        /* sealed: so many records of the ordered log its member knows of */
+  dsm_atomic_u64 reads;        /* asked for so far … */
+  dsm_atomic_u64 answered;     /* … and answered, with … */
+  dsm_atomic_u64 read_records; /* … how many ordered records they must see */
   dsm_atomic_u64 view;   /* for people: the term or ballot, and who leads: term << 8 | seat + 1 */
   dsm_atomic_u64 driver; /* who drives the member, and his pipe's number there; 0: nobody */
   dsm_atomic_u32 asleep; /* 1: who leaves it something to do wakes it */

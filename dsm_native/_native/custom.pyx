@@ -1,15 +1,17 @@
-# Protocols that are written in Python, for members of agreed regions (csrc/agreement/member.h).
+# Runs protocols written in Python as members of consensus regions (csrc/agreement/member.h).
 #
-# A driver of their own calls them, with the GIL, as the simulator does: `step` for each message,
-# `tick` now and then. What a protocol is to have decided comes as a message "propose" of a client,
-# again and again until it is; what it applies is decided. Messages travel as pickles.
+# A separate driver thread calls them with the GIL, as the simulator does: `step` for each message
+# and `tick` at intervals. A value to be decided arrives as a "propose" message from a client, and
+# is repeated until it is decided. A value that the protocol applies is decided. Messages and
+# durable writes are pickled.
 from dsm_native._native.core cimport (
-    DSM_NOT_FOUND, DSM_OK, DSM_USAGE, dsm_status, uint8_t, uint32_t, uint64_t,
+    DSM_OK, DSM_USAGE, dsm_status, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle
 from libc.stddef cimport size_t
 from libc.string cimport memcpy
 
+import heapq
 import os
 import pickle
 from importlib import import_module
@@ -18,9 +20,9 @@ from dsm_native.exceptions import ClosedError
 
 cdef extern from "agreement/member.h" nogil:
     enum:
-        DSM_LETTER_BYTES
-    size_t DSM_LETTER_HEAD_BYTES
-    ctypedef struct dsm_letter:
+        DSM_MESSAGE_BYTES
+    size_t DSM_MESSAGE_HEAD_BYTES
+    ctypedef struct dsm_message:
         uint32_t bytes
         uint8_t body[4000]
     ctypedef struct dsm_cut:
@@ -29,17 +31,20 @@ cdef extern from "agreement/member.h" nogil:
     ctypedef struct dsm_member_group "dsm_group":
         uint32_t region
         uint8_t seat_count
+    ctypedef struct dsm_journal:
+        uint32_t count
     ctypedef struct dsm_member:
+        dsm_journal journal
         void *state
         unsigned seat
         uint64_t wake_us
         dsm_member_group group
     ctypedef struct dsm_protocol:
         const char *name
-        int (*describe)(const dsm_letter *letter, char *text, size_t room) noexcept
+        int (*describe)(const dsm_message *message, char *text, size_t room) noexcept
         dsm_status (*open)(dsm_member *member, uint64_t now_us) noexcept
         void (*close)(dsm_member *member) noexcept
-        void (*receive)(dsm_member *member, const dsm_letter *letter, uint64_t now_us) noexcept
+        void (*receive)(dsm_member *member, const dsm_message *message, uint64_t now_us) noexcept
         void (*tick)(dsm_member *member, uint64_t now_us) noexcept
         void (*propose)(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept
         void (*read)(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept
@@ -62,7 +67,8 @@ cdef extern from "node/cluster_state.h" nogil:
     pass
 
 cdef enum:
-    KEPT_BYTES = 1 << 16
+    WRITE_BYTES = 1 << 16
+    KEPT_BYTES = WRITE_BYTES + 16  # with the rank
     TICK_US = 10000
 
 cdef object find_factory = None  # (region's number) -> how its protocol is made
@@ -76,39 +82,58 @@ cdef class Speaker:
 
     cdef dsm_member *member
     cdef object protocol
-    cdef dict numbers
+    cdef dict numbers  # key -> (its number in the journal, the rank of its first write)
+    cdef list free     # a heap of the numbers whose keys were deleted
+    cdef uint64_t rank
 
     cdef int begin(self, uint64_t now) except -1:
-        cdef bytearray room = bytearray(KEPT_BYTES)
-        cdef unsigned char[::1] window = room
-        cdef uint32_t length = 0, number = 0
+        cdef bytearray buffer = bytearray(KEPT_BYTES)
+        cdef unsigned char[::1] window = buffer
+        cdef uint32_t length = 0, number
         cdef dsm_status status
-        durable = {}
-        self.numbers = {}
-        while True:
+        if dsm_member_has_kept(self.member) and self.member.journal.count == 0:
+            raise RuntimeError("cannot start the member: its saved state is lost; call readmit()")
+        saved = []
+        self.numbers, self.free = {}, []
+        for number in range(self.member.journal.count):
             with nogil:
                 status = dsm_member_kept(self.member, number, &window[0], KEPT_BYTES, &length)
-            if status == DSM_NOT_FOUND and (number or not dsm_member_has_kept(self.member)):
-                break
             if status != DSM_OK:
-                raise RuntimeError("what this member had kept is lost")
-            key, value = pickle.loads(room[:length])
-            self.numbers[key] = number
-            if value is not None:
-                durable[key] = value
-            number += 1
+                raise RuntimeError(
+                    "cannot start the member: part of its saved state is lost; call readmit()")
+            if length == 0:
+                self.free.append(number)
+                continue
+            rank, key, value = pickle.loads(buffer[:length])
+            self.numbers[key] = number, rank
+            self.rank = max(self.rank, <uint64_t>rank)
+            saved.append((rank, number, key, value))
+        durable = {key: value for _, _, key, value in sorted(saved)}
         make = find_factory(self.member.group.region)
         seed = int.from_bytes(os.urandom(7), "little")
         self.protocol = make(self.member.seat, durable, seed, now)
         return 0
 
     cdef int keep(self, key, value) except -1:
-        cdef bytes data = pickle.dumps((key, value))
+        cdef uint32_t number
+        cdef bytes data = b""
+        if key not in self.numbers:
+            if value is None:
+                return 0
+            self.rank += 1
+            unused = heapq.heappop(self.free) if self.free else len(self.numbers)
+            self.numbers[key] = unused, self.rank
+        number, rank = self.numbers[key]
+        if value is None:
+            del self.numbers[key]
+            heapq.heappush(self.free, number)
+        else:
+            data = pickle.dumps((rank, key, value))
         cdef const unsigned char *start = data
         cdef uint32_t length = <uint32_t>len(data)
-        cdef uint32_t number = self.numbers.setdefault(key, len(self.numbers))
         if length > KEPT_BYTES:
-            raise ValueError(f"{key!r}: a durable write takes at most {KEPT_BYTES:,} bytes")
+            raise ValueError(f"cannot persist {key!r}: the pickle exceeds {WRITE_BYTES:,} bytes; "
+                             f"split the value across several keys")
         with nogil:
             dsm_member_keep(self.member, number, start, length)
         return 0
@@ -125,8 +150,9 @@ cdef class Speaker:
             return 0  # a client looks at the region
         data = pickle.dumps((message.source, message.kind, message.body))
         start, length, target = data, <uint32_t>len(data), message.target
-        if length > DSM_LETTER_BYTES:
-            raise ValueError(f"{message!r} takes {length:,} bytes, more than {DSM_LETTER_BYTES:,}")
+        if length > DSM_MESSAGE_BYTES:
+            raise ValueError(f"cannot send {message!r}: its pickle has {length:,} bytes, more than "
+                             f"{DSM_MESSAGE_BYTES:,}; split it into several messages")
         with nogil:
             dsm_member_send(self.member, target, 0, start, length)
         return 0
@@ -168,7 +194,7 @@ cdef void end(dsm_member *member) noexcept:
     import sys
     import traceback
     print(f"the protocol of the member at seat {member.seat} of region {member.group.region} "
-          f"raised, and says nothing any more:", file=sys.stderr)
+          f"raised an exception. The member is unresponsive until readmit():", file=sys.stderr)
     traceback.print_exc()
     custom_close(member)
     dsm_member_fall_silent(member)
@@ -201,12 +227,12 @@ cdef void custom_close(dsm_member *member) noexcept with gil:
     speakers.pop(<size_t>member, None)
 
 
-cdef void custom_receive(dsm_member *member, const dsm_letter *letter,
+cdef void custom_receive(dsm_member *member, const dsm_message *message,
                          uint64_t now_us) noexcept with gil:
     cdef Speaker self = <Speaker>member.state
     try:
         source, kind, body = pickle.loads(
-            letter.body[:letter.bytes - <uint32_t>DSM_LETTER_HEAD_BYTES])
+            message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
         self.carry_out(self.protocol.step(Message(source, member.seat, kind, body), now_us), now_us)
     except BaseException:
         end(member)
@@ -242,10 +268,10 @@ cdef void custom_died(dsm_member *member, unsigned seat, uint64_t now_us) noexce
     pass
 
 
-cdef int describe(const dsm_letter *letter, char *text, size_t room) noexcept with gil:
+cdef int describe(const dsm_message *message, char *text, size_t room) noexcept with gil:
     try:
         _, kind, body = pickle.loads(
-            letter.body[:letter.bytes - <uint32_t>DSM_LETTER_HEAD_BYTES])
+            message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
         said = f"{kind} {body!r}".expandtabs().encode()[:room]
     except BaseException:
         said = b"?"

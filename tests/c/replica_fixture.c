@@ -38,9 +38,14 @@ replica_fixture replica_open_agreed(fixture *by) {
 }
 
 static void agree(replica_fixture *self) {
-  for (unsigned seat = 0; dsm_group_agreed(&self->group) && seat < SEATS; seat++)
-    while (dsm_requests_order(&self->by->call, &self->group, seat, UINT64_MAX) == DSM_RETRY)
-      fixture_require(dsm_make_room(&self->by->call, &self->group, 0) == DSM_OK, "room is made");
+  dsm_call *call = &self->by->call;
+  if (!dsm_group_agreed(&self->group)) return;
+  for (unsigned seat = 0; seat < SEATS; seat++) {
+    uint64_t tail;
+    if (dsm_oplog_tail(call, &self->group.logs[DSM_REQUESTS(seat)], &tail) == DSM_OK)
+      dsm_requests_decide(call->space, &self->group, seat, tail);
+  }
+  fixture_require(dsm_requests_advance(call, &self->group) != DSM_RETRY, "room is made");
 }
 
 static dsm_status submit(replica_fixture *self, unsigned seat, uint64_t number, dsm_op *record,

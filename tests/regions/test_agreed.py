@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import struct
 import threading
 import time
 import xml.etree.ElementTree as ElementTree
@@ -13,10 +12,10 @@ from pathlib import Path
 
 import psutil
 import pytest
+from consensus_damage import JOURNAL_END_OFFSET, find_member_state, flip_bit
 from processes import ROOT, eventually, stop
 
 import dsm_native as dsm
-from dsm_native._native.region import RegionCore
 from dsm_native.regions.agreed import PROTOCOLS
 from dsm_native.regions.trace import chart
 
@@ -133,16 +132,9 @@ def test_clients_of_a_hung_node_go_on():
             region["x"] = 1
             whole(made, region)
 
-        def go_on():
-            stop(made.nodes[2].pid)
-            try:
-                return all(region.put("x", 2, timeout=3) for region in regions)
-            except (dsm.LockTimeoutError, dsm.UnreachableError, dsm.ReplicaBehindError):
-                return False
-            finally:
-                made.faults.resume(2)
-
-        eventually(go_on, "it is stopped with no lock in hand")
+        stop(made.nodes[2].pid)
+        assert all(region.put("x", 2, timeout=20) for region in regions)
+        made.faults.resume(2)
 
 
 def test_all_members_see_the_same(region):
@@ -234,21 +226,19 @@ def test_a_node_that_is_removed_leaves_its_seat():
         assert region.at(1)["x"] == 3
 
 
-@pytest.mark.parametrize(
-    ("kind", "vote"), [("raft", 1), ("paxos", 1), ("custom_protocol:Synod", 0)]
-)
-def test_a_member_that_lost_its_vote_is_silent_until_it_is_readmitted(monkeypatch, kind, vote):
+@pytest.mark.parametrize("kind", ["raft", "paxos", "custom_protocol:Synod"])
+def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monkeypatch, kind):
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
     with dsm.Cluster(nodes=3, stripes=64, faults=True, lock_timeout=30) as made:
         region = made.region("config", protocol=kind)
         made.links.partition([0, 1], [2])  # so that seat 1 has voted
         assert region.at(0).add("n") == 1
+        region.at(1)["first of seat 1"] = 1
         made.links.heal()
         whole(made, region)
         before = made.nodes[1].incarnation
-        made.faults.pause(1)  # so that it does not vote again before its end
-        kept = RegionCore(made._handle, "kept", region.number + 1, 2, True)
-        kept.delete(struct.pack("=4sII", b"kept", 1, vote))  # csrc/agreement/member.c
+        stop(made.nodes[1].pid)  # so that it does not vote again before its end
+        flip_bit(made, find_member_state(made, "first of seat 1") + JOURNAL_END_OFFSET + 1)
         with contextlib.suppress(dsm.NodeLostError):  # it held a lock, and was found hung
             made.faults.kill(1)
         eventually(

@@ -1,10 +1,10 @@
-/* Writing and reading them. */
-#include "raft_letter.h"
+/* The wire format of Raft's messages. */
+#include "raft_message.h"
 
 #include <inttypes.h>
 #include <stdio.h>
 
-/* A message as it lies in a letter; behind it its entries, or a snapshot. */
+/* The start of a message's body. Entries or a snapshot follow. */
 typedef struct wire_message {
   uint64_t term, index, log_term, commit, hint, context;
   uint32_t entry_count;
@@ -15,8 +15,8 @@ typedef struct wire_entry {
   uint64_t term, cut, kind;
 } wire_entry;
 _Static_assert(sizeof(wire_message) + DSM_RAFT_ENTRIES_SENT * sizeof(wire_entry) <=
-                   DSM_LETTER_BYTES,
-               "a message fits a letter");
+                   DSM_MESSAGE_BYTES,
+               "it fits a message");
 
 dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                                   const uint64_t *cut) {
@@ -27,8 +27,8 @@ dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                           .payload_bytes = kind == DSM_RAFT_COMMAND ? sizeof *cut : 0};
 }
 
-void dsm_raft_letter_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
-                          const dsm_raft_message *message) {
+void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
+                           const dsm_raft_message *message) {
   struct {
     wire_message head;
     union {
@@ -61,11 +61,11 @@ void dsm_raft_letter_send(dsm_member *member, const dsm_raft *raft, const dsm_ra
   dsm_member_send(member, message->target, message->kind, &wire, bytes);
 }
 
-bool dsm_raft_letter_read(const dsm_letter *letter, dsm_raft_received *out) {
+bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out) {
   wire_message wire;
-  uint32_t bytes = letter->bytes - (uint32_t)DSM_LETTER_HEAD_BYTES;
+  uint32_t bytes = message->bytes - (uint32_t)DSM_MESSAGE_HEAD_BYTES;
   if (bytes < sizeof wire) return false;
-  memcpy(&wire, letter->body, sizeof wire);
+  memcpy(&wire, message->body, sizeof wire);
   out->message = (dsm_raft_message){.term = wire.term,
                                     .index = wire.index,
                                     .log_term = wire.log_term,
@@ -74,13 +74,13 @@ bool dsm_raft_letter_read(const dsm_letter *letter, dsm_raft_received *out) {
                                     .context = wire.context,
                                     .entries = out->entries,
                                     .entry_count = wire.entry_count,
-                                    .kind = letter->kind,
-                                    .source = letter->from,
-                                    .target = letter->to,
+                                    .kind = message->kind,
+                                    .source = message->from,
+                                    .target = message->to,
                                     .reject = wire.reject,
                                     .force = wire.force};
-  const uint8_t *tail = letter->body + sizeof wire;
-  if (letter->kind == DSM_RAFT_SNAPSHOT) {
+  const uint8_t *tail = message->body + sizeof wire;
+  if (message->kind == DSM_RAFT_SNAPSHOT) {
     if (bytes != sizeof wire + sizeof out->point || wire.entry_count) return false;
     memcpy(&out->point, tail, sizeof out->point);
     return out->point.index == wire.index && out->point.term == wire.log_term;
@@ -97,15 +97,15 @@ bool dsm_raft_letter_read(const dsm_letter *letter, dsm_raft_received *out) {
   return true;
 }
 
-int dsm_raft_letter_describe(const dsm_letter *letter, char *text, size_t room) {
+int dsm_raft_message_describe(const dsm_message *message, char *text, size_t room) {
   wire_message wire;
   wire_entry first = {0};
   char more[64] = "";
-  memcpy(&wire, letter->body, sizeof wire);
-  if (letter->kind == DSM_RAFT_APPEND && wire.entry_count) {
-    memcpy(&first, letter->body + sizeof wire, sizeof first);
+  memcpy(&wire, message->body, sizeof wire);
+  if (message->kind == DSM_RAFT_APPEND && wire.entry_count) {
+    memcpy(&first, message->body + sizeof wire, sizeof first);
     snprintf(more, sizeof more, ", %u after %" PRIu64, wire.entry_count, wire.index);
-  } else if (letter->kind == DSM_RAFT_APPEND) {
+  } else if (message->kind == DSM_RAFT_APPEND) {
     snprintf(more, sizeof more, ", commit %" PRIu64, wire.commit);
   } else if (wire.index) {
     snprintf(more, sizeof more, ", up to %" PRIu64, wire.index);
@@ -113,7 +113,7 @@ int dsm_raft_letter_describe(const dsm_letter *letter, char *text, size_t room) 
   return snprintf(text, room,
                   "%s term %" PRIu64 "%s%s\tterm=%" PRIu64 " index=%" PRIu64 " log_term=%" PRIu64
                   " commit=%" PRIu64 " no=%u entry_term=%" PRIu64 " entry=%" PRIu64,
-                  dsm_raft_message_name(letter->kind), wire.term, more, wire.reject ? ", no" : "",
+                  dsm_raft_message_name(message->kind), wire.term, more, wire.reject ? ", no" : "",
                   wire.term, wire.index, wire.log_term, wire.commit, wire.reject, first.term,
                   first.cut);
 }

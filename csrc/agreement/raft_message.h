@@ -1,6 +1,6 @@
-/* Raft's messages as letters between members, and back. An entry of the log is a cut (member.h). */
-#ifndef DSM_AGREEMENT_RAFT_LETTER_H
-#define DSM_AGREEMENT_RAFT_LETTER_H
+/* Encodes and decodes Raft's messages between members. A log entry is a cut (member.h). */
+#ifndef DSM_AGREEMENT_RAFT_MESSAGE_H
+#define DSM_AGREEMENT_RAFT_MESSAGE_H
 
 #include "../proto/raft.h"
 #include "member.h"
@@ -21,11 +21,11 @@ typedef struct dsm_raft_received {
   uint64_t cuts[DSM_RAFT_ENTRIES_SENT];
 } dsm_raft_received;
 
-void dsm_raft_letter_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
-                          const dsm_raft_message *message);
+void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
+                           const dsm_raft_message *message);
 /* False if it makes no sense. */
-bool dsm_raft_letter_read(const dsm_letter *letter, dsm_raft_received *out);
-int dsm_raft_letter_describe(const dsm_letter *letter, char *text, size_t room);
+bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out);
+int dsm_raft_message_describe(const dsm_message *message, char *text, size_t room);
 
 dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                                   const uint64_t *cut);
