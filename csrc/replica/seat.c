@@ -58,14 +58,34 @@ typedef struct applying {
   dsm_op *record;
   dsm_merged merged;
   bool changes;
+  bool vacated; /* this delete has removed the object already, to make space for its tombstone */
 } applying;
 
 static const dsm_value *decide(void *context, const dsm_present *old) {
   applying *self = context;
   if (self->merged.siblings) free(self->merged.siblings); /* the stripe was repaired meanwhile */
   old = dsm_seat_unless_forgotten(self->group, old);
+  uint64_t version = self->record->flags & DSM_OP_CONDITION ? self->record->argument : 1;
+  dsm_present removed = {(const uint8_t *)&version, sizeof version, 0};
+  if (DSM_UNLIKELY(self->vacated) && !old) old = &removed;
   self->changes = dsm_merge_record(self->group, self->record, old, &self->merged);
   return self->changes ? &self->merged.value : NULL;
+}
+
+/* In a full store the tombstone takes the space of the object that it replaces. The seat notes that
+ * first, so after a kill the next process knows that the object existed. */
+static dsm_status delete_in_full_store(dsm_call *call, dsm_seat_shm *state, applying *self) {
+  const dsm_key *key = &self->record->key;
+  uint64_t version;
+  if (!self->changes || self->record->operation != DSM_OP_DELETE ||
+      self->merged.value.codec != DSM_CODEC_ABSENT || self->merged.value.length != sizeof version)
+    return DSM_STORE_FULL;
+  dsm_store_release_u64(&state->vacated, self->record->stamp ^ key->hash);
+  self->vacated = true;
+  dsm_status status =
+      dsm_delete(call, key, (dsm_condition){self->group->replicas, DSM_ANY_VERSION}, &version);
+  if (status != DSM_NOT_FOUND) DSM_TRY(status);
+  return dsm_put_decided(call, key, self->group->replicas, decide, self);
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
@@ -81,7 +101,11 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
       !dsm_load_relaxed_u32(counted))
     dsm_store_release_u32(counted, 1);
+  dsm_seat_shm *state = group->seats[seat].state;
+  self.vacated = record->operation == DSM_OP_DELETE &&
+                 dsm_load_relaxed_u64(&state->vacated) == (record->stamp ^ record->key.hash);
   dsm_status status = dsm_put_decided(call, &record->key, group->replicas, decide, &self);
+  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, state, &self);
   if (self.merged.siblings) free(self.merged.siblings);
   if (status != DSM_OK) return status;
   if (self.changes && self.merged.value.codec == DSM_CODEC_ABSENT)

@@ -53,7 +53,8 @@ typedef struct dsm_seat_shm {
   dsm_atomic_u32 epoch;      /* of the first seat: how often the protocol was to begin anew */
   dsm_atomic_u32 joined;     /* the epoch of its member: it says nothing of an earlier one */
   dsm_atomic_u64 forgotten;  /* of the first seat: deletions up to this stamp are as if gone */
-  uint64_t reserved[2];
+  dsm_atomic_u64 vacated;    /* stamp ^ key hash of the latest delete in a full store (seat.c) */
+  uint64_t reserved[1];
   dsm_member_shm member;
 } dsm_seat_shm;
 _Static_assert(sizeof(dsm_seat_shm) == 256, "four lines");
