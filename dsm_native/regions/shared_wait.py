@@ -11,7 +11,7 @@ import math
 import os
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from typing import Any
 
 from dsm_native._native.waiting import wait_version
@@ -31,7 +31,7 @@ class _Change:
 
 
 _guard = threading.Lock()
-_pool: ThreadPoolExecutor | None = None
+_pool: Executor | None = None
 _changes: dict[Any, _Change] = {}
 
 
@@ -50,6 +50,10 @@ def sleep(call: Callable[..., Any], *arguments: Any) -> Future[Any]:
     global _pool
     with _guard:
         if _pool is None:
+            # This import registers fork hooks. A background thread may import this module while a
+            # fork waits for it, and that fork would run only the second half of the hooks.
+            from concurrent.futures import ThreadPoolExecutor
+
             _pool = ThreadPoolExecutor(THREADS_MAX, "dsm-waiting")
         return _pool.submit(call, *arguments)
 

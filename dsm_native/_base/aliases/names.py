@@ -71,6 +71,8 @@ def pickled_as(module: str) -> Callable[[Owner], Owner]:
     def set_module(owner: Owner) -> Owner:
         if isinstance(owner, type):
             _evaluate_annotations(owner)
+        if module not in sys.modules:  # cloudpickle would copy the owner's code instead
+            __import__(module)
         owner.__module__ = module
         return owner
 
