@@ -38,7 +38,7 @@ typedef struct dsm_detection_shm {
   uint32_t timeout_ms;   /* of silence, then it is taken for hung, and killed */
   uint32_t recovery;     /* dsm_on_node_death */
   uint32_t faults;       /* 1: faults may be injected */
-  uint32_t reserved[5];
+  uint32_t reserved[4];
 } dsm_detection_shm;
 
 typedef enum dsm_on_node_death {
@@ -59,6 +59,7 @@ typedef struct dsm_config_shm {
   uint32_t scrub_kib_per_s; /* that each node's scrubber may look at; 0: it does not */
   char name[DSM_CLUSTER_NAME_BYTES];
   dsm_detection_shm detection;
+  uint32_t virtual_nodes; /* points on the hash ring per unit of a node's weight */
 } dsm_config_shm;
 
 /* Far apart, and not 0: flipped bits and a zeroed word are no state, rather than another one. */
@@ -358,7 +359,8 @@ typedef struct dsm_array_entry_shm {
   uint32_t name_bytes;
   char name[DSM_REGION_NAME_BYTES];
   dsm_atomic_u32 noted; /* low half of a number that no copy was left of, and that was counted */
-  uint8_t reserved[16];
+  dsm_atomic_u64 notifiers; /* a bit per named semaphore (array/array_notifier.h) */
+  uint8_t reserved[8];
 } dsm_array_entry_shm;
 _Static_assert(sizeof(dsm_array_entry_shm) == 128, "one entry");
 

@@ -6,11 +6,19 @@
 #include "../base/crash.h"
 #include "headers.h"
 #include "lock.h"
+#include "pin.h"
 
 #define TABLE_SALT 0x4E4F4445ull
 #define STATE_BITS 3
 #define TEMPORARY_BITS 1
 #define WEIGHT_BITS 16
+
+/* An address range whose node id has moved on to another range. */
+struct dsm_parted {
+  dsm_os_segment segment;
+  uint32_t node;
+  uint32_t segment_number; /* 0: the range is vacant */
+};
 
 static uint64_t entry_word(unsigned node, const dsm_node_entry *entry) {
   uint64_t value = (uint64_t)entry->segment_number << (STATE_BITS + TEMPORARY_BITS + WEIGHT_BITS) |
@@ -172,13 +180,43 @@ static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t segment_n
   return status;
 }
 
-/* Keeps a mapping that views and stopped threads may still look at. */
-static bool part(dsm_space *space, const dsm_os_segment *segment) {
-  dsm_os_segment *larger =
-      realloc(space->parted, (space->parted_count + 1) * sizeof *space->parted);
-  if (!larger) return false;
-  space->parted = larger;
-  space->parted[space->parted_count++] = *segment;
+/* Releases the mapping and descriptor of a segment that the table no longer names, unless this
+ * process still uses it. A thread that validates a read of it from now on fails, because no route
+ * names it. Returns true if the range is vacant. */
+static bool vacate(dsm_space *space, unsigned node, dsm_os_segment *segment, uint32_t *number) {
+  if (*number != 0 && dsm_load_acquire_u32(&space->retainers) == 0 &&
+      !dsm_pin_holds_segment(space, node, *number) && dsm_os_segment_vacate(segment))
+    *number = 0;
+  return *number == 0;
+}
+
+static void vacate_parted(dsm_space *space) {
+  for (uint32_t i = 0; i < space->parted_count; i++) {
+    struct dsm_parted *parted = &space->parted[i];
+    vacate(space, parted->node, &parted->segment, &parted->segment_number);
+  }
+}
+
+/* Moves `fresh` into a vacant range of the node id, if there is one, and keeps the id's former
+ * mapping otherwise. Returns false if there is no memory to record that mapping. */
+static bool replace_mapping(dsm_space *space, unsigned node, dsm_os_segment *fresh) {
+  dsm_os_segment *former = &space->nodes[node];
+  uint32_t *number = &space->segment_numbers[node], i = 0;
+  if (!former->base || (vacate(space, node, former, number) && dsm_os_segment_move(fresh, former)))
+    return true;
+  for (; i < space->parted_count; i++) {
+    const struct dsm_parted *spare = &space->parted[i];
+    if (spare->node == node && spare->segment_number == 0 &&
+        dsm_os_segment_move(fresh, &spare->segment))
+      break;
+  }
+  if (i == space->parted_count) {
+    struct dsm_parted *larger = realloc(space->parted, (i + 1) * sizeof *larger);
+    if (!larger) return false;
+    space->parted = larger;
+    space->parted_count++;
+  }
+  space->parted[i] = (struct dsm_parted){*former, node, *number};
   return true;
 }
 
@@ -202,13 +240,15 @@ static dsm_status follow_node(dsm_call *call, unsigned node) {
   bool mapped = segment->base && space->segment_numbers[node] == entry.segment_number;
   if (!wanted || mapped) {
     present_set(space, node, wanted);
+    if (status == DSM_OK && entry.state == DSM_NODE_FREE && segment->base)
+      vacate(space, node, segment, &space->segment_numbers[node]);
     return status;
   }
   /* Who meets the node between here and the end of this is behind in its epoch, and looks again. */
   present_set(space, node, false);
   dsm_os_segment fresh = {.handle = -1};
   DSM_TRY(open_segment(call, node, entry.segment_number, &fresh));
-  if (segment->base && !part(space, segment)) {
+  if (!replace_mapping(space, node, &fresh)) {
     dsm_os_segment_close(&fresh);
     return dsm_fail(call, DSM_OS, "no memory for a mapping", (int)node, -1, 0, 0);
   }
@@ -222,6 +262,7 @@ static dsm_status follow_node(dsm_call *call, unsigned node) {
 static dsm_status follow(dsm_call *call) {
   dsm_space *space = call->space;
   const dsm_atomic_u64 *epoch = &dsm_space_control(space)->epoch;
+  vacate_parted(space);
   for (;;) {
     dsm_status first = DSM_OK;
     uint64_t target = dsm_load_acquire_u64(epoch);
@@ -257,7 +298,7 @@ dsm_status dsm_nodes_follow(dsm_call *call) {
 static const dsm_os_segment *segment_with(const dsm_space *space, const uint8_t *place) {
   for (uint32_t i = 0; i < DSM_NODES_MAX + space->parted_count; i++) {
     const dsm_os_segment *segment =
-        i < DSM_NODES_MAX ? &space->nodes[i] : &space->parted[i - DSM_NODES_MAX];
+        i < DSM_NODES_MAX ? &space->nodes[i] : &space->parted[i - DSM_NODES_MAX].segment;
     if (segment->base && place >= segment->base && place < segment->base + segment->bytes)
       return segment;
   }
@@ -276,13 +317,27 @@ dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t co
   return status;
 }
 
+void dsm_nodes_retain(dsm_space *space) {
+  dsm_fetch_add_relaxed_u32(&space->retainers, 1);
+  dsm_fence_seq_cst();
+}
+
+void dsm_nodes_release(dsm_space *space) {
+  dsm_call call = dsm_call_make(space, 0);
+  dsm_fence_seq_cst();
+  dsm_fetch_add_relaxed_u32(&space->retainers, UINT32_MAX);
+  dsm_nodes_follow(&call);
+}
+
 void dsm_nodes_forked(dsm_space *space) {
+  dsm_store_relaxed_u32(&space->retainers, 0);
   dsm_store_relaxed_u32(&space->following, 0);
 }
 
 void dsm_nodes_close(dsm_space *space) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) dsm_os_segment_close(&space->nodes[node]);
-  for (uint32_t i = 0; i < space->parted_count; i++) dsm_os_segment_close(&space->parted[i]);
+  for (uint32_t i = 0; i < space->parted_count; i++)
+    dsm_os_segment_close(&space->parted[i].segment);
   free(space->parted);
   space->parted = NULL;
   space->parted_count = 0;

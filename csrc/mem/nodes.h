@@ -1,11 +1,14 @@
-/* The node table: which nodes there are, and how the mappings of each process follow it.
+/* The node table, and how the mappings of each process follow it.
  *
- * A word per node id says its state, its weight in placement and its segment number: how many
- * segments the id has had. A change of the table grows control->epoch by one; who meets another
- * epoch than the one its mappings follow maps what is new before it goes on. Writers compare under
- * the lock of their stripe, readers when they validate. So no process, however long it was stopped,
- * returns or stores anything by a mapping that is out of date. Old mappings stay until the close
- * (views, pins).
+ * One word per node id holds the node's state, its weight and its segment number, which counts the
+ * segments that the id has had. Each change of the table increments control->epoch. A process that
+ * finds a different epoch updates its mappings before it continues. Writers compare the epoch under
+ * their stripe's lock, and readers compare it when they validate. So no process returns or stores
+ * anything through an outdated mapping, however long it was stopped.
+ *
+ * A process releases the descriptor and mapping of a removed segment when it follows the table, or
+ * at a later change if it still has pins there. A delayed reader may still hold a pointer into the
+ * address range, so the range is never unmapped. It reads as zeros until the same id reuses it.
  *
  *   I  a node's segment is whole before the table names it, and gone only when the table does not
  *   I  the segment number of an id changes only while no route names the id and its arena's lock is
@@ -61,6 +64,9 @@ void dsm_nodes_forked(dsm_space *space);
 /* Shows bytes of a node's segment, which must be pinned meanwhile, in a place of its own where this
  * process may write; dsm_os_private_close ends it. DSM_RETRY: nodes come or go; DSM_OS. */
 dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t count, uint8_t **out);
+/* Between these two calls, this process releases no replaced segment and reuses no range of one. */
+void dsm_nodes_retain(dsm_space *space);
+void dsm_nodes_release(dsm_space *space);
 /* Unmaps everything but control. */
 void dsm_nodes_close(dsm_space *space);
 

@@ -5,6 +5,8 @@
 #include "room.h"
 
 #define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
+#define SEGMENT_NUMBER_SHIFT 40
+#define RUN_MASK ((1ull << SEGMENT_NUMBER_SHIFT) - 1) /* node and page */
 
 static uint64_t pin_word(unsigned node, uint64_t page) {
   return (uint64_t)(node + 1) << 32 | page;
@@ -46,6 +48,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   const dsm_participant_shm *self = dsm_space_participant(space, space->participant);
   uint32_t floor = space->pin_floor, first = dsm_load_relaxed_u32(&space->pin_hint);
   uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
+  uint64_t segment_number = (uint64_t)space->segment_numbers[node] << SEGMENT_NUMBER_SHIFT;
   if (first > high) first = high;
   if (first < floor) first = floor;
   for (uint32_t looked = 0, i = first; looked < DSM_PINS_MAX; looked++, i++) {
@@ -54,7 +57,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
       if (first == floor) return DSM_PIN_NONE;
       i = first = floor; /* the hint may have missed one before it */
     }
-    if (!claim(space, i, pin_word(node, page))) continue;
+    if (!claim(space, i, segment_number | pin_word(node, page))) continue;
     dsm_store_relaxed_u32(&space->pin_hint, i + 1);
     DSM_CRASH_POINT("pin.claimed");
     dsm_fence_seq_cst();
@@ -76,7 +79,7 @@ static void hint_if_limbo(dsm_space *space, unsigned node) {
 void dsm_pin_release(dsm_space *space, uint32_t index) {
   if (DSM_UNLIKELY(index < space->pin_floor)) return;
   dsm_atomic_u64 *pin = dsm_space_pin(space, space->participant, index);
-  uint64_t node = (dsm_load_relaxed_u64(pin) >> 32) - 1;
+  uint64_t node = ((dsm_load_relaxed_u64(pin) & RUN_MASK) >> 32) - 1;
   dsm_store_seq_cst_u64(pin, 0);
   if (index < dsm_load_relaxed_u32(&space->pin_hint))
     dsm_store_relaxed_u32(&space->pin_hint, index);
@@ -140,11 +143,22 @@ static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
 }
 
 bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page) {
-  return held(space, pin_word(node, page), UINT64_MAX);
+  return held(space, pin_word(node, page), RUN_MASK);
 }
 
 bool dsm_pin_taken_any(const dsm_space *space, unsigned node) {
-  return held(space, pin_word(node, 0), ~(uint64_t)UINT32_MAX);
+  return held(space, pin_word(node, 0), RUN_MASK & ~(uint64_t)UINT32_MAX);
+}
+
+bool dsm_pin_holds_segment(const dsm_space *space, unsigned node, uint32_t segment_number) {
+  uint64_t word = (uint64_t)segment_number << SEGMENT_NUMBER_SHIFT | pin_word(node, 0);
+  if (space->participant == DSM_NOBODY) return false;
+  if (space->pin_floor) return true; /* inherited views are not in our table */
+  dsm_fence_seq_cst();
+  for (uint32_t i = 0, high = high_of(space, space->participant); i < high; i++)
+    if (dsm_load_seq_cst_u64(dsm_space_pin(space, space->participant, i)) >> 32 == word >> 32)
+      return true;
+  return false;
 }
 
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {

@@ -1,7 +1,8 @@
 /* Pins: hazard records that keep a value run from being reused while somebody reads it (I-5).
  *
  * Each participant has a table of words in the control segment; a pinned run stands there as
- * node << 32 | page, sealed by nothing: a leftover bit can only keep memory, never free it.
+ * segment number << 40 | (node + 1) << 32 | page. The word is not sealed: a leftover bit can only
+ * keep memory, never free it.
  *
  * operation         by             blocks  order
  * dsm_pin_claim     any thread     no      store, full fence; the caller then validates its read
@@ -31,6 +32,8 @@ uint32_t dsm_pin_copy(dsm_space *space, uint32_t to);
 bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page);
 /* Whether any run of the node is pinned. */
 bool dsm_pin_taken_any(const dsm_space *space, unsigned node);
+/* Whether this process has a pin in that segment of the node. */
+bool dsm_pin_holds_segment(const dsm_space *space, unsigned node, uint32_t segment_number);
 /* How many pins a look whether one is taken may pass. */
 uint32_t dsm_pin_high(const dsm_space *space);
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant);

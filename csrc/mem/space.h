@@ -36,11 +36,12 @@ typedef struct dsm_space {
   dsm_atomic_u32 pin_hint;      /* where a pin of ours may be free */
   uint32_t pin_floor;           /* ours begin here (dsm_pin_copy), */
   uint32_t pin_floor_of_child;  /* and those of a child that is being forked */
+  dsm_atomic_u32 retainers;     /* threads between dsm_nodes_retain and dsm_nodes_release */
   uint32_t parted_count;
-  uint32_t segment_numbers[DSM_NODES_MAX]; /* of the segments in `nodes` */
+  uint32_t segment_numbers[DSM_NODES_MAX]; /* of the segments in `nodes`; 0: none is mapped */
   /* Copied once it was verified: what is damaged in the segments afterwards misleads nobody. */
   dsm_config_shm config;
-  dsm_os_segment *parted; /* segments whose node is gone or has another; mapped until the close */
+  struct dsm_parted *parted; /* address ranges that node ids had before (mem/nodes.c) */
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");

@@ -171,7 +171,7 @@ void dsm_rebuild_dismiss(dsm_call *call) {
   }
 }
 
-dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss) {
+static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss loss) {
   dsm_space *space = call->space;
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   dsm_lock_shm *journal = &dsm_space_balance(space)->lock;
@@ -196,4 +196,12 @@ dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss) {
   tell(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, segment_number << 1 | 1, node, &done);
   dsm_node_give_back(call, node, &old);
   return DSM_OK;
+}
+
+/* The replaced segment stays mapped until its memory has been returned to the kernel. */
+dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss) {
+  dsm_nodes_retain(call->space);
+  dsm_status status = rebuild_and_report(call, node, loss);
+  dsm_nodes_release(call->space);
+  return status;
 }

@@ -49,6 +49,16 @@ dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark
  * that name; DSM_CORRUPT if it was cut to nothing; DSM_OS. */
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out);
 void dsm_os_segment_close(dsm_os_segment *segment);
+/* Closes the file but keeps the address range, which then holds private zeros. Other threads may
+ * access the range meanwhile. Returns false, and changes nothing, if that is not possible. */
+bool dsm_os_segment_vacate(dsm_os_segment *segment);
+/* Moves a mapping into a vacated range of the same size, which it then owns. False as above. */
+bool dsm_os_segment_move(dsm_os_segment *segment, const dsm_os_segment *vacant);
+
+/* A named POSIX semaphore is a segment called "/sem.NAME", which others open by sem_open("/NAME").
+ * Creation fails as dsm_os_segment_create does. A post to a missing semaphore does nothing. */
+dsm_status dsm_os_named_semaphore_create(const char *name, dsm_os_segment *out);
+void dsm_os_named_semaphore_post(const char *name);
 
 typedef enum dsm_os_lock_mode { DSM_OS_UNLOCKED, DSM_OS_SHARED, DSM_OS_EXCLUSIVE } dsm_os_lock_mode;
 /* Changes this mapping's lock at one instant. False, and nothing is changed, if another mapping's
