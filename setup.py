@@ -24,7 +24,17 @@ FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvi
 CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
 SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
 # The skins of calls that take less than a microsecond: worth the time of -O3.
-HOT = ("codec.pyx", "near.pyx", "queue.pyx", "reader.pyx", "region.pyx", "sync.pyx", "view.pyx")
+HOT = (
+    "codec.pyx",
+    "near.pyx",
+    "pages.pyx",
+    "queue.pyx",
+    "reader.pyx",
+    "region.pyx",
+    "ring.pyx",
+    "sync.pyx",
+    "view.pyx",
+)
 # The steps of a read are longer than what gcc inlines by itself: calls cost a tenth of a get.
 HOT_FLAGS = [*SKIN_FLAGS, "-O3", "--param=max-inline-insns-single=1000"]
 

@@ -1,4 +1,4 @@
-/* Planning, walking, pacing, and the ends of nodes. */
+/* Plans targets, moves stripes at a bounded rate, and removes drained nodes. */
 #include "balance.h"
 
 #include <stdlib.h>
@@ -49,9 +49,10 @@ static void read_lists(const dsm_space *space, dsm_placement_list *lists) {
 /* Targets for all stripes; *copies: how many have to be made. */
 static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, uint64_t epoch,
                                bool fresh, uint64_t *copies) {
-  dsm_placement placement = {space->stripe_count, space->replicas, weights, space->hash_seed};
+  dsm_placement placement = {space->stripe_count, space->replicas, weights,
+                             space->config.virtual_nodes};
   dsm_placement_list *lists = malloc(space->stripe_count * sizeof *lists);
-  void *scratch = malloc(dsm_placement_bytes(space->stripe_count));
+  void *scratch = malloc(dsm_placement_bytes(&placement));
   dsm_status status = lists && scratch ? DSM_OK : DSM_OS;
   *copies = 0;
   if (status == DSM_OK) {

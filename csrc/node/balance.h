@@ -1,19 +1,17 @@
-/* Rebalancing: a plan of where each stripe is to be, and going on with it wherever it stands.
+/* Rebalancing: planning where each stripe belongs, and moving it there.
  *
- * Whenever the epoch of the node table is not the one that `done` in the journal names, somebody
- * with the journal's lock makes a plan (proto/placement.h) and keeps it as a target per stripe;
- * then moves stripes, one bounded piece at a time, until all routes are their targets and no node
- * holds more than its place says. A draining node that no route names any more is told to leave,
- * and one that has left is removed. All of it lies in shared memory: whoever takes the lock next,
- * because the one before was killed, goes on at once, and whoever is behind sees what there is to
- * do.
+ * A rebalance is due when the epoch of the node table differs from `done` in the journal. The
+ * holder of the journal's lock computes a plan (proto/placement.h) and stores a target per stripe.
+ * It then moves stripes in bounded pieces, until every route equals its target and no node holds
+ * leftovers. A draining node that no route names is told to leave, and is removed once it has left.
+ * All progress is in shared memory, so after a kill the next holder of the lock continues at once.
  *
- * A stripe that somebody holds, that has no room to go to or that is damaged is left, noted in the
- * journal, and tried again; one that is half copied is waited for a little longer, or a busy writer
- * would make its move begin anew for ever. What is copied is paced by the journal's bytes_per_s;
- * small objects count for more than their bytes, since they cost more.
+ * A stripe that is locked, corrupt or too large for its target is skipped, recorded in the journal
+ * and retried. The mover waits longer for a half-copied stripe, because a busy writer could
+ * otherwise restart its move forever. The journal's bytes_per_s limits the copy rate. Each object
+ * counts as some extra bytes, because small objects cost more per byte.
  *
- * dsm_balancer_* are for one thread; any number of processes may each have one.
+ * A dsm_balancer belongs to one thread. Any number of processes may each have one.
  */
 #ifndef DSM_NODE_BALANCE_H
 #define DSM_NODE_BALANCE_H

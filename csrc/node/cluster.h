@@ -24,6 +24,7 @@ typedef struct dsm_options {
   dsm_detection_shm detection; /* zeros: 100 ms between beats, suspected after 1 s, hung after 3 */
   uint32_t scrub_kib_per_s;    /* of each node's scrubber; 0: none */
   uint64_t hash_seed;          /* of an earlier cluster that is to be filled again; 0: random */
+  uint32_t virtual_nodes;      /* 0: DSM_HASH_RING_VIRTUAL_NODES */
   bool ownerless;              /* nobody becomes the owner; */
   uint64_t linger_ms;          /* … and so long it stays when the last has left */
 } dsm_options;

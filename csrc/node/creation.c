@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../mem/arena.h"
 #include "../mem/decision.h"
+#include "../proto/hash_ring.h"
 #include "../stripe/stripe.h"
 #include "../transaction/commit_slot.h"
 #include "../sync/sync_names.h"
@@ -135,6 +136,8 @@ static void configure(dsm_config_shm *config, const dsm_options *options) {
       .node_count = options->node_count,
       .stripe_count = options->stripe_count,
       .replicas = options->replicas,
+      .virtual_nodes =
+          options->virtual_nodes ? options->virtual_nodes : DSM_HASH_RING_VIRTUAL_NODES,
       .scrub_kib_per_s = options->scrub_kib_per_s};
   config->detection = options->detection;
   if (config->detection.heartbeat_ms == 0)

@@ -1,22 +1,21 @@
-/* Where stripes are to be, given where they are: even shares by weight, with as few moves as can
- * be.
+/* Stripe placement by consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam
+ * 2016).
  *
- * Each stripe has an order of all nodes, by hash (Thaler and Ravishankar 1998), and loads are
- * bounded (Mirrokni, Thorup and Zadimoghaddam 2016); but what is somewhere already stays unless its
- * node is over its share or no longer to be used. So a node that is added gets its share and
- * nothing else moves, and of a node that goes only what it had moves. Each place of the preference
- * lists is balanced for itself: primaries are as even as copies, and a node keeps its place in a
- * list.
+ * A stripe has the ring position of its number (hash_ring.h). Its order is the list of distinct nodes
+ * clockwise from there. A replica stays on its node unless that node is above its share or is no
+ * longer usable. So a new node receives its share and nothing else moves, and removing a node moves
+ * only that node's replicas. Each place of the preference lists is balanced separately, which makes
+ * primaries as even as backups.
  *
- *   share   of a place: stripes × weight / weights of all; nobody is in one list twice, so a node
- *           that would get more than one copy of every stripe gets one of every stripe
- *   hole    a place whose node is not to be used, or that has none: filled by the first node of
- *           the stripe's order that is below its share
- *   excess  above its share, rounded up: given to who is below, those stripes first in whose
- *           order the receiver comes first
+ *   share   a node's load bound for one place: stripes * weight / total weight. No list names a
+ *           node twice, so a node gets at most one replica of every stripe
+ *   hole    a place without a usable node. It goes to the first node in the stripe's order that is
+ *           below its share
+ *   excess  stripes above a node's share, rounded up. A node below its share takes them, starting
+ *           with the stripes in whose order it comes first
  *
- * Pure, no allocation; the caller brings scratch memory. A plan depends on what is there, so it is
- * made once and kept, not computed anew by each who needs it.
+ * The functions are pure, and the caller provides scratch memory. A plan depends on the current
+ * placement, so the coordinator computes it once and stores it.
  */
 #ifndef DSM_PROTO_PLACEMENT_H
 #define DSM_PROTO_PLACEMENT_H
@@ -30,6 +29,7 @@
 enum {
   DSM_PLACEMENT_NODES_MAX = 63,
   DSM_PLACEMENT_COPIES_MAX = 5,
+  DSM_PLACEMENT_VIRTUAL_NODES_MAX = 4096,
   DSM_PLACEMENT_NOBODY = 0xFF,
 };
 
@@ -40,13 +40,14 @@ typedef struct dsm_placement_list {
 
 typedef struct dsm_placement {
   uint32_t stripe_count, copies;
-  const uint32_t *weights; /* per node id; 0: not to be used */
-  uint64_t seed;
+  const uint32_t *weights; /* per node id, in thousandths; 0: not usable */
+  uint32_t virtual_nodes;  /* ring points per unit of weight */
 } dsm_placement;
 
-size_t dsm_placement_bytes(uint32_t stripe_count);
-/* Changes the lists to what they are to be. Places beyond the number of usable nodes hold NOBODY.
- * DSM_USAGE without a usable node or with numbers out of range. */
+/* The scratch memory that planning needs. */
+size_t dsm_placement_bytes(const dsm_placement *placement);
+/* Changes the lists from the current placement to the planned one. Places beyond the number of
+ * usable nodes hold NOBODY. Returns DSM_USAGE if no node is usable or a number is out of range. */
 dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
                               dsm_placement_list *lists);
 

@@ -74,6 +74,7 @@ cdef extern from "mem/layout.h" nogil:
         uint32_t stripe_count
         uint32_t replicas
         uint32_t scrub_kib_per_s
+        uint32_t virtual_nodes
         uint64_t hash_seed
         dsm_detection_shm detection
     ctypedef struct dsm_layout:
@@ -261,6 +262,7 @@ cdef extern from "node/cluster.h" nogil:
         uint64_t node_segment_bytes
         dsm_detection_shm detection
         uint32_t scrub_kib_per_s
+        uint32_t virtual_nodes
         uint64_t hash_seed
         cbool ownerless
         uint64_t linger_ms

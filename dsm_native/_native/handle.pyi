@@ -49,6 +49,7 @@ class Handle:
         hash_seed: int = 0,
         scrub_kib_per_s: int = 0,
         linger_ms: int | None = None,
+        virtual_nodes: int = 0,
     ) -> Handle: ...
     @staticmethod
     def attach(name: str, node: int = -1) -> Handle: ...

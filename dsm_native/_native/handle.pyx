@@ -80,7 +80,7 @@ cdef class Handle:
     @staticmethod
     def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
                uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0,
-               linger_ms=None):
+               linger_ms=None, uint32_t virtual_nodes=0):
         """Creates all segments; the caller becomes the owner. Blocks for some milliseconds.
 
         With `linger_ms` nobody owns the cluster: it ends so long after the last has left.
@@ -99,6 +99,7 @@ cdef class Handle:
         options.stripe_count = stripes
         options.node_segment_bytes = segment_bytes
         options.hash_seed = hash_seed
+        options.virtual_nodes = virtual_nodes
         options.scrub_kib_per_s = scrub_kib_per_s
         (options.detection.heartbeat_ms, options.detection.suspect_ms,
          options.detection.timeout_ms, options.detection.recovery,

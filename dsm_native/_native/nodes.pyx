@@ -1,10 +1,13 @@
-# Which nodes there are, adding and removing them, and how far a rebalance has come. The rules are
-# csrc/mem/nodes.h, csrc/node/node_lifecycle.h, csrc/node/balance.h; cluster/elastic.py waits.
+# The node table, stripe placement and the progress of a rebalance. The rules are in
+# csrc/mem/nodes.h, csrc/node/node_lifecycle.h and csrc/node/balance.h.
 #
-# All functions take a Handle and block for at most the registry lock.
+# These functions wait for the registry lock at most. cluster/elastic.py waits for the results.
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
+
+from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_nodes_catch_up, dsm_os_process_state, dsm_status,
-    dsm_status_name, uint32_t,
+    dsm_call, dsm_key, dsm_key_stripe, dsm_status_name, uint16_t, uint32_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.mailbox cimport dsm_mailboxes_call, dsm_space_mailboxes
@@ -12,6 +15,36 @@ from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import UsageError
 
+
+cdef extern from "stripe/route.h" nogil:
+    ctypedef struct dsm_route:
+        uint32_t count
+        unsigned char nodes[5]
+    dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) noexcept
+
+
+cdef extern from "proto/hash_ring.h" nogil:
+    enum:
+        DSM_HASH_RING_VIRTUAL_NODES
+
+
+cdef extern from "proto/placement.h" nogil:
+    enum:
+        DSM_PLACEMENT_VIRTUAL_NODES_MAX
+    ctypedef struct dsm_placement_list:
+        pass
+    ctypedef struct dsm_placement:
+        uint32_t stripe_count
+        uint32_t copies
+        const uint32_t *weights
+        uint32_t virtual_nodes
+    size_t dsm_placement_bytes(const dsm_placement *placement) noexcept
+    dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
+                                  dsm_placement_list *lists) noexcept
+
+
+VIRTUAL_NODES = DSM_HASH_RING_VIRTUAL_NODES
+VIRTUAL_NODES_MAX = DSM_PLACEMENT_VIRTUAL_NODES_MAX
 WEIGHT_ONE = DSM_NODE_WEIGHT_ONE
 WEIGHT_MAX = DSM_NODE_WEIGHT_MAX
 
@@ -30,6 +63,52 @@ def node_table(Handle handle):
         if entry.state != DSM_NODE_FREE:
             found[node] = (NAMES[entry.state], entry.weight, entry.segment_number)
     return found
+
+
+def get_virtual_nodes(Handle handle):
+    """Return the cluster's number of ring points per unit of weight."""
+    handle_ready(handle)
+    return handle.space.config.virtual_nodes
+
+
+def locate_key(Handle handle, uint16_t region, key):
+    """Return the key's stripe and the nodes of that stripe's route, primary first."""
+    cdef unsigned char scratch[8]
+    cdef dsm_key encoded
+    cdef dsm_route route
+    cdef uint32_t place
+    handle_ready(handle)
+    _keep = encode_key(key, scratch, handle, region, &encoded)
+    cdef uint32_t stripe = dsm_key_stripe(handle.space, encoded.hash)
+    cdef Call call = Call(handle)
+    call.check(dsm_route_read(&call.raw, stripe, &route), handle.name)
+    return stripe, [route.nodes[place] for place in range(route.count)]
+
+
+def plan_placement(dict weights, uint32_t stripes, uint32_t copies, uint32_t virtual_nodes,
+                   bytes current=None):
+    """Plan as the coordinator does, without a cluster; for tests and benchmarks.
+
+    Weights are in thousandths. The result and `current` hold five node ids per stripe, padded
+    with 255.
+    """
+    cdef uint32_t by_node[DSM_NODES_MAX]
+    cdef dsm_placement placement = dsm_placement(stripes, copies, &by_node[0], virtual_nodes)
+    cdef size_t size = <size_t>stripes * sizeof(dsm_placement_list)
+    cdef bytearray lists = bytearray(current or b"\xff" * size)
+    cdef dsm_status status = DSM_USAGE
+    cdef int node
+    for node in range(DSM_NODES_MAX):
+        by_node[node] = weights.get(node, 0)
+    cdef void *scratch = PyMem_Malloc(dsm_placement_bytes(&placement))
+    if scratch == NULL:
+        raise MemoryError()
+    if <size_t>len(lists) == size:
+        status = dsm_placement_plan(&placement, scratch, <dsm_placement_list *><char *>lists)
+    PyMem_Free(scratch)
+    if status != DSM_OK:
+        raise UsageError("cannot plan the placement: there is no node, or a number is out of range")
+    return bytes(lists)
 
 
 def node_state(Handle handle, int node):

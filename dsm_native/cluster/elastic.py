@@ -1,8 +1,8 @@
-"""Nodes that are added and removed, and the rebalance that follows.
+"""The methods of `Cluster` that add and remove nodes, and the rebalance that follows.
 
-A part of `Cluster` in a file of its own. What is asked for is written into shared memory, and the
-coordinator of the cluster (its owner, else the living node with the lowest id) does it; so whoever
-asks may go, or be killed, and all that is done here afterwards is to wait.
+Each request is written to shared memory, and the coordinator carries it out. The coordinator is the
+owner, or else the live node with the lowest id. These methods then only wait, so the caller may
+exit or be killed without affecting the change.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
+from dsm_native._base.stale_segments import control_of, segment_of
 from dsm_native._base.validation import START_TIMEOUT_S, check_count, check_node, check_seconds
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_kill, signal_node, watching
@@ -24,6 +25,7 @@ from dsm_native._native.nodes import (
     add_node,
     balance_state,
     drain_node,
+    get_virtual_nodes,
     node_state,
     node_table,
     set_pace,
@@ -33,6 +35,7 @@ from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTi
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
 
 if TYPE_CHECKING:
+    from dsm_native._native.ring import HashRing
     from dsm_native.health.reports import Rebalance
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.tasks.executor import ClusterExecutor
@@ -51,13 +54,46 @@ class Elastic:
     _pool: Callable[[int, float | None], ClusterExecutor]
     _supervisor: Supervisor | None
 
-    def add_node(self, weight: float = 1.0) -> int:
-        """Starts one more node and gives it its share of all objects; returns its id.
+    @property
+    def ring(self) -> HashRing:
+        """A read-only `HashRing` of the current node ids and weights, as stripe placement uses it.
 
-        weight: its share in relation to other nodes, 0.001 to 65.5. Returns once the node's process
-        runs tasks; objects move to it in the background, see `rebalance`. The id is the lowest that
-        is free. From any attached process. Blocks for about as long as a Python process takes to
-        start. LimitError beyond 63 nodes, StoreFullError, NodeLostError if it cannot be started.
+        Stripe `s` prefers the nodes `ring.nodes_for(s)` in that order, and skips those that have
+        reached their load bound. Use `region.nodes_for(key)` to find where a key is stored.
+        """
+        from dsm_native._native.ring import HashRing, make_read_only
+
+        table = node_table(self._handle).items()
+        weights = {node: entry[1] / WEIGHT_ONE for node, entry in table if entry[0] == "up"}
+        return make_read_only(HashRing(weights, get_virtual_nodes(self._handle)))
+
+    def segments(self) -> list[str]:
+        """Return the names of the control segment and of the node segments, in order of node id.
+
+        `multiprocessing.shared_memory.SharedMemory(name)` opens each one. Its resource tracker
+        unlinks the segment when the opening process exits, unless you pass `track=False` (Python
+        3.13 and later) or unregister it. `posix_ipc.SharedMemory` has no tracker.
+        """
+        name = self._handle.name
+        nodes = [node for node, entry in node_table(self._handle).items() if entry[0] != "leaving"]
+        return [control_of(name), *(segment_of(name, node) for node in nodes)]
+
+    def add_node(self, weight: float = 1.0) -> int:
+        """Start another node, which takes its share of all objects. Any process may call this.
+
+        The call returns once the node runs tasks, which takes about as long as starting Python.
+        Objects move in the background; see `rebalance`.
+
+        Args:
+            weight: The node's share relative to other nodes, from 0.001 to 65.5.
+
+        Returns:
+            The node's id, which is the lowest free one.
+
+        Raises:
+            LimitError: If the cluster already has 63 nodes.
+            StoreFullError: If there is no memory for the node's tables.
+            NodeLostError: If the node's process cannot be started.
         """
         handle = self._handle
         node = add_node(handle, _thousandths(weight))
@@ -70,13 +106,18 @@ class Elastic:
         return node
 
     def remove_node(self, node: int, *, timeout: float = 60.0) -> None:
-        """Moves everything away from a node, lets its tasks finish, and ends it.
+        """Move all objects off a node, let its running tasks finish, and stop it.
 
-        It takes no new tasks from now on, and those that it has not begun run elsewhere. Objects
-        are read and written all the while; views stay valid. Afterwards its id is free. From any
-        attached process. Blocks, at most `timeout` seconds; then WaitTimeoutError says what it
-        waits for, and the removal goes on by itself. UsageError for an id that is none, and if
-        fewer nodes than replication_factor would be left.
+        The node takes no new tasks, and its queued tasks run elsewhere. Objects stay readable and
+        writable, and views stay valid. Afterwards the id is free. Any process may call this.
+
+        Args:
+            node: The node's id.
+            timeout: Seconds to wait.
+
+        Raises:
+            UsageError: If there is no such node, or fewer than `replication_factor` would be left.
+            WaitTimeoutError: If the timeout expires. The removal continues in the background.
         """
         handle = self._handle
         check_node(handle, node)
@@ -114,13 +155,19 @@ class Elastic:
                 _wait(lambda: added.isdisjoint(node_table(handle)), LEAVE_S)
 
     def restart_nodes(self, *, timeout: float | None = None) -> None:
-        """Gives every node a new process, which imports edited modules anew and has the working
-        directory and environment of now: of the owner or, where there is none, of the caller.
+        """Replace the process of every node, so that edited modules are imported again.
 
-        Objects stay where they are, and readable. What runs is finished first; if that takes more
-        than `timeout` seconds, its process is killed, and it runs again as after any death.
-        What waits runs on whoever is ready. Returns once all new processes run tasks. UsageError on
-        a node of the cluster, and if it was made with recovery="none"; NodeLostError.
+        The new processes get the owner's current working directory and environment, or the caller's
+        if the cluster has no owner. Objects stay in place and readable. Queued tasks run on any
+        node that is ready. The call returns once all new processes run tasks.
+
+        Args:
+            timeout: Seconds to wait for running tasks. A node that is still busy is then killed,
+                and its tasks are retried. Defaults to no limit.
+
+        Raises:
+            UsageError: If called on a node of this cluster, or if `recovery="none"`.
+            NodeLostError: If the new processes do not become ready.
         """
         from dsm_native.health.detection import unpacked
 
@@ -165,7 +212,15 @@ class Elastic:
         return [node for node, future in asked.items() if future.cancel()]
 
     def set_weight(self, node: int, weight: float) -> None:
-        """Changes a node's share of the objects; they move in the background. UsageError."""
+        """Change a node's share of the objects. They move in the background.
+
+        Args:
+            node: The node's id.
+            weight: The node's share relative to other nodes, from 0.001 to 65.5.
+
+        Raises:
+            UsageError: If an argument is invalid, or the node is being removed.
+        """
         check_count("node", node, 0, 62)
         weigh_node(self._handle, node, _thousandths(weight))
 
@@ -176,13 +231,20 @@ class Elastic:
         bytes_per_s: int | None = None,
         timeout: float | None = None,
     ) -> Rebalance:
-        """Waits until everything is where it is to be; returns what was moved.
+        """Wait for the background rebalance, which starts whenever the nodes change.
 
-        The rebalance itself begins with each change of the nodes, in the background. progress: True
-        shows a bar on standard error; a function is called with the number of stripes that have
-        come to their place since its last call. bytes_per_s: changes how much may be copied in a
-        second, for this cluster from now on; 0 for the default, 100 MiB. timeout: seconds, then
-        WaitTimeoutError, which names a stripe that is held up and by whom; what can be moved is.
+        Args:
+            progress: True shows a bar on standard error. A function is called with the number of
+                stripes that were placed since its last call.
+            bytes_per_s: The cluster's copy rate limit from now on. 0 selects the default, 100 MiB.
+            timeout: Seconds to wait. Defaults to no limit.
+
+        Returns:
+            A `Rebalance` with the amounts that were moved.
+
+        Raises:
+            WaitTimeoutError: If the timeout expires. The message names a blocked stripe and the
+                process that holds it. The rebalance continues.
         """
         if bytes_per_s is not None:
             set_pace(self._handle, check_count("bytes_per_s", bytes_per_s, 0, PACE_MAX))
@@ -199,7 +261,7 @@ class Elastic:
 
     @property
     def rebalancing(self) -> Rebalance:
-        """How far the rebalance has come, as of about now."""
+        """The current progress of the rebalance."""
         from dataclasses import fields
 
         from dsm_native.health.reports import Rebalance
