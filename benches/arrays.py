@@ -17,7 +17,7 @@ import numpy as np
 from rounds import Findings, interleave, ratio
 
 import dsm_native as dsm
-from dsm_native._native.check import differing_pages
+from dsm_native._native.pages import copy_pages
 
 PAGE_BYTES = 4096
 CHANGED_SHARE = 100  # one page of so many is changed
@@ -59,7 +59,7 @@ def page_diff(rounds: int, block_bytes: int) -> Findings:
             chosen = draw.choice(pages, max(1, pages // CHANGED_SHARE), replace=False)
             right[chosen * (PAGE_BYTES // 8)] += np.uint64(1)
             started = time.perf_counter_ns()
-            copied = differing_pages(left, right, copy=True)
+            copied = copy_pages(left, right)
             taken = time.perf_counter_ns() - started
             assert copied == len(chosen)
             return taken / (2 * block_bytes)

@@ -4,10 +4,11 @@ import numpy as np
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.check import differing_pages
+from dsm_native._native.pages import copy_pages
 
 SHAPE = (1024, 1024)  # 8 MiB of f8, 32 tiles
 ROW = slice(100, 101)
+PAGE = 4096
 GROUP = "a row of 8 KiB"
 
 
@@ -54,14 +55,38 @@ def test_private_numpy(benchmark):
     assert private[ROW].min() > 1
 
 
-@pytest.mark.benchmark(group="8 MiB, one page in 100 changed")
-def test_page_diff(benchmark):
-    left = np.arange(SHAPE[0] * SHAPE[1], dtype="u8")
-    right = left.copy()
+@pytest.mark.benchmark(group=GROUP)
+def test_writing_with_a_notifier(benchmark, array):
+    def write():
+        with array.writing(ROW) as block:
+            block += 1.0
+
+    with array.notifier() as changed:
+        benchmark(write)
+        assert changed.value > 0
+
+
+def copy_pages_in_python(target: np.ndarray, source: np.ndarray) -> None:
+    left, right = memoryview(target).cast("B"), memoryview(source).cast("B")
+    for start in range(0, len(left), PAGE):
+        page = slice(start, start + PAGE)
+        if left[page].tobytes() != right[page].tobytes():
+            left[page] = right[page]
+
+
+COPIERS = {"dsm_native": copy_pages, "np.copyto": np.copyto, "Python": copy_pages_in_python}
+
+
+@pytest.mark.parametrize("step", [100, 1], ids=["1 page in 100", "every page"])
+@pytest.mark.parametrize("copier", COPIERS)
+def test_page_copy(benchmark, copier, step):
+    benchmark.group = f"page copy of 8 MiB, {100 // step}% of the pages changed"
+    target = np.arange(SHAPE[0] * SHAPE[1], dtype="u8")
+    source = target.copy()
 
     def change():
-        right[::51_200] += np.uint64(1)
-        return (left, right), {"copy": True}
+        source[:: step * PAGE // 8] += np.uint64(1)
+        return (target, source), {}
 
-    assert benchmark.pedantic(differing_pages, setup=change, rounds=50) > 0
-    assert (left == right).all()
+    benchmark.pedantic(COPIERS[copier], setup=change, rounds=50, warmup_rounds=2)
+    assert (target == source).all()

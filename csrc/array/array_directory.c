@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../base/hash.h"
 #include "../mem/nodes.h"
+#include "array_notifier.h"
 
 static uint64_t word_salt(const dsm_space *space, const void *word) {
   return dsm_space_locator(space, DSM_CONTROL_SEGMENT, word) ^ 0x4152524159ull;
@@ -85,6 +86,8 @@ static dsm_status complete_locked(dsm_call *call, uint32_t index) {
   if (next && next != current) dsm_array_unlink(space, next);
   DSM_CRASH_POINT("directory.unlinked");
   if (last && last != current) dsm_array_unlink(space, last);
+  if (last && last != current) dsm_array_notifiers_post(space, index);
+  if (!current) dsm_array_notifiers_unlink(space, index);
   word_write(space, &entry->next, 0);
   DSM_CRASH_POINT("directory.cleared");
   word_write(space, &entry->last, 0);
@@ -305,5 +308,6 @@ void dsm_array_unlink_all(const dsm_space *space) {
                                    word_read(space, &entry->last, &ok)};
     for (unsigned word = 0; word < 3; word++)
       if (segment_numbers[word]) dsm_array_unlink(space, segment_numbers[word]);
+    dsm_array_notifiers_unlink(space, i);
   }
 }

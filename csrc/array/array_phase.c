@@ -4,6 +4,7 @@
 #include "../base/crash.h"
 #include "../mem/room.h"
 #include "array_directory.h"
+#include "array_notifier.h"
 #include "page_diff.h"
 
 #define STATE_SERIAL_SHIFT 4
@@ -170,18 +171,26 @@ void dsm_array_unlock(const dsm_array *array, uint64_t tile) {
   if (dsm_exchange_acq_rel_u32(lock, 0) & DSM_ARRAY_AWAITED) dsm_os_word_wake(lock, 1);
 }
 
-void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
-  dsm_array_session_shm *words = dsm_array_session(array, session);
+static void release_tiles(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   for (uint64_t tile = first; tile <= last; tile++) {
     if (dsm_array_holder(array, tile) != session + 1) continue;
     dsm_array_stamp_raise(array, tile, false);
     DSM_CRASH_POINT("tile.released");
     dsm_array_unlock(array, tile);
   }
+}
+
+static void free_session(const dsm_array *array, uint32_t session) {
+  dsm_array_session_shm *words = dsm_array_session(array, session);
   dsm_array_phase_set(array, session, DSM_ARRAY_FREE);
   dsm_array_session_wake(array, session);
   DSM_CRASH_POINT("session.freed");
   dsm_store_release_u64(&words->owner, 0);
+}
+
+void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
+  release_tiles(array, session, first, last);
+  free_session(array, session);
 }
 
 static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
@@ -231,7 +240,10 @@ dsm_status dsm_array_write_publish(dsm_call *call, const dsm_array *array, dsm_a
   clear_torn(array, block);
   dsm_array_phase_set(array, block->session, DSM_ARRAY_DONE);
   DSM_CRASH_POINT("array.done");
-  dsm_array_cancel(array, block);
+  release_tiles(array, block->session, block->first, block->last);
+  dsm_array_notifiers_post(call->space, array->entry);
+  free_session(array, block->session);
+  block->session = DSM_ARRAY_NO_SESSION;
   return DSM_OK;
 }
 
@@ -276,7 +288,10 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   if (phase == DSM_ARRAY_PUBLISHING && !dsm_array_trusted(array)) whole = false;
   if (!whole) mark_torn(array, session, first, last);
   DSM_CRASH_POINT("array.recovered");
-  dsm_array_release(array, session, first, last);
+  release_tiles(array, session, first, last);
+  if (phase == DSM_ARRAY_PUBLISHING || phase == DSM_ARRAY_DONE)
+    dsm_array_notifiers_post(call->space, array->entry);
+  free_session(array, session);
   return DSM_OK;
 }
 
@@ -311,6 +326,7 @@ dsm_status dsm_array_release_dead(dsm_call *call) {
   for (uint32_t i = 0; i < entries; i++) {
     uint64_t segment_number = dsm_array_current(call->space, i);
     dsm_array array;
+    dsm_array_notifiers_sweep(call, i);
     /* One that goes meanwhile, or cannot be mapped, has nobody to be released for. */
     if (!segment_number || dsm_array_look(call, i, segment_number, &array) != DSM_OK) continue;
     dsm_status status = dsm_array_usable(&array, 0) ? dsm_array_replay_all(call, &array) : DSM_OK;

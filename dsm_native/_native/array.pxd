@@ -1,4 +1,4 @@
-# Mirrors of the C headers of arrays (csrc/ is the reference), and what skins share.
+# Declarations of the headers in csrc/array/, and of the class that the array bindings share.
 from libc.stdint cimport uint32_t, uint64_t
 from libcpp cimport bool as cbool
 
@@ -13,6 +13,7 @@ cdef extern from "array/array.h" nogil:
         DSM_ARRAYS_MAX
         DSM_ARRAY_DIMENSIONS_MAX
         DSM_ARRAY_DESCRIPTION_MAX
+        DSM_ARRAY_SEGMENT_NAME_BYTES
     ctypedef struct dsm_array_geometry_shm:
         uint64_t segment_number
         uint64_t data_bytes
@@ -32,12 +33,15 @@ cdef extern from "array/array.h" nogil:
         uint32_t entry
         uint32_t lost
         uint32_t unnamed
+        uint64_t data
     dsm_status dsm_array_create(dsm_call *call, const dsm_array_geometry_shm *geometry,
                                 const char *description, dsm_array *out) noexcept
     dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t segment_number,
                               dsm_array *out) noexcept
     dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number,
                               dsm_array *out) noexcept
+    void dsm_array_segment_name(char *out, const dsm_space *space, uint64_t number,
+                                uint32_t copy) noexcept
     void dsm_array_close(dsm_array *array) noexcept
     unsigned char *dsm_array_data(const dsm_array *array, uint32_t copy) noexcept
     const char *dsm_array_description(const dsm_array *array) noexcept
@@ -107,11 +111,6 @@ cdef extern from "array/array_repair.h" nogil:
         uint64_t bytes
     dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
                                 dsm_array_repaired *done) noexcept
-
-
-cdef extern from "array/page_diff.h" nogil:
-    uint64_t dsm_page_diff_copy(void *target, const void *source, uint64_t bytes) noexcept
-    uint64_t dsm_page_diff_count(const void *left, const void *right, uint64_t bytes) noexcept
 
 
 cdef class ArrayMap:

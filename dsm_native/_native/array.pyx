@@ -1,8 +1,8 @@
-# Arrays: mappings and open blocks, each a thin skin over csrc/array/array*.h.
+# Mappings and open blocks of arrays: a binding of csrc/array/array*.h.
 #
-# A mapping holds a reference on the C cluster, and every buffer taken from it holds the mapping: so
-# elements stay where they are after delete(), resize(), close() and the end of the cluster. Waiting
-# and copying are done without the GIL, in slices that re-check signals and the time-out (I-4).
+# A mapping holds a reference to the C cluster, and each buffer holds its mapping. So the elements
+# stay valid after delete(), resize(), close() and the end of the cluster. Waiting and copying
+# release the GIL. Waits run in slices that check for signals and the timeout (I-4).
 cimport cython
 from cpython.buffer cimport (
     PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_FillInfo, PyBuffer_Release, PyObject_GetBuffer,
@@ -66,6 +66,18 @@ cdef class ArrayMap:
     def segment_number(self):
         """Number by which the name means it: another one after each resize and each repair."""
         return self.array.number
+
+    @property
+    def segment_name(self):
+        """Name of the primary's segment, without the leading slash."""
+        cdef char name[DSM_ARRAY_SEGMENT_NAME_BYTES]
+        dsm_array_segment_name(name, &self.cluster.space, self.array.number, 0)
+        return name.decode()[1:]
+
+    @property
+    def data_offset(self):
+        """Offset of the first element in each segment."""
+        return self.array.data
 
     @property
     def shape(self):
@@ -138,9 +150,9 @@ cdef class ArrayMap:
         pids = ", ".join(str(pid) for pid in sorted({pid for _, pid in torn}))
         tiles = tuple([tile for tile, _ in torn])
         return TornWriteError(
-            f"{self.name!r}: pid {pids} was killed while writing to tile"
+            f"cannot use array {self.name!r}: pid {pids} was killed while writing to tile"
             f"{'s' if len(tiles) > 1 else ''} {', '.join(map(str, tiles))}, and undo=False keeps "
-            f"no image; accept() takes the bytes as they are, restore() those of a backup", tiles)
+            f"no image; call accept() to keep the bytes, or restore() to use a backup", tiles)
 
     def usage(self):
         """Open blocks and torn tiles, as of about now."""
@@ -268,8 +280,8 @@ cdef class ArrayBlock:
         if self.key in opened:
             self.map = None
             raise UsageError(
-                f"{map.name!r}: this thread has a block of the array open already, and a second "
-                f"one could wait for the first for ever; take one index that covers both")
+                f"cannot open a block of array {map.name!r}: this thread has a block of the array "
+                f"open already, which could deadlock; use one index that covers both")
         opened[self.key] = True
         self.open = True
         return 0
@@ -331,8 +343,8 @@ cdef class ArrayBlock:
 
     def undermined(self):
         return CorruptError(
-            f"array {self.map.name!r}: its primary was damaged while the block was open; nothing "
-            f"of the block was published. What a backup has is the array's again, or will be")
+            f"cannot commit the block: the primary of array {self.map.name!r} was damaged while "
+            f"the block was open; nothing was published, so write the block again")
 
     def cancel(self):
         """Releases without a change: for reading, and for holding others off."""

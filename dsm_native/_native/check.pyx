@@ -4,7 +4,6 @@ from cpython.exc cimport PyErr_CheckSignals
 from libc.string cimport memset
 from dsm_native._native.array cimport (
     ArrayMap, dsm_array_check, dsm_array_look, dsm_array_repair, dsm_array_repaired,
-    dsm_page_diff_copy, dsm_page_diff_count,
 )
 from dsm_native._native.array_directory cimport look_up
 from dsm_native._native.core cimport (
@@ -214,15 +213,3 @@ def accept_losses(Handle handle, uint32_t stripe):
             status = dsm_losses_accept(&patience.raw, stripe)
         if patience.done(status, handle.name):
             return
-
-
-def differing_pages(target, source, bint copy):
-    """How many pages differ between two contiguous buffers of one size (csrc/array/page_diff.h);
-    with `copy` these are copied to `target`. For tests and benchmarks."""
-    cdef unsigned char[::1] left = memoryview(target).cast("B")
-    cdef const unsigned char[::1] right = memoryview(source).cast("B")
-    if len(left) != len(right):
-        raise ValueError(f"{len(left)} bytes against {len(right)}")
-    if copy:
-        return dsm_page_diff_copy(&left[0], &right[0], len(left))
-    return dsm_page_diff_count(&left[0], &right[0], len(left))

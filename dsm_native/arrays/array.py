@@ -1,10 +1,10 @@
 """Shared arrays: N-dimensional memory that processes read and write in place.
 
-An array is divided into *tiles*, runs of consecutive rows. `writing` takes the tiles that an index
-touches and publishes them as a whole; `snapshot` and `reading` see whole blocks only; `np.asarray`
-is the raw memory, for those who order their accesses by other means. A kill restores, see
-docs/guarantees.md. Every method may be called from any process and thread at once. numpy is
-imported by what needs it, so that programs without arrays do not wait for it.
+An array is divided into *tiles*, which are runs of consecutive rows. `writing` locks the tiles that
+an index touches and commits them atomically. `snapshot` and `reading` see only committed blocks.
+`np.asarray` returns the raw memory, for programs that order their accesses by other means. A block
+whose writer is killed is rolled back (docs/guarantees.md). Any process and thread may call any
+method at any time. numpy is imported on first use, so programs without arrays start faster.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dsm_native._native.check import check_mapping, look_at_array, repair_array
 from dsm_native._native.dtypes import dtype_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
+from dsm_native._native.pages import copy_pages
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import (
     Tile,
@@ -40,10 +41,17 @@ from dsm_native.exceptions import (
 if TYPE_CHECKING:
     import numpy as np
 
+    from dsm_native.arrays.interop import ArraySegment, Notifier
+
+PAGE_COPY_BYTES_MIN = 1 << 16  # below this, choosing the method costs more than it saves
+
 
 def check_array(handle: Handle, name: str, repair: bool) -> tuple[int, int, list[str], list[str]]:
-    """(problems, repaired, texts, texts of repairs) of one array. Repair makes lost copies anew,
-    and a damaged one from a sound one."""
+    """Check one array, and with `repair` recreate its lost or corrupt replicas from an intact one.
+
+    Returns:
+        The numbers of problems and repairs, all messages, and the messages about repairs.
+    """
     try:
         made_anew = repair_array(handle, name) if repair else 0
         seen = look_at_array(handle, name)
@@ -65,14 +73,30 @@ def _elements_of(mapping: ArrayMap) -> np.ndarray[Any, Any]:
     return np.ndarray(mapping.shape, dtype, memoryview(mapping), order=order)
 
 
-class Array(ArrayCore):
-    """A shared array of fixed-size elements. Made by `Cluster.array`; see there for settings.
+def _assign(target: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
+    """Do `target[...] = source`. If both are laid out alike, write only the pages that differ."""
+    import numpy as np
 
-    `np.asarray(array)`, `memoryview(array)` and DLPack give its memory itself: writable, in every
-    process, without a copy, and valid until it is dropped, also after `delete`, `resize` and
-    `close`. What is written that way is seen by all at once, in no order, is not undone by a kill,
-    and reaches the backups with the next `writing` of these bytes. A handle pickles, and attaches
-    where it is unpickled.
+    if (
+        target.nbytes >= PAGE_COPY_BYTES_MIN
+        and (target.shape, target.strides) == (source.shape, source.strides)
+        and target.dtype == source.dtype
+        and target.flags.forc
+        and not np.may_share_memory(target, source)
+    ):
+        copy_pages(target.ravel("K").view(np.uint8), source.ravel("K").view(np.uint8))
+    else:
+        target[...] = source
+
+
+class Array(ArrayCore):
+    """A shared array of fixed-size elements. `Cluster.array` creates or opens one.
+
+    `np.asarray(array)`, `memoryview(array)` and DLPack return the writable shared memory without a
+    copy. Such a view stays valid after `delete`, `resize` and `close`. Writes through it are visible
+    to all processes at once and in no particular order. A kill does not undo them, and they reach
+    the backups with the next write block over these bytes. An `Array` can be pickled, and attaches
+    to the cluster when it is unpickled.
     """
 
     # The mapping and the elements are one value: another thread may replace them at any time.
@@ -92,7 +116,7 @@ class Array(ArrayCore):
         return None if found is None else self._remember(found)
 
     def _build(self) -> tuple[ArrayMap, np.ndarray[Any, Any]]:
-        """The mapping of what the name means now, and its elements."""
+        """Return the current mapping and its elements."""
         opened = self._opened
         if opened is not None and opened[0].current:
             return opened
@@ -105,13 +129,13 @@ class Array(ArrayCore):
         return self._build()[0]
 
     def exported(self) -> np.ndarray[Any, Any]:
-        """The whole array as an ndarray on the shared memory: what `np.asarray` gives."""
+        """Return the whole array as an ndarray on the shared memory, as `np.asarray` does."""
         mapping, elements = self._build()
         mapping.mark_raw()
         return elements.view()
 
     def buffer_source(self) -> np.ndarray[Any, Any]:
-        """The same for consumers of buffers; BufferError if a buffer cannot tell the dtype."""
+        """Return the ndarray behind `memoryview(array)`; BufferError for unsupported dtypes."""
         import numpy as np
 
         base = self._build()[1]
@@ -140,6 +164,54 @@ class Array(ArrayCore):
 
     def __dlpack_device__(self) -> tuple[int, int]:
         return self._build()[1].__dlpack_device__()
+
+    def shared_memory(self) -> ArraySegment:
+        """Describe where the elements are, so that a program without dsm_native can map them.
+
+        That program sees the raw memory, as `np.asarray` does. After a resize or a repair the
+        array has a new segment, and existing mappings keep showing the old one.
+
+        Returns:
+            An `ArraySegment` with `name`, `offset`, `shape`, `dtype`, `order` and `open()`.
+
+        Raises:
+            KeyNotFoundError: If the array was deleted.
+        """
+        from dsm_native.arrays.interop import ArraySegment
+
+        mapping, elements = self._find() or self._build()  # finding it restores a lost name
+        mapping.mark_raw()
+        return ArraySegment(
+            mapping.segment_name,
+            mapping.data_offset,
+            mapping.shape,
+            elements.dtype,
+            "F" if mapping.fortran else "C",
+        )
+
+    def notifier(self) -> Notifier:
+        """Create a named POSIX semaphore that is posted when the array changes.
+
+        Any process that commits a write block posts it once. A resize, a repair and the deletion
+        of the array post it too. Each notifier has its own semaphore, so use one per consumer::
+
+            with grid.notifier() as changed:    # a posix_ipc.Semaphore
+                changed.acquire(timeout=1)      # other programs open it by changed.name
+
+        The name is removed when the notifier is closed, this process exits or is killed, the array
+        is deleted, or the cluster stops.
+
+        Raises:
+            KeyNotFoundError: If the array was deleted.
+            LimitError: If the array already has 64 notifiers.
+            StoreFullError: If /dev/shm has no space for the semaphore.
+        """
+        from dsm_native._native.array_notifier import register_notifier
+        from dsm_native.arrays.interop import Notifier
+
+        while (registration := register_notifier(self._mapping())) is None:
+            pass
+        return Notifier(registration)
 
     # ---- what it is -----------------------------------------------------------------------------
 
@@ -171,17 +243,17 @@ class Array(ArrayCore):
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the elements, of one copy."""
+        """Bytes of the elements in one replica."""
         return self._mapping().data_bytes
 
     @property
     def replication_factor(self) -> int:
-        """Number of copies."""
+        """Number of replicas."""
         return self._mapping().replicas
 
     @property
     def undo(self) -> bool:
-        """Whether a kill inside `writing` restores."""
+        """Whether a write block is rolled back when its process is killed."""
         return self._mapping().undo
 
     @property
@@ -200,36 +272,55 @@ class Array(ArrayCore):
     # ---- blocks ---------------------------------------------------------------------------------
 
     def writing(self, index: Any = ..., *, timeout: float | None = None) -> Writing:
-        """A block for writing: `with array.writing(slice(0, 100)) as block: block[:] = …`
+        """Return a context manager that locks some rows and yields a writable view of them.
 
-        index: slices, ints, None, Ellipsis, as numpy's basic indexing. On entry the tiles from the
-        first to the last that the index touches are taken (blocks for at most `timeout` seconds,
-        default the handle's lock_timeout; LockTimeoutError names the holder or reader), and `block`
-        is a writable view of the shared memory, as it was left. On exit all of the block appears at
-        once to snapshots and readers, its tiles get new versions, and the pages that changed are
-        copied to the backups. An exception, Ctrl-C included, restores what was there before, and
-        so does a kill. With `undo=False` an exception publishes what was written, and after a kill
-        the next holder gets TornWriteError.
+        Entering the block locks the tiles from the first to the last that the index touches. On exit
+        the whole block becomes visible to snapshots and readers at once, its tiles get new versions,
+        and the changed pages are copied to the backups. An exception, Ctrl-C or a kill restores the
+        previous contents. With `undo=False` an exception commits what was written, and a kill leaves
+        the tiles torn. A thread may have one block of an array open at a time.
 
-        StoreFullError: no memory for the undo image (replication_factor 1); nothing was changed. A
-        thread may have one block of an array open at a time.
+        Args:
+            index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
+            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            LockTimeoutError: If another block still holds the tiles. The message names its process.
+            StoreFullError: If there is no memory for the undo image. Nothing was changed.
+            TornWriteError: If a tile is torn.
         """
         return Writing(self, index, timeout)
 
     def reading(self, index: Any = ..., *, timeout: float | None = None) -> Reading:
-        """A block for reading: a read-only view without a copy, which nobody's `writing` changes.
+        """Return a context manager that yields a stable, read-only view without a copy.
 
-        Waits for writers of the tiles; later writers of them wait until the block ends, and their
-        LockTimeoutError names this process. Any number of processes may read at once.
+        The block waits for writers of its tiles, and later writers wait until it ends. Any number of
+        processes may read at once.
+
+        Args:
+            index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
+            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            LockTimeoutError: If a writer still holds the tiles.
+            TornWriteError: If a tile is torn.
         """
         return Reading(self, index, timeout)
 
     def snapshot(self, index: Any = ..., *, timeout: float | None = None) -> np.ndarray[Any, Any]:
-        """A private copy of the index, all of it as of one instant; takes no lock.
+        """Return a private copy of some elements as of one instant, without taking a lock.
 
-        A block that is being written is seen as it was before. Only if writers follow each other so
-        fast that 32 attempts were in vain, or a tile without image is being written, it waits as
-        `reading` does.
+        A block that is being written appears with its previous contents. The call waits as `reading`
+        does only if 32 attempts fail because of fast writers, or if a tile without an undo image is
+        being written.
+
+        Args:
+            index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
+            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            LockTimeoutError: If the call had to wait and a writer still holds the tiles.
+            TornWriteError: If a tile is torn.
         """
         import numpy as np
 
@@ -257,22 +348,30 @@ class Array(ArrayCore):
     __setitem__ = __getitem__
 
     def fill(self, value: Any) -> None:
-        """Sets all elements, as one block."""
+        """Set all elements to `value` in one write block."""
         with self.writing() as block:
             block[...] = value
 
     def copy_from(self, source: Any, index: Any = ...) -> None:
-        """Copies anything that broadcasts to the index into it, as one block."""
+        """Copy values into the array in one write block.
+
+        A large source with the same layout as the target is compared page by page, and only the
+        pages that differ are written.
+
+        Args:
+            source: Anything that broadcasts to the index.
+            index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
+        """
         import numpy as np
 
         values = np.asarray(source)
         with self.writing(index) as block:
-            block[...] = values
+            _assign(block, values)
 
     # ---- tiles ----------------------------------------------------------------------------------
 
     def tiles(self) -> Iterator[Tile]:
-        """The tiles in ascending order, dealt to the living nodes in even, contiguous shares."""
+        """Yield the tiles in order, assigned to the live nodes in even, contiguous shares."""
         mapping = self._mapping()
         rows, step, count = rows_of(mapping.shape, self.order), self.tile_rows, mapping.tile_count
         living = [
@@ -289,20 +388,31 @@ class Array(ArrayCore):
             yield Tile(number, index if self.ndim else (), node, mapping.version(number))
 
     def versions(self) -> list[int]:
-        """Versions of all tiles. A tile's grows with every block that wrote to it."""
+        """Return the version of each tile, which grows with every block that writes to it."""
         mapping = self._mapping()
         return [mapping.version(tile) for tile in range(mapping.tile_count)]
 
     def torn(self) -> dict[int, int]:
-        """Tiles that killed writers left torn, with their pids; empty unless undo=False."""
+        """Return {tile: pid} for tiles that killed writers left torn. Needs `undo=False`."""
         return dict(self._mapping().torn())
 
     def accept(self, tiles: Iterable[int] | None = None) -> None:
-        """Takes torn tiles (default: all) as they are, and copies them to the backups."""
+        """Keep the contents of torn tiles, and copy them to the backups.
+
+        Args:
+            tiles: Tile numbers. Defaults to all torn tiles.
+        """
         self._repair_torn(tiles, False)
 
     def restore(self, tiles: Iterable[int] | None = None) -> None:
-        """Brings torn tiles (default: all) back from a backup. UsageError if there is none."""
+        """Restore torn tiles from a backup.
+
+        Args:
+            tiles: Tile numbers. Defaults to all torn tiles.
+
+        Raises:
+            UsageError: If the array has no backup.
+        """
         self._repair_torn(tiles, True)
 
     def _repair_torn(self, tiles: Iterable[int] | None, restores: bool) -> None:
@@ -327,12 +437,20 @@ class Array(ArrayCore):
     # ---- as a whole -----------------------------------------------------------------------------
 
     def resize(self, shape: int | Iterable[int], *, timeout: float | None = None) -> None:
-        """Gives the array another shape, with as many axes; what both shapes have is kept.
+        """Change the shape, and keep the elements that both shapes have. New elements are zero.
 
-        New elements are zero. Waits for open blocks. Other handles see the new shape at their next
-        use; views of the old memory stay valid, and show it. Raw writes that run meanwhile may be
-        missed. StoreFullError changes nothing; neither does a kill before the last step. Tiles keep
-        their rows, but an array that did not fill one gets the default for its new shape.
+        The call waits for open blocks. Other handles see the new shape at their next use. Existing
+        views stay valid and show the old memory, and concurrent raw writes may be missed. A kill
+        before the last step changes nothing. Tiles keep their number of rows, but an array that did
+        not fill one tile gets the default for its new shape.
+
+        Args:
+            shape: The new shape, with the same number of axes.
+            timeout: Seconds to wait for open blocks. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            UsageError: If the number of axes differs.
+            StoreFullError: If there is no memory for the new array. Nothing was changed.
         """
         sizes = checked_shape(shape)
         while True:
@@ -344,7 +462,7 @@ class Array(ArrayCore):
 
             def fill(made: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
                 shared = tuple(slice(min(pair)) for pair in zip(sizes, old.shape, strict=True))
-                _elements_of(made)[shared] = old[shared]
+                _assign(_elements_of(made)[*shared, ...], old[*shared, ...])
 
             made = replace_array(mapping, asked, fill, timeout)
             if made is not False:
@@ -352,12 +470,19 @@ class Array(ArrayCore):
                 return
 
     def delete(self, *, timeout: float | None = None) -> None:
-        """Removes the array for everybody; views stay valid. KeyNotFoundError if it is gone."""
+        """Remove the array for all processes. Existing views stay valid.
+
+        Args:
+            timeout: Seconds to wait for open blocks. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            KeyNotFoundError: If the array was already deleted.
+        """
         while replace_array(self._mapping(), None, None, timeout) is False:
             pass
 
     def stats(self) -> dict[str, Any]:
-        """Shape, sizes, open blocks, as plain data."""
+        """Return the shape, sizes and open blocks as plain data."""
         mapping = self._mapping()
         return {
             "shape": self.shape,
@@ -372,7 +497,7 @@ class Array(ArrayCore):
         }
 
     def check(self, repair: bool = False) -> tuple[int, int, list[str]]:
-        """(problems, repaired, texts) of this array; `Cluster.check` sums them up."""
+        """Verify this array. Return (problems, repaired, messages), as `Cluster.check` sums."""
         return check_array(self.handle, self.name, repair)[:3]
 
     def __repr__(self) -> str:

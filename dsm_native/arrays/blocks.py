@@ -1,6 +1,6 @@
-"""The blocks of `with`: an index of an array that is written, or held still, for a while.
+"""The context managers that `Array.writing` and `Array.reading` return.
 
-A block takes its tiles on entry and gives them back on exit, whatever happens between.
+A block locks its tiles on entry and always releases them on exit.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class _Block:
 
 
 class Writing(_Block):
-    """What `Array.writing` returns."""
+    """A write block. See `Array.writing`."""
 
     def __enter__(self) -> np.ndarray[Any, Any]:
         return self._open(True)
@@ -62,7 +62,7 @@ class Writing(_Block):
 
 
 class Reading(_Block):
-    """What `Array.reading` returns."""
+    """A read block. See `Array.reading`."""
 
     def __enter__(self) -> np.ndarray[Any, Any]:
         return self._open(False)

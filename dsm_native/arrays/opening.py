@@ -1,4 +1,4 @@
-"""Opening an array by its name: made if there is none, else held against what was asked for."""
+"""Opens an array by name: creates a missing one, or checks the settings of an existing one."""
 
 from __future__ import annotations
 

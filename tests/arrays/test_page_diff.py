@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm_native._native.check import differing_pages
+from dsm_native._native.pages import copy_pages, count_differing_pages
 
 PAGE = 4096
 
@@ -38,10 +38,10 @@ def test_copy_and_count_against_numpy(length, left_at, right_at, changed, guard)
             theirs[at] ^= 0x80
     expected = pages_that_differ(ours, theirs)
     before = source.copy()
-    assert differing_pages(ours, theirs, copy=False) == expected
-    assert differing_pages(ours, theirs, copy=True) == expected
+    assert count_differing_pages(ours, theirs) == expected
+    assert copy_pages(ours, theirs) == expected
     assert (ours == theirs).all()
-    assert differing_pages(ours, theirs, copy=False) == 0
+    assert count_differing_pages(ours, theirs) == 0
     assert (source == before).all()
     assert (target[:left_at] == guard).all()
     assert (target[left_at + length :] == guard).all()
@@ -51,7 +51,7 @@ def test_every_byte_of_a_page_counts():
     source, target = np.zeros(PAGE, np.uint8), np.zeros(PAGE, np.uint8)
     for at in range(PAGE):
         source[at] = 1
-        assert differing_pages(target, source, copy=True) >= 1
+        assert copy_pages(target, source) >= 1
         assert target[at] == 1
         source[at] = 0
         target[at] = 0
@@ -59,6 +59,6 @@ def test_every_byte_of_a_page_counts():
 
 def test_sizes_must_agree():
     with pytest.raises(ValueError, match="against"):
-        differing_pages(bytearray(3), b"12", copy=True)
+        copy_pages(bytearray(3), b"12")
     with pytest.raises(ValueError, match="against"):
-        differing_pages(bytearray(3), b"12", copy=False)
+        count_differing_pages(bytearray(3), b"12")
