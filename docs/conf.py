@@ -4,7 +4,6 @@ import inspect
 import re
 
 import dsm_native
-from dsm_native.regions.region import DirectRegion
 
 project = "dsm_native"
 author = "the dsm_native authors"
@@ -22,10 +21,6 @@ default_role = "py:obj"
 autodoc_typehints = "none"
 autodoc_member_order = "bysource"
 PARAMETERS_LISTED_MIN = 3
-
-# Each kind of region has these methods of its own; they are told once, as those of Region.
-for method in ("add", "delete", "get", "get_many", "get_versioned", "put", "put_many", "view"):
-    setattr(dsm_native.Region, method, getattr(DirectRegion, method))
 
 
 def setup(app):

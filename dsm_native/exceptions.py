@@ -108,15 +108,24 @@ class LockTimeoutError(DSMError, TimeoutError):
 
 class ReplicaBehindError(DSMError, TimeoutError):
     """A copy of a replicated region did not catch up in time; the message says whether a change is
-    in the log. `seat` and `node` name the copy, `records` is how many it misses."""
+    in the log. `replica` and `node` name the copy, `records` is how many it misses."""
 
     def __init__(
-        self, message: str = "", *, seat: int = 0, node: int = 0, records: int = 0
+        self, message: str = "", *, replica: int = 0, node: int = 0, records: int = 0, seat: int = 0
     ) -> None:
         super().__init__(message)
-        self.seat = seat
+        self.replica = replica or seat
         self.node = node
         self.records = records
+
+    @property
+    def seat(self) -> int:
+        """The former name of `replica`."""
+        return self.replica
+
+    @seat.setter
+    def seat(self, replica: int) -> None:
+        self.replica = replica
 
 
 class UnreachableError(DSMError, ConnectionError):

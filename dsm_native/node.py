@@ -42,7 +42,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output
-from dsm_native.nodes.lifetimes import note_command
+from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.agreed import factory_finder
 from dsm_native.tasks import definitions
@@ -322,6 +322,15 @@ def _let_go_of_file_lock(descriptor: int) -> int:
     return -1
 
 
+def _start_filler(handle: Handle, node: int) -> None:
+    """Take part in refilling lost objects, if the cluster was created with `recover_from`."""
+    if source := os.environ.pop(RECOVER_FROM, ""):
+        from dsm_native.checkpoints.loss_filler import LossFiller
+
+        handle.kept[RECOVER_FROM] = source
+        LossFiller(handle, source, node)
+
+
 def main() -> None:
     """Entry point; see the module's text."""
     gc.freeze()  # what is imported by now stays: no collection looks at it, nor that at the end
@@ -354,6 +363,7 @@ def main() -> None:
     _obey(tasks.endpoint)
     served = threading.Event()
     Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()
+    _start_filler(handle, node)
     handle.ready()
     try:
         tasks.work()

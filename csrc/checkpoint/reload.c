@@ -33,6 +33,16 @@ static dsm_status put_lost(dsm_call *call, dsm_reload *reload, const dsm_key *ke
   return DSM_OK;
 }
 
+static dsm_status put_absent(dsm_call *call, dsm_reload *reload, const dsm_key *key,
+                             const dsm_value *value) {
+  uint64_t version;
+  if (value->codec == DSM_CODEC_LOST) return DSM_OK;
+  dsm_condition absent = {reload->replicas[key->region], 0};
+  dsm_status status = dsm_put(call, key, value, absent, &version);
+  reload->objects += status == DSM_OK;
+  return status == DSM_VERSION_CONFLICT ? DSM_OK : status;
+}
+
 dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                              const uint8_t *key, const uint8_t *value) {
   if (reload->replicas[record->region] == 0)
@@ -56,6 +66,7 @@ dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_recor
   dsm_value wanted = {&part, 1, record->codec, record->value_bytes};
   bool stored;
   if (reload->lost_only) return put_lost(call, reload, &encoded, &wanted);
+  if (reload->absent_only) return put_absent(call, reload, &encoded, &wanted);
   DSM_TRY(dsm_put_back(call, &encoded, &wanted, record->version, reload->replicas[record->region],
                        &stored));
   reload->objects += stored;

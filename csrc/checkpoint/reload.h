@@ -21,6 +21,7 @@ typedef struct dsm_reload {
   const dsm_mark *marks;    /* sorted; what may be put back. NULL: everything */
   uint64_t mark_count;
   bool lost_only; /* into a cluster that lives, with new versions (dsm_put_lost); else a new one */
+  bool absent_only; /* into a cluster that lives, with new versions, wherever the key is absent */
   uint64_t objects, value_bytes; /* out: put back so far */
 } dsm_reload;
 

@@ -43,7 +43,8 @@ typedef enum dsm_event_kind {
   DSM_EVENT_CHECKPOINT_DONE = 18, /* `amount` objects, `bytes` */
   DSM_EVENT_DAMAGE_FOUND = 19,    /* `amount` objects that did not verify */
   DSM_EVENT_DAMAGE_REPAIRED = 20, /* `amount` objects taken from a replica */
-  DSM_EVENT_FILLED = 21, /* `amount` lost objects of `stripes` stripes came from a checkpoint */
+  DSM_EVENT_FILLED = 21,   /* `amount` lost objects of `stripes` stripes came from a checkpoint */
+  DSM_EVENT_UNFILLED = 22, /* `stripes` stripes have lost objects that no checkpoint holds */
   DSM_EVENT_ARRAY_REPAIRED = 23, /* `amount` copies of arrays were made anew */
   DSM_EVENT_ARRAY_LOST = 24,     /* no copy is left of `amount` arrays */
 } dsm_event_kind;

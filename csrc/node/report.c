@@ -195,6 +195,16 @@ void dsm_report_repairs(dsm_call *call, int node) {
   tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->told_lost);
 }
 
+dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) {
+  dsm_event event = {.kind = DSM_EVENT_UNFILLED,
+                     .node = node,
+                     .found = DSM_FINDING_CHECKSUM,
+                     .status = DSM_STATUS_UNKNOWN,
+                     .stripes = stripes};
+  dsm_report_repairs(call, node); /* the loss is recorded first */
+  return dsm_event_post(call, &event);
+}
+
 dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                              uint64_t checkpoint, uint64_t checkpoint_ns) {
   dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);

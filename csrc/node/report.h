@@ -38,6 +38,8 @@ void dsm_report_repairs(dsm_call *call, int node);
 /* What was filled from that checkpoint since it was last told, of so many stripes. */
 dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                              uint64_t checkpoint, uint64_t checkpoint_ns);
+/* Records that so many stripes still have lost objects after an attempt to fill them. */
+dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes);
 
 /* Somebody of the cluster is about to kill the participant's process, for that reason. */
 void dsm_report_kill(const dsm_space *space, uint32_t participant, dsm_finding why);

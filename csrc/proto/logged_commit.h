@@ -78,8 +78,8 @@ typedef struct dsm_logged_outputs {
   dsm_logged_record records[DSM_TWO_PHASE_RECORDS_MAX];
   uint32_t now_count, once_durable_count, record_count;
   dsm_logged_outcome outcome; /* what became of the transaction, told once per side */
-  bool outcome_once_durable;     /* the outcome, too, may only be told once durable */
-  bool vote_wanted;              /* participant: answer with dsm_logged_participant_vote */
+  bool outcome_once_durable;  /* the outcome, too, may only be told once durable */
+  bool vote_wanted;           /* participant: answer with dsm_logged_participant_vote */
   /* Non-blocking mode: compare-and-swap the decision word to this, and feed what it then holds to
    * the side's `_decided`. */
   dsm_logged_outcome decide;
@@ -112,29 +112,32 @@ typedef struct dsm_logged_coordinator {
 } dsm_logged_coordinator;
 
 /* `participants` is a set of node numbers and may contain the coordinator's own. */
-dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint64_t transaction, uint32_t node,
-                                uint64_t participants, const dsm_logged_options *options);
+dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint64_t transaction,
+                                       uint32_t node, uint64_t participants,
+                                       const dsm_logged_options *options);
 dsm_status dsm_logged_coordinator_begin(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                                 dsm_logged_outputs *outputs);
+                                        dsm_logged_outputs *outputs);
 /* The application gives up; refused with DSM_RETRY once the votes are complete. */
-dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator, dsm_logged_outputs *outputs);
+dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator,
+                                        dsm_logged_outputs *outputs);
 dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
-                                   const dsm_logged_message *message, uint64_t now_us,
-                                   dsm_logged_outputs *outputs);
+                                          const dsm_logged_message *message, uint64_t now_us,
+                                          dsm_logged_outputs *outputs);
 void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                          dsm_logged_outputs *outputs);
-dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator, dsm_logged_outcome held,
-                                   uint64_t now_us, dsm_logged_outputs *outputs);
+                                 dsm_logged_outputs *outputs);
+dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator,
+                                          dsm_logged_outcome held, uint64_t now_us,
+                                          dsm_logged_outputs *outputs);
 /* After a restart: feed the transaction's COMMIT and END records in log order to an initialised
  * coordinator, then tick it. A transaction without a COMMIT record needs no coordinator.
  * DSM_CORRUPT: a record that no coordinator writes. */
 dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
-                                   const dsm_logged_record *record);
+                                          const dsm_logged_record *record);
 /* The answer of a node that has no record of the transaction: true when one is due. `held` is
  * DSM_OUTCOME_ABORTED (presumed abort); in the non-blocking mode, where the COMMIT record may be
  * lost after the decision, it is what the decision word holds. */
 bool dsm_logged_coordinator_presume(const dsm_logged_message *message, dsm_logged_outcome held,
-                             dsm_logged_message *answer);
+                                    dsm_logged_message *answer);
 
 typedef enum dsm_logged_participant_state {
   DSM_PARTICIPANT_WORKING,
@@ -153,30 +156,30 @@ typedef struct dsm_logged_participant {
   dsm_logged_participant_state state;
 } dsm_logged_participant;
 
-dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction, uint32_t node,
-                                uint32_t coordinator, const dsm_logged_options *options,
-                                uint64_t now_us);
+dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction,
+                                       uint32_t node, uint32_t coordinator,
+                                       const dsm_logged_options *options, uint64_t now_us);
 /* DSM_CORRUPT: a COMMIT for what this side never prepared; the state does not change. */
 dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
-                                   const dsm_logged_message *message, uint64_t now_us,
-                                   dsm_logged_outputs *outputs);
+                                          const dsm_logged_message *message, uint64_t now_us,
+                                          dsm_logged_outputs *outputs);
 dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_logged_vote vote,
-                                uint64_t now_us, dsm_logged_outputs *outputs);
+                                       uint64_t now_us, dsm_logged_outputs *outputs);
 void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t now_us,
-                          dsm_logged_outputs *outputs);
-dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant, dsm_logged_outcome held,
-                                   dsm_logged_outputs *outputs);
+                                 dsm_logged_outputs *outputs);
+dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant,
+                                          dsm_logged_outcome held, dsm_logged_outputs *outputs);
 /* After a restart: feed the transaction's records in log order, then tick. A transaction without a
  * PREPARED record is aborted, because its work was lost with the process. */
 dsm_status dsm_logged_participant_recover(dsm_logged_participant *participant,
-                                   const dsm_logged_record *record);
+                                          const dsm_logged_record *record);
 
 void dsm_logged_outputs_clear(dsm_logged_outputs *outputs);
 
 /* Shared by the two sides. */
 void dsm__logged_send(dsm_logged_message *list, uint32_t *count, uint64_t transaction,
-                         uint32_t kind, uint32_t from, uint32_t to, uint32_t vote);
+                      uint32_t kind, uint32_t from, uint32_t to, uint32_t vote);
 void dsm__logged_log(dsm_logged_outputs *outputs, uint64_t transaction, uint32_t kind,
-                        uint32_t coordinator, uint64_t participants, bool forced);
+                     uint32_t coordinator, uint64_t participants, bool forced);
 
 #endif

@@ -20,13 +20,13 @@ void dsm_logged_outputs_clear(dsm_logged_outputs *outputs) {
 }
 
 void dsm__logged_send(dsm_logged_message *list, uint32_t *count, uint64_t transaction,
-                         uint32_t kind, uint32_t from, uint32_t to, uint32_t vote) {
+                      uint32_t kind, uint32_t from, uint32_t to, uint32_t vote) {
   DSM_ASSERT(*count < DSM_TWO_PHASE_NODES_MAX);
   list[(*count)++] = (dsm_logged_message){transaction, kind, vote, from, to};
 }
 
 void dsm__logged_log(dsm_logged_outputs *outputs, uint64_t transaction, uint32_t kind,
-                        uint32_t coordinator, uint64_t participants, bool forced) {
+                     uint32_t coordinator, uint64_t participants, bool forced) {
   DSM_ASSERT(outputs->record_count < DSM_TWO_PHASE_RECORDS_MAX);
   outputs->records[outputs->record_count++] =
       (dsm_logged_record){transaction, participants, kind, coordinator, forced};
@@ -37,7 +37,7 @@ static void send_to_all(const dsm_logged_coordinator *coordinator, uint64_t node
   for (uint64_t left = nodes; left != 0; left &= left - 1) {
     uint32_t to = (uint32_t)__builtin_ctzll(left);
     dsm__logged_send(list, count, coordinator->transaction, kind, coordinator->node, to,
-                        DSM_VOTE_NONE);
+                     DSM_VOTE_NONE);
   }
 }
 
@@ -67,7 +67,7 @@ static void finish_commit(dsm_logged_coordinator *coordinator, uint64_t now_us,
   coordinator->resend_at_us = now_us + coordinator->options.resend_us;
   outputs->outcome_once_durable = forced;
   dsm__logged_log(outputs, coordinator->transaction, DSM_RECORD_COMMIT, coordinator->node,
-                     must_acknowledge(coordinator), forced);
+                  must_acknowledge(coordinator), forced);
   send_commit(coordinator, outputs);
 }
 
@@ -91,8 +91,9 @@ static void decide(dsm_logged_coordinator *coordinator, dsm_logged_outcome wante
   }
 }
 
-dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint64_t transaction, uint32_t node,
-                                uint64_t participants, const dsm_logged_options *options) {
+dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint64_t transaction,
+                                       uint32_t node, uint64_t participants,
+                                       const dsm_logged_options *options) {
   if (node >= DSM_TWO_PHASE_NODES_MAX || participants == 0) return DSM_USAGE;
   memset(coordinator, 0, sizeof *coordinator);
   coordinator->options = *options;
@@ -103,7 +104,7 @@ dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint
 }
 
 dsm_status dsm_logged_coordinator_begin(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                                 dsm_logged_outputs *outputs) {
+                                        dsm_logged_outputs *outputs) {
   if (coordinator->state != DSM_COORDINATOR_IDLE) return DSM_USAGE;
   coordinator->state = DSM_COORDINATOR_PREPARING;
   coordinator->deadline_us = now_us + coordinator->options.vote_timeout_us;
@@ -113,7 +114,8 @@ dsm_status dsm_logged_coordinator_begin(dsm_logged_coordinator *coordinator, uin
   return DSM_OK;
 }
 
-dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator, dsm_logged_outputs *outputs) {
+dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator,
+                                        dsm_logged_outputs *outputs) {
   if (coordinator->state != DSM_COORDINATOR_PREPARING) return DSM_RETRY;
   decide(coordinator, DSM_OUTCOME_ABORTED, 0, outputs);
   return DSM_OK;
@@ -146,8 +148,7 @@ static void receive_acknowledge(dsm_logged_coordinator *coordinator, uint64_t se
   coordinator->acknowledged |= sender;
   if ((must_acknowledge(coordinator) & ~coordinator->acknowledged) != 0) return;
   coordinator->state = DSM_COORDINATOR_DONE;
-  dsm__logged_log(outputs, coordinator->transaction, DSM_RECORD_END, coordinator->node, 0,
-                     false);
+  dsm__logged_log(outputs, coordinator->transaction, DSM_RECORD_END, coordinator->node, 0, false);
 }
 
 static void receive_inquire(const dsm_logged_coordinator *coordinator, uint64_t sender,
@@ -161,8 +162,8 @@ static void receive_inquire(const dsm_logged_coordinator *coordinator, uint64_t 
 }
 
 dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
-                                   const dsm_logged_message *message, uint64_t now_us,
-                                   dsm_logged_outputs *outputs) {
+                                          const dsm_logged_message *message, uint64_t now_us,
+                                          dsm_logged_outputs *outputs) {
   if (message->from >= DSM_TWO_PHASE_NODES_MAX) return DSM_USAGE;
   if (message->transaction != coordinator->transaction) return DSM_USAGE;
   uint64_t sender = UINT64_C(1) << message->from;
@@ -184,7 +185,7 @@ dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
 }
 
 void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                          dsm_logged_outputs *outputs) {
+                                 dsm_logged_outputs *outputs) {
   if (coordinator->state == DSM_COORDINATOR_PREPARING && now_us >= coordinator->deadline_us) {
     decide(coordinator, DSM_OUTCOME_ABORTED, now_us, outputs);
     return;
@@ -199,8 +200,9 @@ void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t n
   }
 }
 
-dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator, dsm_logged_outcome held,
-                                   uint64_t now_us, dsm_logged_outputs *outputs) {
+dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator,
+                                          dsm_logged_outcome held, uint64_t now_us,
+                                          dsm_logged_outputs *outputs) {
   if (coordinator->state != DSM_COORDINATOR_DECIDING) return DSM_USAGE;
   if (held == DSM_OUTCOME_NONE) return DSM_USAGE;
   if (held == DSM_OUTCOME_COMMITTED)
@@ -211,7 +213,7 @@ dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator, d
 }
 
 dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
-                                   const dsm_logged_record *record) {
+                                          const dsm_logged_record *record) {
   if (record->transaction != coordinator->transaction) return DSM_USAGE;
   switch (record->kind) {
   case DSM_RECORD_COMMIT:
@@ -232,12 +234,12 @@ dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
 }
 
 bool dsm_logged_coordinator_presume(const dsm_logged_message *message, dsm_logged_outcome held,
-                             dsm_logged_message *answer) {
+                                    dsm_logged_message *answer) {
   bool asks = message->kind == DSM_TWO_PHASE_INQUIRE ||
               (message->kind == DSM_TWO_PHASE_VOTE && message->vote == DSM_VOTE_YES);
   if (!asks || held == DSM_OUTCOME_NONE) return false;
   uint32_t kind = held == DSM_OUTCOME_COMMITTED ? DSM_TWO_PHASE_COMMIT : DSM_TWO_PHASE_ABORT;
-  *answer = (dsm_logged_message){message->transaction, kind, DSM_VOTE_NONE, message->to,
-                                    message->from};
+  *answer =
+      (dsm_logged_message){message->transaction, kind, DSM_VOTE_NONE, message->to, message->from};
   return true;
 }

@@ -23,17 +23,16 @@ static inline void dsm_logged_decision_open(dsm_atomic_u64 *word, uint64_t trans
 }
 
 static inline dsm_logged_outcome dsm_logged_decision_read(const dsm_atomic_u64 *word,
-                                                      uint64_t transaction) {
+                                                          uint64_t transaction) {
   uint64_t held = dsm_load_acquire_u64(word);
   if (held >> 2 != transaction) return DSM_OUTCOME_ABORTED;
   /* Bits that no one writes are damage; refusing to commit on them is the safe reading. */
-  return (held & 3) <= DSM_OUTCOME_ABORTED ? (dsm_logged_outcome)(held & 3)
-                                           : DSM_OUTCOME_ABORTED;
+  return (held & 3) <= DSM_OUTCOME_ABORTED ? (dsm_logged_outcome)(held & 3) : DSM_OUTCOME_ABORTED;
 }
 
 /* Returns what the word holds afterwards, which need not be what was wanted. */
-static inline dsm_logged_outcome dsm_logged_decision_decide(dsm_atomic_u64 *word, uint64_t transaction,
-                                                        dsm_logged_outcome wanted) {
+static inline dsm_logged_outcome
+dsm_logged_decision_decide(dsm_atomic_u64 *word, uint64_t transaction, dsm_logged_outcome wanted) {
   uint64_t expected = transaction << 2;
   if (dsm_cas_acq_rel_u64(word, &expected, transaction << 2 | (uint64_t)wanted)) return wanted;
   return dsm_logged_decision_read(word, transaction);

@@ -15,13 +15,13 @@
 static void say_now(const dsm_logged_participant *participant, uint32_t kind, uint32_t vote,
                     dsm_logged_outputs *outputs) {
   dsm__logged_send(outputs->now, &outputs->now_count, participant->transaction, kind,
-                      participant->node, participant->coordinator, vote);
+                   participant->node, participant->coordinator, vote);
 }
 
-static void say_once_durable(const dsm_logged_participant *participant, uint32_t kind, uint32_t vote,
-                             dsm_logged_outputs *outputs) {
+static void say_once_durable(const dsm_logged_participant *participant, uint32_t kind,
+                             uint32_t vote, dsm_logged_outputs *outputs) {
   dsm__logged_send(outputs->once_durable, &outputs->once_durable_count, participant->transaction,
-                      kind, participant->node, participant->coordinator, vote);
+                   kind, participant->node, participant->coordinator, vote);
 }
 
 static void finish(dsm_logged_participant *participant, dsm_logged_participant_state state,
@@ -30,15 +30,15 @@ static void finish(dsm_logged_participant *participant, dsm_logged_participant_s
   /* What never prepared left no record, and presumed abort needs none. */
   if (participant->state == DSM_PARTICIPANT_PREPARED)
     dsm__logged_log(outputs, participant->transaction,
-                       committed ? DSM_RECORD_COMMITTED : DSM_RECORD_ABORTED,
-                       participant->coordinator, 0, committed);
+                    committed ? DSM_RECORD_COMMITTED : DSM_RECORD_ABORTED, participant->coordinator,
+                    0, committed);
   participant->state = state;
   outputs->outcome = committed ? DSM_OUTCOME_COMMITTED : DSM_OUTCOME_ABORTED;
 }
 
-dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction, uint32_t node,
-                                uint32_t coordinator, const dsm_logged_options *options,
-                                uint64_t now_us) {
+dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction,
+                                       uint32_t node, uint32_t coordinator,
+                                       const dsm_logged_options *options, uint64_t now_us) {
   if (node >= DSM_TWO_PHASE_NODES_MAX || coordinator >= DSM_TWO_PHASE_NODES_MAX) return DSM_USAGE;
   memset(participant, 0, sizeof *participant);
   participant->options = *options;
@@ -91,8 +91,8 @@ static void receive_abort(dsm_logged_participant *participant, dsm_logged_output
 }
 
 dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
-                                   const dsm_logged_message *message, uint64_t now_us,
-                                   dsm_logged_outputs *outputs) {
+                                          const dsm_logged_message *message, uint64_t now_us,
+                                          dsm_logged_outputs *outputs) {
   (void)now_us;
   if (message->transaction != participant->transaction || message->from != participant->coordinator)
     return DSM_USAGE;
@@ -111,14 +111,14 @@ dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
 }
 
 dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_logged_vote vote,
-                                uint64_t now_us, dsm_logged_outputs *outputs) {
+                                       uint64_t now_us, dsm_logged_outputs *outputs) {
   if (participant->state != DSM_PARTICIPANT_ASKED) return DSM_RETRY;
   switch (vote) {
   case DSM_VOTE_YES:
     participant->state = DSM_PARTICIPANT_PREPARED;
     participant->deadline_us = now_us + participant->options.inquire_timeout_us;
     dsm__logged_log(outputs, participant->transaction, DSM_RECORD_PREPARED,
-                       participant->coordinator, 0, true);
+                    participant->coordinator, 0, true);
     say_once_durable(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);
     return DSM_OK;
   case DSM_VOTE_NO:
@@ -135,7 +135,7 @@ dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_
 }
 
 void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t now_us,
-                          dsm_logged_outputs *outputs) {
+                                 dsm_logged_outputs *outputs) {
   if (now_us < participant->deadline_us) return;
   if (participant->state == DSM_PARTICIPANT_WORKING ||
       participant->state == DSM_PARTICIPANT_ASKED) {
@@ -149,8 +149,8 @@ void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t n
   }
 }
 
-dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant, dsm_logged_outcome held,
-                                   dsm_logged_outputs *outputs) {
+dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant,
+                                          dsm_logged_outcome held, dsm_logged_outputs *outputs) {
   /* A COMMIT or ABORT may have come while the word was being swapped. */
   if (participant->state != DSM_PARTICIPANT_PREPARED) return DSM_OK;
   if (held == DSM_OUTCOME_COMMITTED) return receive_commit(participant, outputs);
@@ -159,7 +159,7 @@ dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant, d
 }
 
 dsm_status dsm_logged_participant_recover(dsm_logged_participant *participant,
-                                   const dsm_logged_record *record) {
+                                          const dsm_logged_record *record) {
   if (record->transaction != participant->transaction) return DSM_USAGE;
   switch (record->kind) {
   case DSM_RECORD_PREPARED:

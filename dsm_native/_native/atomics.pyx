@@ -68,11 +68,13 @@ cdef class CounterCore(SyncCore):
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_COUNTER, name, (), 0)
 
-    def add(self, difference=1):
+    def add(self, difference=1, *, delta=None):
         """Adds, atomically; returns the new value. Never blocks.
 
         CounterOverflowError beyond 64 signed bits: the counter was left unchanged.
         """
+        if delta is not None:
+            difference = delta
         cdef int64_t result = 0
         if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"{difference!r} is no int that fits a signed 64-bit counter")

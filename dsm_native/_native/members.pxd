@@ -71,6 +71,7 @@ cdef extern from "node/report.h" nogil:
                                int32_t status) noexcept
     dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
                                  uint64_t checkpoint, uint64_t checkpoint_ns) noexcept
+    dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) noexcept
     void dsm_report_kill(const dsm_space *space, uint32_t participant,
                          dsm_finding why) noexcept
     cbool dsm_report_suspected(const dsm_space *space, uint32_t participant,

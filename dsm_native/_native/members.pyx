@@ -228,6 +228,13 @@ def report_filled(Handle handle, int node, uint32_t stripes, uint64_t value_byte
         dsm_report_filled(&call.raw, node, stripes, value_bytes, checkpoint, checkpoint_ns)
 
 
+def report_unfilled(Handle handle, int node, uint32_t stripes):
+    """Record that so many stripes have lost objects that no checkpoint holds."""
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
+    with nogil:
+        dsm_report_unfilled(&call.raw, node, stripes)
+
+
 def report_kill(Handle handle, uint32_t node):
     """By the parent, before it kills a node's process."""
     handle_ready(handle)

@@ -33,6 +33,7 @@ class RegionCore(RegionReader):
         key: Any,
         difference: int = 1,
         *,
+        delta: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int: ...

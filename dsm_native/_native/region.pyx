@@ -270,12 +270,14 @@ cdef class RegionCore(RegionReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    def add(self, key, difference=1, *, timeout=None, consistency=None):
+    def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
         """Adds to the counter under the key, atomically, and returns its new value.
 
         A missing key starts at 0. CounterOverflowError beyond 64 signed bits and ValueTypeError if
         the object is no such int: nothing was changed.
         """
+        if delta is not None:
+            difference = delta
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change

@@ -23,7 +23,13 @@ class Reloader:
     objects: int
     value_bytes: int
     refused: bool
-    def __new__(cls, handle: Handle, replicas: Iterable[int], lost_only: bool = False) -> Self: ...
+    def __new__(
+        cls,
+        handle: Handle,
+        replicas: Iterable[int],
+        lost_only: bool = False,
+        absent_only: bool = False,
+    ) -> Self: ...
     def put(self, stripe: int, payload: Buffer, marks: bytearray | None = None) -> None: ...
     def put_value(
         self, stripe: int, head: Buffer, value: Buffer, marks: bytearray | None = None

@@ -22,6 +22,7 @@ cdef extern from "checkpoint/reload.h" nogil:
         const dsm_mark *marks
         uint64_t mark_count
         bint lost_only
+        bint absent_only
         uint64_t objects
         uint64_t value_bytes
     dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
@@ -68,6 +69,7 @@ cdef class Reloader:
     """Puts records back into a cluster. replicas: of each region, by index; 0: no such region.
 
     lost_only: into a cluster that lives, and there only what it has lost; else into a new one.
+    absent_only: into a cluster that lives, with new versions, wherever the key is absent.
     `refused`: the latest error came of the cluster and not of the record.
     """
 
@@ -76,12 +78,12 @@ cdef class Reloader:
     cdef readonly uint64_t objects
     cdef readonly uint64_t value_bytes
     cdef readonly bint refused
-    cdef bint lost_only
+    cdef bint lost_only, absent_only
 
-    def __cinit__(self, Handle handle, replicas, bint lost_only=False):
+    def __cinit__(self, Handle handle, replicas, bint lost_only=False, bint absent_only=False):
         handle_ready(handle)
         self.handle = handle
-        self.lost_only = lost_only
+        self.lost_only, self.absent_only = lost_only, absent_only
         for index, count in enumerate(replicas):
             if index >= DSM_REGIONS_MAX:
                 raise CorruptError(f"{len(replicas)} regions")
@@ -93,7 +95,7 @@ cdef class Reloader:
             raise CorruptError(f"stripe {stripe} of {self.handle.space.stripe_count}")
         reload.stripe = <uint32_t>stripe
         reload.replicas = self.replicas
-        reload.lost_only = self.lost_only
+        reload.lost_only, reload.absent_only = self.lost_only, self.absent_only
         reload.objects = reload.value_bytes = 0
         reload.marks = NULL
         reload.mark_count = 0

@@ -38,6 +38,7 @@ class ReplicaCore(ReplicaReader):
         key: Any,
         difference: int = 1,
         *,
+        delta: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int: ...

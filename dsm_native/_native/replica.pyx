@@ -260,13 +260,15 @@ cdef class ReplicaCore(ReplicaReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    def add(self, key, difference=1, *, timeout=None, consistency=None):
+    def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
         """Adds to the counter under the key and returns the sum that the home has by then.
 
         No acknowledged addition is lost. At level sequential the sum is exact; else additions of
         other seats come when their records do, and a concurrent put keeps those that it has not
         seen.
         """
+        if delta is not None:
+            difference = delta
         cdef dsm_op record
         cdef dsm_part parts[3]
         cdef unsigned char scratch[8]

@@ -114,6 +114,7 @@ class Cache(CacheReader):
         key: Any,
         difference: int = 1,
         *,
+        delta: int | None = None,
         ttl: float | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
@@ -122,6 +123,8 @@ class Cache(CacheReader):
 
         ttl: of a counter that begins here; one that is there expires when it would have.
         """
+        if delta is not None:
+            difference = delta
         check_level(consistency)
         while True:
             entry, version = self.known(key)

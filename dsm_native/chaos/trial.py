@@ -188,7 +188,7 @@ class _Trial:
         """Damage that nobody met is found and repaired by a check; a second finds nothing."""
         self.report.repaired += self.cluster.check(repair=True).repaired
         report = self.cluster.check()
-        for text in report.texts[:PROBLEMS_SHOWN]:
+        for text in report.messages[:PROBLEMS_SHOWN]:
             self.report.violations.append(f"after a repair: {text}")
         victim.is_damaged = False
 
@@ -224,7 +224,7 @@ class _Trial:
             self.report.violations.append(f"at the end: {type(error).__name__}: {error}")
         if "links" in self.plan.kinds:
             self._judge_levels()
-        for text in self.cluster.check().texts[:PROBLEMS_SHOWN]:
+        for text in self.cluster.check().messages[:PROBLEMS_SHOWN]:
             self.report.violations.append(f"at the end: {text}")
 
     def _judge_levels(self) -> None:

@@ -41,8 +41,8 @@ class FillReport:
 class _Filling:
     """One attempt: which stripes still want something, and what was met on the way."""
 
-    def __init__(self, handle: Handle) -> None:
-        self._handle = handle
+    def __init__(self, handle: Handle, node: int) -> None:
+        self._handle, self._node = handle, node
         self.wanting = set(lost_stripes(handle))
         self.objects = self.value_bytes = 0
         self.used: list[int] = []
@@ -80,15 +80,15 @@ class _Filling:
             self.value_bytes += size
             self.used.append(saved.number)
         taken_ns = int(saved.taken_at * 1e9)
-        report_filled(self._handle, -1, stripes, size, saved.number, taken_ns)
+        report_filled(self._handle, self._node, stripes, size, saved.number, taken_ns)
 
 
-def fill_lost(handle: Handle, source: str) -> FillReport:
+def fill_lost(handle: Handle, source: str, node: int = -1) -> FillReport:
     """Puts back what the checkpoints of a directory, or a file, have of what the cluster has lost.
 
     Raises what a checkpoint that was needed raises, after the others were tried.
     """
-    filling = _Filling(handle)
+    filling = _Filling(handle, node)
     stripes = len(filling.wanting)
     if stripes:
         for number in numbers_of(source) or [0]:  # that an empty directory holds none is told

@@ -1,18 +1,18 @@
-"""Looking single objects up in a checkpoint.
+"""Reads single objects from a checkpoint, and puts saved objects back into a running cluster.
 
-A checkpoint is opened by reading the heads of its frames; a look-up then reads and verifies the
-frames of one stripe. Nothing is unpickled but the value that is asked for.
+Opening a checkpoint reads only the frame headers. A lookup then reads and verifies the frames of
+one stripe. Only the requested value is unpickled.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Protocol
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_count
 from dsm_native._native.codec import without_stamp
 from dsm_native._native.frames import (
     FRAME_HEAD_BYTES,
@@ -39,6 +39,12 @@ from dsm_native.checkpoints.frames import (
     marked,
 )
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
+
+
+class HasHandle(Protocol):
+    """The part of a `Cluster` that this module needs."""
+
+    _handle: Handle
 
 
 @public
@@ -91,10 +97,16 @@ class _File:
 
 
 class SavedCheckpoint:
-    """A checkpoint in a directory, or in a seekable file, opened for reading. Close it, or `with`.
+    """A checkpoint opened for reading. Close it, or use it as a context manager.
 
-    number: which one of the directory; default: the newest. CorruptError, which names file and
-    offset, as soon as something that is needed does not verify; UsageError if there is none.
+    Args:
+        path: A checkpoint directory or a seekable checkpoint file.
+        number: The checkpoint of the directory to open. Defaults to the newest.
+
+    Raises:
+        CorruptError: If a frame fails verification, now or when it is read later. The message
+            names the file and the offset.
+        UsageError: If there is no such checkpoint.
     """
 
     def __init__(self, path: str | os.PathLike[str], number: int | None = None) -> None:
@@ -132,12 +144,12 @@ class SavedCheckpoint:
 
     @property
     def number(self) -> int:
-        """Its number in its directory, 0 for a stream."""
+        """The number of the checkpoint in its directory, or 0 for a stream."""
         return int(self._began["number"])
 
     @property
     def taken_at(self) -> float:
-        """When it was begun, in seconds since the epoch."""
+        """The time at which the checkpoint started, in seconds since the epoch."""
         return float(self._began["taken_at"])
 
     def lacks(self, stripe: int) -> bool:
@@ -145,7 +157,18 @@ class SavedCheckpoint:
         return bool(self._files[0].lost >> stripe & 1)
 
     def find(self, region: str, key: Any) -> SavedObject:
-        """The object of that key. KeyNotFoundError if it was absent at the checkpoint's instant."""
+        """Look up one saved object.
+
+        Args:
+            region: The name of the region.
+            key: The key of the object.
+
+        Returns:
+            The object, with its value still encoded.
+
+        Raises:
+            KeyNotFoundError: If the key was absent when the checkpoint was taken.
+        """
         if region not in self._names:
             raise KeyNotFoundError(key)
         index = self._names.index(region)
@@ -219,8 +242,33 @@ class SavedCheckpoint:
         hashed = place_of(key, place[0], self._began["seed"], self.stripes)[1]
         return marked(marks, version, hashed)
 
-    def reloader(self, handle: Handle) -> Reloader:
-        """What puts lost objects back. UsageError if the cluster is not the one that was saved."""
+    def recover(self, cluster: HasHandle, stripes: Iterable[int] | None = None) -> int:
+        """Put each saved object back whose key is absent from the cluster.
+
+        Keys that were deleted after the checkpoint come back too. Each object gets a new version,
+        because other processes may have seen a later one. Caches, regions with `ttl`, and
+        replicated and consensus regions are skipped.
+
+        Args:
+            cluster: The cluster that was saved, or one restored from this checkpoint.
+            stripes: The stripes to recover. Defaults to all.
+
+        Returns:
+            The number of objects that were put back.
+
+        Raises:
+            UsageError: If the checkpoint belongs to another cluster, or a stripe does not exist.
+        """
+        chosen = range(self.stripes) if stripes is None else list(stripes)
+        for stripe in chosen:
+            check_count("a stripe", stripe, 0, self.stripes - 1)
+        reloader = self.reloader(cluster._handle, lost_only=False)
+        for stripe in chosen:
+            self.put_back(reloader, stripe)
+        return int(reloader.objects)
+
+    def reloader(self, handle: Handle, *, lost_only: bool = True) -> Reloader:
+        """Return a writer of lost, or else absent, objects. UsageError for another cluster."""
         names = handle.region_names()
         if names[: len(self._names)] != self._names or handle.stripes != self.stripes:
             raise UsageError(f"cluster {handle.name!r} has other regions or stripes than the saved")
@@ -234,7 +282,7 @@ class SavedCheckpoint:
                 replicas[number] = SKIPPED
         for copy in self._copies:  # other copies have what this one lost
             replicas[copy] = SKIPPED
-        return Reloader(handle, replicas, lost_only=True)
+        return Reloader(handle, replicas, lost_only=lost_only, absent_only=not lost_only)
 
     def put_back(self, reloader: Reloader, stripe: int) -> None:
         """All objects of a stripe, as far as the reloader takes them."""

@@ -233,6 +233,7 @@ def _parser() -> argparse.ArgumentParser:
     demo = add("demo", _demo, "a job on all processors, a worker killed on the way")
     demo.add_argument("--nodes", type=int, default=4)
     demo.add_argument("--height", type=int, default=1600, help="lines of its picture")
+    demo.add_argument("--files", type=int, help="index so many source files instead of drawing")
     bench = add("bench", _bench, "a few figures of this machine")
     bench.add_argument("--nodes", type=int, default=4)
     _add_chaos(commands, common)

@@ -53,8 +53,8 @@ def draw(task: tuple[int, int]) -> None:
         lines[:] = steps
 
 
-class _Killer:
-    """Kills a node once half of the tasks are done; tells how far they are on a terminal."""
+class Killer:
+    """A progress callback that kills a node once half of the tasks are done."""
 
     def __init__(self, cluster: Cluster, tasks: int) -> None:
         self._cluster, self._tasks = cluster, tasks
@@ -64,7 +64,7 @@ class _Killer:
     def __call__(self, finished: int) -> None:
         self._done += finished
         if sys.stderr.isatty():
-            print(f"\r  {self._done} of {self._tasks} bands ", end="", file=sys.stderr, flush=True)
+            print(f"\r  {self._done} of {self._tasks} tasks ", end="", file=sys.stderr, flush=True)
         if self.pid is None and self._done >= self._tasks // 2:
             self.pid = self._cluster.nodes[-1].pid
             if self.pid is not None:
@@ -111,6 +111,11 @@ def _bars(times: dict[str, float]) -> Iterator[str]:
 def run(arguments: argparse.Namespace) -> int:
     """Runs the demo and prints its report; 0 only if everything matched and nothing was left."""
     nodes = check_count("--nodes", arguments.nodes, 1, NODES_MAX)
+    if arguments.files is not None:
+        from dsm_native.cli.demo_index import run_index
+
+        files = check_count("--files", arguments.files, 1, 1 << 30)
+        return run_index(arguments, nodes, files, Killer)
     height = check_count("--height", arguments.height, 2 * BAND, HEIGHT_MAX)
     for line in () if arguments.json else _expected(nodes, height):
         print(line, flush=True)
@@ -118,7 +123,7 @@ def run(arguments: argparse.Namespace) -> int:
         name = cluster.name
         picture = cluster.array(PICTURE, (height, height * 3 // 2), "i4", tile_rows=BAND)
         tasks = [(top, height) for top in range(0, height, BAND)]
-        killer = _Killer(cluster, len(tasks))
+        killer = Killer(cluster, len(tasks))
         started = time.perf_counter()
         cluster.map(draw, tasks, progress=killer)
         together = time.perf_counter() - started

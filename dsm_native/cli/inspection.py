@@ -109,7 +109,7 @@ def check(arguments: argparse.Namespace) -> int:
     """Verifies a cluster's segments while it runs; 1 if something was wrong."""
     with visit(arguments.name) as cluster:
         report = cluster.check(repair=arguments.repair)
-    problems = [f"problem: {text}" for text in report.texts]
+    problems = [f"problem: {text}" for text in report.messages]
     repairs = [f"repaired: {text}" for text in report.repairs]
     summary = (
         f"{report.stripes:,} stripes, {report.objects:,} objects, {size(report.value_bytes)}: "
@@ -132,7 +132,7 @@ def verify(arguments: argparse.Namespace) -> int:
     )
     lines = [text if text in report.newer else f"damaged: {text}" for text in report.problems]
     tell(arguments, report, [*lines, summary])
-    return 0 if report.sound else 1
+    return 0 if report.ok else 1
 
 
 def clean(arguments: argparse.Namespace) -> int:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
-from dsm_native._base.aliases import with_former
+from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
 from dsm_native._base.validation import (
     NODES_MAX,
     SCRUB_BYTES_PER_S,
@@ -44,11 +44,12 @@ from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
-from dsm_native.nodes.lifetimes import LINGER_MAX_S, THREADS_PER_NODE, revive
+from dsm_native.nodes.lifetimes import LINGER_MAX_S, RECOVER_FROM, THREADS_PER_NODE, revive
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:
     from dsm_native.cache.cache import Cache
+    from dsm_native.checkpoints.loss_filler import LossFiller
     from dsm_native.checkpoints.timer import CheckpointTimer
     from dsm_native.dashboard.server import Dashboard
     from dsm_native.health.detection import Detection
@@ -59,6 +60,14 @@ if TYPE_CHECKING:
 
 DEFAULT_REGION = "default"
 LAST = -1000  # priority among the finalizers of `multiprocessing`
+
+
+def _recovery_source(recover_from: Any, checkpoint_path: Any, recovery: str) -> str | None:
+    if recover_from is None:
+        return None
+    from dsm_native.checkpoints.loss_filler import check_recover_from
+
+    return check_recover_from(recover_from, checkpoint_path, recovery)
 
 
 class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
@@ -79,7 +88,9 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     checkpoint_interval, checkpoint_path: a checkpoint to that directory every so many seconds, and
     at close(), by a thread of this process; what fails is warned of. threads_per_node: of BLAS,
     OpenMP, NumExpr and Numba in each node; default: what their environment variables say, else
-    processors divided by nodes.
+    processors divided by nodes. recover_from: a checkpoint (a path, or "checkpoint" for the
+    checkpoint_path) from which lost objects are refilled as soon as the loss is found; see the
+    method `recover_from`. By default they stay lost.
 
     Raises ClusterExistsError, StoreFullError, UsageError, NodeLostError. Use it as a context
     manager: leaving the block ends the nodes and removes everything from /dev/shm.
@@ -88,6 +99,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     _scheduler: Scheduler | None
     _supervisor: Supervisor | None
     _timer: CheckpointTimer | None
+    _filler: LossFiller | None = None
 
     def __init__(
         self,
@@ -106,6 +118,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         rebalance_bytes_per_s: int = 0,
         checkpoint_interval: float | None = None,
         checkpoint_path: str | os.PathLike[str] | None = None,
+        recover_from: str | os.PathLike[str] | None = None,
         threads_per_node: int | None = None,
         _seed: int = 0,
         _fill: Callable[[Handle], None] | None = None,
@@ -139,6 +152,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         sizes = (nodes, replication_factor, stripes, segment_bytes)
         pace = scrub_pace(scrub_bytes_per_s)
         saving = check_saving(checkpoint_interval, checkpoint_path)
+        source = _recovery_source(recover_from, checkpoint_path, recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
         stale_segments.clean_expired()
         handle = Handle.create(name, *sizes, watching, _seed, pace)
@@ -150,6 +164,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         self._detached = detach
         try:
             handle.start_service()
+            self._start_filler(source)
             self._start_nodes(nodes, recovery != "none", threads_per_node)
             if detach:
                 handle.detach()
@@ -159,6 +174,13 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         except BaseException:
             self._shut_down()
             raise
+
+    def _start_filler(self, source: str | None) -> None:
+        if source is not None:
+            from dsm_native.checkpoints.loss_filler import LossFiller
+
+            self._handle.kept[RECOVER_FROM] = source
+            self._filler = LossFiller(self._handle, source)
 
     def _keep_log(self) -> None:
         self._log = EventLog(self._handle)
@@ -242,7 +264,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             "arrays": dict(self._array_stats()),
             "participants": participants,
             **shared_by_name(self.default, participants),
-            "recovery": with_former(counters(handle)),
+            "recovery": with_former(counters(handle)) | RETIRED_COUNTERS,
         }
 
     def dashboard(self, port: int | None = None) -> Dashboard:
@@ -275,6 +297,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             if shown is not None:
                 shown.close()
             self._end_caches()
+            if self._filler is not None and mine:
+                self._filler.close()
             if timer is not None and mine:
                 timer.close()
         finally:  # an interrupt, or a warning that is an error, keeps no cluster open

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases.names import public
+from dsm_native._base.aliases.names import public, with_aliases
 from dsm_native._native.frames import record_at, sorted_marks
 from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
@@ -232,15 +232,16 @@ class VerifyReport:
     newer: tuple[str, ...] = ()
 
     @property
-    def sound(self) -> bool:
+    def ok(self) -> bool:
         """Whether everything verified."""
         return not self.problems
 
 
-def verify(source: Any, tell: Callable[[str], object] | None = None) -> VerifyReport:
+@with_aliases
+def verify(source: Any, on_file: Callable[[str], object] | None = None) -> VerifyReport:
     """Reads a whole checkpoint and checks every byte of it, without a cluster.
 
-    source: as for `restore`; of a directory, both generations. tell: is called with the name of
+    source: as for `restore`; of a directory, both generations. on_file: is called with the name of
     each file before it is read. Problems are collected, not raised.
     """
     problems: list[str] = []
@@ -256,7 +257,7 @@ def verify(source: Any, tell: Callable[[str], object] | None = None) -> VerifyRe
                     errors.append(readers)
                     continue
                 try:
-                    _verify_chain(readers, seen, totals, problems, tell)
+                    _verify_chain(readers, seen, totals, problems, on_file)
                 except TimeoutError:
                     raise
                 except (DSMError, OSError) as error:
@@ -275,7 +276,7 @@ def _verify_chain(
     seen: set[str],
     totals: list[int],
     problems: list[str],
-    tell: Callable[[str], object] | None,
+    on_file: Callable[[str], object] | None,
 ) -> None:
     before: str | None = None
     for reader in readers:
@@ -286,8 +287,8 @@ def _verify_chain(
         if reader.name in seen:
             continue
         seen.add(reader.name)
-        if tell is not None:
-            tell(reader.name)
+        if on_file is not None:
+            on_file(reader.name)
         totals[0] += 1
         totals[1] += 1
         try:

@@ -261,7 +261,7 @@ def _failures(history: History) -> str:
     rows = []
     for failure in reversed(history.failures[-ROWS_MAX:]):
         who = failure.member if failure.node is None else f"node {failure.node}"
-        how = failure.signal or f"found by {failure.found}"
+        how = failure.signal or f"found by {failure.detected_by}"
         after = "–" if failure.recovery_ms is None else f"{failure.recovery_ms:,.0f} ms"
         at = time.strftime("%H:%M:%S", time.localtime(failure.when))
         rows.append((at, f"{who}, pid {failure.pid}" if failure.pid else who, how, after))

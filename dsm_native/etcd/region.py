@@ -196,6 +196,7 @@ class EtcdRegion(EtcdReader):
         key: Any,
         difference: int = 1,
         *,
+        delta: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
@@ -205,6 +206,8 @@ class EtcdRegion(EtcdReader):
         counts much adds up here, and stores the sum now and then. Errors as in a region of this
         host.
         """
+        if delta is not None:
+            difference = delta
         check_level(consistency)
         if type(difference) is not int:
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")

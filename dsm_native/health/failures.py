@@ -19,7 +19,7 @@ KINDS = dict(enumerate((  # dsm_event_kind in csrc/node/event.h
     "joined", "suspected", "cleared", "fenced", "dead", "repaired", "exited", "replaced",
     "client_dead", "owner_dead", "draining", "left", "segment_lost", "rebuild_started",
     "rebuild_done", "rebalance_started", "rebalance_done", "checkpoint_done", "damage_found",
-    "damage_repaired", "filled", "", "array_repaired", "array_lost",
+    "damage_repaired", "filled", "unfilled", "array_repaired", "array_lost",
 ), 1))  # fmt: skip
 FINDINGS = ("", "kernel", "heartbeat", "parent", "checksum", "injected", "restart")  # dsm_finding
 MISSED = "missed"
@@ -40,11 +40,13 @@ class NodeEvent:
     "draining", "left", "segment_lost", "rebuild_started", "rebuild_done", "rebalance_started",
     "rebalance_done", "checkpoint_done", "damage_found" (`amount` objects are lost),
     "damage_repaired", "filled" (`amount` lost objects of `stripes` stripes came from `checkpoint`,
-    the number of one that was taken at `checkpoint_at`), "array_repaired" (`amount` copies of
+    the number of one that was taken at `checkpoint_at`), "unfilled" (`stripes` stripes have lost
+    objects that are in no checkpoint), "array_repaired" (`amount` copies of
     arrays were made anew), "array_lost" (no copy is left of `amount` arrays); and "missed":
     `amount` events were overwritten or damaged before this subscriber came to read them.
 
-    sequence: grows by one with each event of the cluster. when: seconds since the epoch. found:
+    sequence: grows by one with each event of the cluster. when: seconds since the epoch.
+    detected_by:
     "kernel" (reported the end of the process), "heartbeat" (silence), "parent" (who started the
     process ended it: task_timeout, or a vain start), "injected" (`cluster.faults`), "restart"
     (`Cluster.restart_nodes`, which is no failure), "checksum", or "". exitcode: minus the signal,
@@ -59,7 +61,7 @@ class NodeEvent:
     node: int | None = None
     incarnation: int = 0
     pid: int = 0
-    found: str = ""
+    detected_by: str = ""
     exitcode: int | None = None
     amount: int = 0
     bytes: int = 0
@@ -77,8 +79,9 @@ class Failure:
     """A process of the cluster that has ended without leaving it, or a loss of objects.
 
     member: "node", "client" or "owner"; "objects" if `lost` objects had no replica left.
-    when: seconds since the epoch at which it was found. found,
-    detection_ms: see NodeEvent. exitcode, signal: how it ended, as its parent has learned; None if
+    when: seconds since the epoch at which it was found.
+    detected_by, detection_ms: see NodeEvent.
+    exitcode, signal: how it ended, as its parent has learned; None if
     not known (yet). repaired: locks whose interrupted work was finished or undone. successor: the
     incarnation that serves in its place, None while none does. recovery_ms: from the finding until
     the successor served; None while there is none.
@@ -94,7 +97,7 @@ class Failure:
     node: int | None
     pid: int
     incarnation: int
-    found: str
+    detected_by: str
     detection_ms: float
     exitcode: int | None = None
     signal: str | None = None
@@ -115,7 +118,7 @@ class Failure:
             "" if self.recovery_ms is None else f", served again {self.recovery_ms:.0f} ms later"
         )
         return (
-            f"{who}, pid {self.pid}, found by {self.found}{ended}, {self.repaired} locks "
+            f"{who}, pid {self.pid}, found by {self.detected_by}{ended}, {self.repaired} locks "
             f"repaired{after}"
         )
 
@@ -129,7 +132,7 @@ def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
     return NodeEvent(
         when=entry["realtime_ns"] / 1e9,
         kind=kind,
-        found=FINDINGS[entry["found"]],
+        detected_by=FINDINGS[entry["found"]],
         exitcode=entry["status"],
         detection_ms=entry["detection_ns"] / 1e6,
         recovery_ms=entry["recovery_ns"] / 1e6,
@@ -158,7 +161,7 @@ def failures_of(events: Iterable[NodeEvent]) -> list[Failure]:
     early: dict[tuple[int, int], NodeEvent] = {}  # a parent can learn of an end before the others
     for event in events:
         member = DEATHS.get(event.kind)
-        if event.found == "restart":
+        if event.detected_by == "restart":
             continue
         if member is not None:
             if event.node is not None:
@@ -166,7 +169,14 @@ def failures_of(events: Iterable[NodeEvent]) -> list[Failure]:
             died.append(event.monotonic)
             found.append(
                 Failure(
-                    *(event.when, member, event.node, event.pid, event.incarnation, event.found),
+                    *(
+                        event.when,
+                        member,
+                        event.node,
+                        event.pid,
+                        event.incarnation,
+                        event.detected_by,
+                    ),
                     event.detection_ms,
                 )
             )
@@ -175,7 +185,9 @@ def failures_of(events: Iterable[NodeEvent]) -> list[Failure]:
                 found[-1] = _completed(found[-1], exited)
         elif event.kind == "damage_found":
             died.append(event.monotonic)
-            loss = Failure(event.when, "objects", None, 0, 0, event.found, 0.0, lost=event.amount)
+            loss = Failure(
+                event.when, "objects", None, 0, 0, event.detected_by, 0.0, lost=event.amount
+            )
             found.append(loss)
         elif event.kind == "filled":
             _fill(found, died, event)

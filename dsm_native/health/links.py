@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
+from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.validation import check_node
 from dsm_native._native.groups import DELAY_US_MAX, heal_links, link_of, set_link
 from dsm_native._native.handle import Handle
@@ -19,13 +20,14 @@ from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
 
 
+@with_aliases
 @dataclass(frozen=True)
 class Link:
-    """From one node to another. Times in seconds, width in bytes per second (0: no limit)."""
+    """From one node to another. Times in seconds, bandwidth in bytes per second (0: no limit)."""
 
     delay: float = 0.0
     jitter: float = 0.0
-    width: float = 0.0
+    bandwidth: float = 0.0
     loss: float = 0.0
     repeat: float = 0.0
     cut: bool = False
@@ -35,7 +37,7 @@ class Link:
             (self.cut, "cut"),
             (self.delay, f"{self.delay * 1000:g} ms late"),
             (self.jitter, f"{self.jitter * 1000:g} ms of jitter"),
-            (self.width, f"{self.width:,.0f} B/s"),
+            (self.bandwidth, f"{self.bandwidth:,.0f} B/s"),
             (self.loss, f"{self.loss:.1%} lost"),
             (self.repeat, f"{self.repeat:.1%} repeated"),
         )
@@ -72,7 +74,7 @@ class Links:
         """Lets so many bytes pass in a second (in steps of 1,024); 0: as many as come."""
         if not 0 <= bytes_per_s < 1 << 42:
             raise UsageError(f"bytes_per_s must be 0 to {1 << 42:,}, not {bytes_per_s!r}")
-        self._change(a, b, one_way, width=bytes_per_s)
+        self._change(a, b, one_way, bandwidth=bytes_per_s)
 
     def lose(
         self, a: int, b: int, share: float, *, repeat: float = 0.0, one_way: bool = False
@@ -118,8 +120,8 @@ class Links:
             raise UsageError(f"node {a} has no link to itself")
         for pair in ((a, b),) if one_way else ((a, b), (b, a)):
             link = replace(self[pair], **settings)
-            delay, jitter, width, loss, repeat, cut = astuple(link)
-            numbers = (delay * 1e6, jitter * 1e6, -(-width // 1024), loss * 1000, repeat * 1000)
+            delay, jitter, bandwidth, loss, repeat, cut = astuple(link)[:6]
+            numbers = (delay * 1e6, jitter * 1e6, -(-bandwidth // 1024), loss * 1000, repeat * 1000)
             set_link(self._handle, *pair, (*(round(number) for number in numbers), cut))
 
     def __repr__(self) -> str:

@@ -28,9 +28,9 @@ _LOCK = OWN_REGIONS + "log"
 HANDOVER_S = 5.0  # what a dead process held is free long before
 
 _TEXTS = {
-    "dead": (WARNING, "node {0.node} (pid {0.pid}) died, found by {0.found}"),
-    "client_dead": (WARNING, "client (pid {0.pid}) died, found by {0.found}"),
-    "owner_dead": (WARNING, "owner (pid {0.pid}) died, found by {0.found}"),
+    "dead": (WARNING, "node {0.node} (pid {0.pid}) died, found by {0.detected_by}"),
+    "client_dead": (WARNING, "client (pid {0.pid}) died, found by {0.detected_by}"),
+    "owner_dead": (WARNING, "owner (pid {0.pid}) died, found by {0.detected_by}"),
     "replaced": (
         INFO,
         "node {0.node} is served again, by pid {0.pid}, {0.recovery_ms:.0f} ms after the death",
@@ -84,7 +84,7 @@ class EventLog:
     def _note(self, event: NodeEvent) -> None:
         if event.kind not in _TEXTS:
             return
-        level, text = _RESTART if event.found == "restart" else _TEXTS[event.kind]
+        level, text = _RESTART if event.detected_by == "restart" else _TEXTS[event.kind]
         logger = get_logger(level)
         if logger is not None and (self._is_ours or self._take_over(event)):
             logger.log(level, "cluster %r: %s", self._name, text.format(event))

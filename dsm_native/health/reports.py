@@ -28,14 +28,14 @@ class NodeInfo:
 @dataclass(frozen=True)
 class CheckReport:
     """Outcome of `Cluster.check`: what was seen, the problems as text, and, item by item, what was
-    repaired (at most 256 texts of each sort and part)."""
+    repaired (at most 256 messages of each sort and part)."""
 
     stripes: int
     objects: int
     value_bytes: int
     problems: int
     repaired: int
-    texts: list[str] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
     repairs: list[str] = field(default_factory=list)
 
     def joined(
@@ -46,7 +46,7 @@ class CheckReport:
             self,
             problems=self.problems + problems,
             repaired=self.repaired + repaired,
-            texts=self.texts + texts,
+            messages=self.messages + texts,
             repairs=self.repairs + repairs,
         )
 

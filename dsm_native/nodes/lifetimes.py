@@ -41,6 +41,7 @@ PROMPT_TRIES = 3
 BACK_OFF_S = 0.05
 LINGER_MAX_S = 1e9  # beyond thirty years it is for ever
 THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: as this process was asked
+RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
 
 
 class _Starts:
@@ -67,7 +68,8 @@ def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
 
 def environment_of(handle: Handle) -> dict[str, str]:
     """That with which this process would start a node now."""
-    return environment(handle.name, len(node_table(handle)), handle.kept.get(THREADS_PER_NODE))
+    variables = environment(handle.name, len(node_table(handle)), handle.kept.get(THREADS_PER_NODE))
+    return variables | {RECOVER_FROM: handle.kept.get(RECOVER_FROM, "")}
 
 
 def ensure_nodes(handle: Handle) -> None:

@@ -1,7 +1,8 @@
-"""What regions of every kind have in common: a mapping of keys to objects for many processes.
+"""`Region`, the mapping interface that every kind of region implements.
 
-It is built from a few operations that each kind brings (`kinds.py` chooses). Every
-method may be called from any process and thread at once.
+Each kind supplies the primitive operations, usually from a native type that precedes `Region` in
+its MRO (`kinds.py` chooses the kind). The other methods are built on them here. Any process and
+thread may call any method at any time.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import (
     MutableMapping,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
 from dsm_native._native.region import RegionCore
@@ -27,7 +28,16 @@ from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from dsm_native._native.handle import Handle
+    from dsm_native.regions.key_lock import KeyLock
+
+    # The defaults let a bare `Region` pass strict checks. `typing` has them only from Python 3.13.
+    Key = typing_extensions.TypeVar("Key", default=Any)
+    Value = typing_extensions.TypeVar("Value", default=Any)
+else:
+    Key, Value = TypeVar("Key"), TypeVar("Value")
     from dsm_native.regions.key_lock import KeyLock
 
 BATCH = 16  # objects that an iteration over items reads at once
@@ -59,18 +69,34 @@ class _Values(ValuesView):  # type: ignore[type-arg]
             yield value
 
 
-class Region(MutableMapping[Any, Any]):
-    """Objects under keys, which all processes of a cluster read and change. See `Cluster.region`.
+class _KindAttribute:
+    """Declares an attribute that each kind of region supplies, natively or in its instances."""
 
-    Keys: `str`, `bytes`, numbers, `None`, members of enums, dates, `UUID`s and tuples of them.
-    Values: anything; `None`, `bool`, `int`, `float`, `str`, `bytes` and numpy arrays travel without
-    pickle. A value read is a private copy; changing it changes nothing until it is put again.
-    `view` shows data frames, arrays and bytes in place.
+    def __init__(self, doc: str) -> None:
+        self.__doc__ = doc
+
+    def __get__(self, region: object, kind: type | None = None) -> Any:
+        if region is None:
+            return self
+        raise AttributeError(f"{type(region).__name__} does not have this attribute of regions")
+
+
+class Region(MutableMapping[Key, Value]):
+    """A mapping that all processes of a cluster read and change. See `Cluster.region`.
+
+    A key is a `str`, `bytes`, a number, `None`, an enum member, a date, a `UUID` or a tuple of
+    these. A value can be any picklable object. `None`, `bool`, `int`, `float`, `str`, `bytes` and
+    numpy arrays are stored without pickle. A read returns a private copy, so changing it has no
+    effect until it is put again. `view` reads data frames, arrays and bytes in place.
+
+    `Region[str, int]` declares the key and value types for type checkers. Where a method takes
+    `consistency`, it overrides the region's level for that call. Where it takes `timeout`, the
+    default is the cluster's `lock_timeout` unless stated otherwise.
     """
 
     __slots__ = ()
 
-    if TYPE_CHECKING:  # what each kind of region brings, as a rule from its native type
+    if TYPE_CHECKING:
 
         @property
         def handle(self) -> Handle: ...
@@ -84,64 +110,167 @@ class Region(MutableMapping[Any, Any]):
         def replication_factor(self) -> int: ...
         @property
         def allow_pickle(self) -> bool: ...
-        def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any: ...
-        def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]: ...
-        def get_many(
-            self, keys: Iterable[Any], default: Any = None, *, consistency: str | None = None
-        ) -> list[Any]: ...
-        def put(
-            self,
-            key: Any,
-            value: Any,
-            *,
-            if_version: int | None = None,
-            timeout: float | None = None,
-            consistency: str | None = None,
-        ) -> int: ...
-        def put_many(
-            self,
-            items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
-            *,
-            timeout: float | None = None,
-            consistency: str | None = None,
-        ) -> None: ...
-        def delete(
-            self,
-            key: Any,
-            *,
-            if_version: int | None = None,
-            timeout: float | None = None,
-            consistency: str | None = None,
-        ) -> int: ...
-        def add(
-            self,
-            key: Any,
-            difference: int = 1,
-            *,
-            timeout: float | None = None,
-            consistency: str | None = None,
-        ) -> int: ...
-        def view(self, key: Any, *, consistency: str | None = None) -> Any: ...
+    else:
+        name = _KindAttribute("The name of the region.")
+        replication_factor = _KindAttribute("The number of replicas of each object.")
+        allow_pickle = _KindAttribute("Whether the region accepts values that need pickle.")
+
+    def _unsupported(self, method: str) -> NotImplementedError:
+        return NotImplementedError(f"{type(self).__name__} does not support {method}()")
+
+    if TYPE_CHECKING:
+
+        @overload
+        def get(self, key: Key, *, consistency: str | None = None) -> Value | None: ...
+        @overload
+        def get(
+            self, key: Key, default: Result, *, consistency: str | None = None
+        ) -> Value | Result: ...
+
+    def get(self, key: Key, default: Any = None, *, consistency: str | None = None) -> Any:
+        """Return a private copy of a key's value, or `default` if the key is absent.
+
+        Raises:
+            NoReplicasAvailableError: If every replica of the object is lost.
+        """
+        try:
+            return self.get_versioned(key, consistency=consistency)[0]
+        except KeyNotFoundError:
+            return default
+
+    def get_versioned(self, key: Key, *, consistency: str | None = None) -> tuple[Value, int]:
+        """Return a key's value and its version, which grows with every change of the key.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
+        raise self._unsupported("get_versioned")
+
+    def get_many(
+        self, keys: Iterable[Key], default: Any = None, *, consistency: str | None = None
+    ) -> list[Value | Any]:
+        """Return the values of several keys in order, with `default` for each absent key.
+
+        Each read is atomic, but the list is not a snapshot.
+        """
+        return [self.get(key, default, consistency=consistency) for key in keys]
+
+    def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Store a value atomically.
+
+        Args:
+            key: The key.
+            value: The value, which is copied.
+            if_version: Store only if the key has this version. 0 means that it must be absent.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Returns:
+            The new version of the key.
+
+        Raises:
+            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
+            StoreFullError: If shared memory has no space for the value. Nothing is changed.
+            LockTimeoutError: If the timeout expires. Nothing is changed.
+        """
+        raise self._unsupported("put")
+
+    def put_many(
+        self,
+        items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
+        *,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> None:
+        """Store several items. Each put is atomic, but an error can leave some items stored."""
+        raise self._unsupported("put_many")
+
+    def delete(
+        self,
+        key: Key,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a key, and return the version at which it was removed.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+            VersionConflictError: If `if_version` is given and the key has another version.
+        """
+        raise self._unsupported("delete")
+
+    def add(
+        self,
+        key: Key,
+        difference: int = 1,
+        *,
+        delta: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Add to an integer value atomically. An absent key counts as 0.
+
+        Args:
+            key: The key of the counter.
+            difference: The amount to add, by position. As a keyword, write `delta`.
+            delta: The amount to add.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ValueTypeError: If the value or the amount is not an `int`.
+            CounterOverflowError: If the sum does not fit a signed 64-bit integer.
+        """
+        raise self._unsupported("add")
+
+    def view(self, key: Key, *, consistency: str | None = None) -> Any:
+        """Return bytes, an array or a data frame read-only and in place, without copying it.
+
+        The view keeps showing this value after the key is changed or deleted.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
+        raise self._unsupported("view")
 
     def _at_level(self, consistency: str) -> Region:
         """What to read from now on, so that it is no older than a read at that level."""
         self.get_many((), consistency=consistency)
         return self
 
-    def keys(self, *, consistency: str | None = None) -> KeysView[Any]:
+    def keys(self, *, consistency: str | None = None) -> KeysView[Key]:
         """A view of the keys; with `consistency`, no older than such a `get` at this call."""
         return KeysView(self) if consistency is None else self._at_level(consistency).keys()
 
-    def items(self, *, consistency: str | None = None) -> ItemsView[Any, Any]:
+    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
         """A view of (key, value); each value as of when it is reached. See `keys`."""
         return _Items(self) if consistency is None else self._at_level(consistency).items()
 
-    def values(self, *, consistency: str | None = None) -> ValuesView[Any]:
+    def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
         """A view of the values, each as of when it is reached. See `keys`."""
         return _Values(self) if consistency is None else self._at_level(consistency).values()
 
-    def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
-        """Removes the key and returns its value, atomically; `default`, or KeyNotFoundError."""
+    def pop(
+        self, key: Key, default: Any = _MISSING, *, consistency: str | None = None
+    ) -> Value | Any:
+        """Remove a key atomically and return its value, or `default` if the key is absent.
+
+        Raises:
+            KeyNotFoundError: If the key is absent and no default is given.
+        """
         while True:
             try:
                 value, version = self.get_versioned(key, consistency=consistency)
@@ -154,14 +283,16 @@ class Region(MutableMapping[Any, Any]):
                     raise
                 return default
 
-    def popitem(self) -> tuple[Any, Any]:
+    def popitem(self) -> tuple[Key, Value]:
         """Removes and returns some (key, value); KeyError if the region is empty."""
         for key in self:
             with contextlib.suppress(KeyNotFoundError):  # another has taken it
                 return key, self.pop(key)
         raise KeyNotFoundError("popitem(): region is empty") from None
 
-    def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
+    def setdefault(
+        self, key: Key, default: Any = None, *, consistency: str | None = None
+    ) -> Value | Any:
         """The value of the key; if it is absent, stores and returns `default`. Atomic."""
         while True:
             value = self.get(key, _MISSING, consistency=consistency)
@@ -174,12 +305,12 @@ class Region(MutableMapping[Any, Any]):
             return default
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Stores all items; each is atomic, the whole is not."""
+        """Store all items. Each put is atomic, but the update as a whole is not."""
         if hasattr(other, "keys") and not hasattr(other, "items"):
             other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118
         self.put_many(other)
         if more:
-            self.put_many(more)
+            self.put_many(more)  # type: ignore[arg-type]  # keywords are string keys
 
     def clear(self) -> None:
         """Removes every key that is present throughout the call."""
@@ -188,15 +319,21 @@ class Region(MutableMapping[Any, Any]):
                 self.delete(key)
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
-        """A transaction over keys of this region, and of others by its `region(other)`.
+        """Start a strictly serializable transaction, which belongs to the calling thread.
 
             with accounts.transaction() as tx:
                 tx["alice"] -= 10
                 tx["bob"] += 10
 
-        Strictly serialisable. Leaving the block commits: TransactionAbortedError if another process
-        changed something that was read (`transact` tries again), LockTimeoutError after `timeout`
-        seconds (default: the cluster's lock_timeout). It belongs to the thread that made it.
+        Leaving the block commits. `tx.region(other)` includes keys of another region.
+
+        Args:
+            timeout: Seconds that the commit may wait for locks.
+
+        Raises:
+            TransactionAbortedError: On commit, if another process changed a key that was read.
+                `transact` retries in that case.
+            LockTimeoutError: On commit, if the timeout expires.
         """
         return Transaction(self, timeout)
 
@@ -207,29 +344,45 @@ class Region(MutableMapping[Any, Any]):
         retries: int = RETRIES,
         timeout: float | None = None,
     ) -> Result:
-        """Runs function(transaction), commits, and returns what it returned.
+        """Run `function(transaction)`, commit, and return the function's result.
 
-        If something that it read is changed by another process meanwhile, it runs again, up to
-        `retries` times and, if `timeout` is given, for so many seconds, with growing random pauses;
-        then TransactionAbortedError. So it should have no other effects than through the
-        transaction.
+        After a conflict the function runs again, following a growing random pause. It should
+        therefore have no effects outside the transaction.
+
+        Args:
+            function: Reads and writes through the transaction that it is given.
+            retries: The maximum number of retries.
+            timeout: Seconds after which no further attempt starts. Defaults to no limit.
+
+        Raises:
+            TransactionAbortedError: If every attempt conflicts.
         """
         return transact(self, function, retries, timeout, type(self).transaction)
 
     def apply(
         self,
-        key: Any,
-        function: Callable[[Any], Any],
+        key: Key,
+        function: Callable[[Value], Value],
         *,
         default: Any = _MISSING,
         timeout: float | None = None,
         consistency: str | None = None,
-    ) -> tuple[Any, int]:
-        """Replaces the value by function(value), atomically; returns the new value and its version.
+    ) -> tuple[Value, int]:
+        """Replace a value by `function(value)` atomically.
 
-        The function runs without any lock, and again if another process changed the object
-        meanwhile: it should have no effects. An absent key counts as `default`, or raises
-        KeyNotFoundError. `timeout`: for the store, as for put().
+        Args:
+            key: The key.
+            function: Computes the new value. It runs without a lock, and runs again if another
+                process changes the key meanwhile, so it should have no side effects.
+            default: The value to start from if the key is absent.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Returns:
+            The new value and its version.
+
+        Raises:
+            KeyNotFoundError: If the key is absent and no default is given.
         """
         for attempt in itertools.count():
             try:
@@ -249,20 +402,31 @@ class Region(MutableMapping[Any, Any]):
 
     def wait(
         self,
-        key: Any,
+        key: Key,
         *,
         newer_than: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
-    ) -> tuple[Any, int]:
-        """Blocks until the key has a version above `newer_than`; returns (value, version).
+    ) -> tuple[Value, int]:
+        """Block until a key has a version above `newer_than`.
 
-        newer_than=0 waits until there is an object; None (default) for the next change from now on.
-        A deletion counts as a change: (None, 0) is returned at once for an absent key, unless
-        newer_than is 0. Changes in between may be missed, the latest never. Woken by the writer, of
-        whatever process, or by who repairs its change; nothing is polled. WaitTimeoutError after
-        `timeout` seconds, ClosedError when the cluster stops; Ctrl-C works. With `consistency` it
-        looks at the key as such a `get` does, and may block and fail as that.
+        The writer wakes the caller, so nothing is polled. Intermediate changes may be missed, but
+        never the latest. Ctrl-C interrupts the wait.
+
+        Args:
+            key: The key.
+            newer_than: The last version that the caller has seen. 0 waits until the key exists.
+                The default waits for the next change.
+            timeout: Seconds to wait. Defaults to no limit.
+            consistency: Check the key as a `get` at this level does, which may block or fail.
+
+        Returns:
+            The value and its version. A deletion counts as a change and gives `(None, 0)`,
+            unless `newer_than` is 0.
+
+        Raises:
+            WaitTimeoutError: If the timeout expires.
+            ClosedError: If the cluster stops.
         """
         from dsm_native.regions.key_wait import wait_for
 
@@ -271,26 +435,26 @@ class Region(MutableMapping[Any, Any]):
 
     async def wait_async(
         self,
-        key: Any,
+        key: Key,
         *,
         newer_than: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
-    ) -> tuple[Any, int]:
-        """wait() for asyncio: other tasks go on; a cancelled wait leaves nothing behind."""
+    ) -> tuple[Value, int]:
+        """Wait for a change like `wait`, without blocking the event loop. Cancellation is safe."""
         from dsm_native.regions.key_wait import wait_for_async
 
         check_level(consistency)
         return await wait_for_async(self, key, newer_than, timeout)
 
-    def lock(self, key: Any) -> KeyLock:
-        """The lock of one address: for all processes, whether the key holds an object or not.
+    def lock(self, key: Key) -> KeyLock:
+        """Return the cluster-wide lock of a key, whether or not the key has a value.
 
             with shop.lock("till"):
                 ...
 
-        It excludes other holders of the same lock, and nothing else: get, put and transactions go
-        on. Who is killed holding it loses it at once. See KeyLock.
+        The lock excludes only other holders of it. Reads, writes and transactions continue. If
+        the holder is killed, the lock is released at once. See `KeyLock`.
         """
         from dsm_native.regions.key_lock import KeyLock
 

@@ -251,6 +251,7 @@ class ResolvingRegion(ReplicatedRegion):
         key: Any,
         difference: int = 1,
         *,
+        delta: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:

@@ -41,11 +41,13 @@ class TransactionSteps:
     put: Callable[[Any, Any], None]
     delete: Callable[[Any], None]
 
-    def add(self, key: Any, difference: int = 1) -> int:
+    def add(self, key: Any, difference: int = 1, *, delta: int | None = None) -> int:
         """Adds to the counter under the key and returns its new value; a missing one counts as 0.
 
         ValueTypeError if the object is no int of 64 bits, CounterOverflowError beyond them.
         """
+        if delta is not None:
+            difference = delta
         value = self.get(key, 0)
         for number in (value, difference):
             if type(number) is not int or not -(1 << 63) <= number < 1 << 63:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
+import pickle
+import typing
+from unittest import mock
 
 import pytest
 
 import dsm_native as dsm
 from dsm_native._base.aliases.names import STATS_KEYS, VALUES, current_value
+from dsm_native.cli import main
+from dsm_native.health.links import Link
 from dsm_native.testing.network import Conditions, Network
 from dsm_native.testing.protocol import Message
 
@@ -40,3 +46,53 @@ def test_the_former_name_of_heal():
     network.cut(0, 1)
     network.mend(0, 1)
     assert network.delays(Message(0, 1, "hello"))
+
+
+def test_a_renamed_field_works_under_both_names():
+    event = dsm.NodeEvent(1, 2.0, "dead", found="kernel")
+    assert event == dsm.NodeEvent(1, 2.0, "dead", detected_by="kernel")
+    assert event == pickle.loads(pickle.dumps(event))
+    assert event.found == dataclasses.asdict(event)["found"] == "kernel"
+    assert dataclasses.replace(event, detected_by="parent").found == "parent"
+    with pytest.raises(TypeError, match="pass only 'detected_by'"):
+        dsm.NodeEvent(1, 2.0, "dead", found="kernel", detected_by="parent")
+    assert dsm.CheckReport(1, 2, 3, 1, 0, texts=["a"]).messages == ["a"]
+    assert Link(width=5.0).bandwidth == Link(bandwidth=5.0).width == 5.0
+    error = pickle.loads(pickle.dumps(dsm.ReplicaBehindError("late", seat=2)))
+    assert error.replica == error.seat == 2
+
+
+@pytest.mark.parametrize("keyword", ["on_file", "tell"])
+def test_verify_takes_both_keywords(shared, tmp_path, keyword):
+    shared.checkpoint(tmp_path)
+    names = []
+    report = dsm.verify(tmp_path, **{keyword: names.append})
+    assert (report.ok, report.sound, len(names)) == (True, True, 1)
+
+
+def test_add_takes_both_keywords(shared):
+    regions = [shared.region("strong"), shared.region("causal", consistency="causal")]
+    regions += [shared.region("raft", protocol="raft"), shared.cache("counts")]
+    for region in regions:
+        assert (region.add("n", delta=5), region.add("n", difference=2)) == (5, 7)
+    with regions[0].transaction() as transaction:
+        assert transaction.add("n", delta=0) == 7
+    counter = shared.counter("n")
+    counter.add(delta=5)
+    counter.add(difference=2)
+    assert counter.get() == 7
+
+
+def test_the_class_region_declares_its_methods(shared):
+    double = mock.create_autospec(dsm.Region, instance=True)
+    double.put("key", 1, if_version=0)
+    assert double.name
+    with pytest.raises(TypeError):
+        double.put("key")
+    assert typing.get_args(dsm.Region[str, int]) == (str, int)
+    assert type(shared.default).get is not dsm.Region.get  # the native method still comes first
+
+
+def test_the_demo_indexes_files(capsys):
+    assert main(["demo", "--nodes", "2", "--files", "8"]) == 0
+    assert "8 files" in capsys.readouterr().out

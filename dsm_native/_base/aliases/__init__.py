@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
+# Keys of `stats()["recovery"]` that count work the engine no longer does.
+RETIRED_COUNTERS = {"array_scrub_rounds": 0, "array_scrubbed_bytes": 0}
+
 
 def forward(module: str) -> "Callable[[str], Any]":
     """Return a module-level `__getattr__` that serves the former names of `module`."""

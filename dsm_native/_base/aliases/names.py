@@ -33,10 +33,18 @@ STATS_KEYS = {
 }
 # By class name. A constructor accepts a renamed member's former name as a keyword too.
 MEMBERS = {
+    "CheckReport": {"messages": "texts"},
+    "Delivery": {"nack": "give_back", "delivery_count": "times"},
+    "Failure": {"detected_by": "found"},
+    "Link": {"bandwidth": "width"},
     "Network": {"heal": "mend"},
+    "NodeEvent": {"detected_by": "found"},
+    "VerifyReport": {"ok": "sound"},
 }
 # By the qualified name of a function or method.
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "verify": {"on_file": "tell"},
+}
 
 
 class RenamedValue(str):
@@ -125,7 +133,8 @@ def _accept_keywords(function: Callable[..., Any], renamed: dict[str, str]) -> C
     for current, former in renamed.items():
         known = signature.parameters.get(current)
         if known is not None and known.default is not known.empty:
-            parameters.append(known.replace(name=former, kind=known.KEYWORD_ONLY))
+            parameters[parameters.index(known)] = known.replace(name=former)  # as it was released
+            parameters.append(known.replace(kind=known.KEYWORD_ONLY))
     parameters.sort(key=lambda parameter: parameter.kind)
     vars(call)["__signature__"] = signature.replace(parameters=parameters)
     return call
@@ -137,7 +146,8 @@ def _alias_members(kind: Any, renamed: dict[str, str]) -> None:
     if issubclass(kind, tuple):
         _alias_tuple_fields(kind, renamed)
         return
-    stored = {c: f for c, f in renamed.items() if not _is_computed(getattr(kind, c, None))}
+    parameters = getattr(getattr(kind.__init__, "__code__", None), "co_varnames", ())
+    stored = {current: former for current, former in renamed.items() if current in parameters}
     if not stored:
         return
     kind.__init__ = _accept_keywords(kind.__init__, stored)
@@ -152,10 +162,6 @@ def _alias_members(kind: Any, renamed: dict[str, str]) -> None:
     for current in [name for name in stored if name in fields]:  # `asdict` returns both keys
         field = fields[stored[current]] = copy.copy(fields[current])
         field.name, field.init, field.repr, field.compare = stored[current], False, False, False
-
-
-def _is_computed(member: object) -> bool:
-    return callable(member) or isinstance(member, property)
 
 
 def _alias_member(kind: type, current: str) -> Any:
