@@ -8,7 +8,13 @@ whatever was acknowledged survives the SIGKILL of any process at any instruction
 from __future__ import annotations
 
 import importlib
+import os
 import typing
+
+if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may not be built
+    from dsm_native._checkout import find_built_package
+
+    __path__[0] = find_built_package(__path__[0])
 
 from dsm_native._base import aliases as _aliases  # noqa: F401 - installs the former module paths
 from dsm_native._base.stale_segments import clean
