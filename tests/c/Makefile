@@ -33,18 +33,18 @@ THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 .PHONY: ctest asan tsan crash clean
 .DEFAULT_GOAL := ctest
 
-# run <flavour> <tests>: each in turn; the first failure ends the verb. A test names its segments
-# dsm-<uid>-ctest-*, so that what it leaves behind is told from what others own.
+# run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
+# segments dsm-<uid>-ctest-*, which separates their leftovers from the segments of other programs.
 define run
-	@set -e; for test in $(2); do \
+	@set -e; printf '%s\n' $(2) | xargs -P $(JOBS) -n 1 sh -c ' \
 	  start=$$(date +%s%N); \
-	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$test || { echo "$(1): $$test FAILED"; exit 1; }; \
-	  echo "$(1): $$test ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"; \
-	done; \
+	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$0 || { echo "$(1): $$0 FAILED"; exit 1; }; \
+	  echo "$(1): $$0 ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"'; \
 	left=$$(ls /dev/shm | grep '^dsm-[0-9]*-ctest-' || true); \
 	if [ -n "$$left" ]; then echo "left in /dev/shm: $$left"; exit 1; fi
 endef
 TEST_TIMEOUT ?= 300
+JOBS ?= $(shell nproc)
 
 define flavour
 $(OUT)/$(1)/core/replica/%.o: FLAGS_$(1) += -include crash_stores.h

@@ -1,6 +1,6 @@
 """`dsm chaos`: faults of every kind under load, and that a broken promise would be noticed.
 
-DSM_CHAOS_SECONDS lengthens the runs (default 30 s in all), DSM_CHAOS_ROUNDS ends them after so many
+DSM_CHAOS_SECONDS lengthens the runs (default 14 s in all), DSM_CHAOS_ROUNDS ends them after so many
 faults, DSM_CHAOS_SEED repeats one.
 """
 
@@ -15,6 +15,7 @@ import sys
 import time
 
 import pytest
+from campaigns import length
 from processes import environment, run, segments_of
 
 import dsm_native as dsm
@@ -23,7 +24,7 @@ from dsm_native.chaos import injuries, keys, levels, load, trial
 from dsm_native.cli import main
 from dsm_native.testing import Recorder
 
-SECONDS = float(os.environ.get("DSM_CHAOS_SECONDS", "30"))
+SECONDS = length(14.0, 210.0, "DSM_CHAOS_SECONDS")
 ROUNDS = os.environ.get("DSM_CHAOS_ROUNDS")
 SEED = int(os.environ.get("DSM_CHAOS_SEED", str(random.randrange(1 << 30))))
 RUNS = [
@@ -39,6 +40,7 @@ RUNS = [
 
 @pytest.mark.timeout(int(SECONDS / len(RUNS)) + 240)
 @pytest.mark.parametrize(("kinds", "copies"), RUNS, ids=lambda value: str(value))
+@pytest.mark.long
 def test_every_promise_is_kept(kinds, copies):
     plan = chaos.Plan(
         kinds=kinds,

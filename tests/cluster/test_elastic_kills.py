@@ -14,12 +14,13 @@ import sys
 import time
 
 import pytest
+from campaigns import length
 from kill_clients import judge
 from processes import TESTS, environment, eventually, said, started
 
 import dsm_native as dsm
 
-SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "9"))
+SECONDS = length(4.0, 30.0, "DSM_KILL_SECONDS")
 SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
 CLIENTS = TESTS / "kill_clients.py"
 
@@ -38,6 +39,7 @@ def end_of(load):
 
 
 @pytest.mark.parametrize(("replicas", "keys"), [(1, 8), (2, 8), (2, 400), (3, 40)])
+@pytest.mark.long
 def test_histories_across_nodes_that_come_and_go_are_linearizable(name, tmp_path, replicas, keys):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(SEED + keys)

@@ -10,6 +10,7 @@ from dataclasses import astuple
 from pathlib import Path
 
 import pytest
+from campaigns import length
 from raft_trial import SHAPES, Trial
 
 from dsm_native.testing import check_linearizable
@@ -17,11 +18,12 @@ from dsm_native.testing.faults import Fault
 from dsm_native.testing.invariants import InvariantError
 from dsm_native.testing.shrink_plan import failure_of, shrink, story
 
-SEEDS = 300
-PER_TEST = 10 * len(SHAPES)
+SEEDS = length(48, 1200)
+PER_TEST = 4 * len(SHAPES)
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
+@pytest.mark.long
 def test_what_must_hold_holds_under_faults(first):
     for seed in range(first, first + PER_TEST):
         outcome = Trial(seed).run()

@@ -1,6 +1,6 @@
 """SIGKILL under load, at random instants, of clients, nodes, the owner and everything at once.
 
-DSM_KILL_SECONDS lengthens the load (default 9 s in all); DSM_KILL_SEED repeats a run.
+DSM_KILL_SECONDS lengthens the load (default 6 s in all); DSM_KILL_SEED repeats a run.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import sys
 import time
 
 import pytest
+from campaigns import length
 from kill_clients import judge
 from processes import (
     TESTS,
@@ -29,7 +30,7 @@ from processes import (
 
 import dsm_native as dsm
 
-SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "9"))
+SECONDS = length(6.0, 60.0, "DSM_KILL_SECONDS")
 SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
 CLIENTS = TESTS / "kill_clients.py"
 SHARES = 6  # tests that divide the seconds among themselves
@@ -37,6 +38,7 @@ SHARES = 6  # tests that divide the seconds among themselves
 
 @pytest.mark.parametrize("keys", [4, 400])
 @pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.long
 def test_histories_under_kills_are_linearizable(name, tmp_path, replicas, keys):
     seed = SEED + 10 * replicas + keys
     print(f"DSM_KILL_SEED={SEED}")
