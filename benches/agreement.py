@@ -32,7 +32,7 @@ def free_port() -> int:
         return int(found.getsockname()[1])
 
 
-def in_a_row(region: dsm.AgreedRegion, count: int) -> list[int]:
+def in_a_row(region: dsm.ConsensusRegion, count: int) -> list[int]:
     """Nanoseconds of single puts, sorted."""
     taken = []
     for number in range(count):
@@ -42,7 +42,7 @@ def in_a_row(region: dsm.AgreedRegion, count: int) -> list[int]:
     return sorted(taken)
 
 
-def ours_per_second(region: dsm.AgreedRegion, count: int) -> float:
+def ours_per_second(region: dsm.ConsensusRegion, count: int) -> float:
     started = time.perf_counter()
     region.put_many((number % KEYS, number) for number in range(count))
     return count / (time.perf_counter() - started)
@@ -138,14 +138,14 @@ def etcd_per_second(count: int) -> float:
         return each * ETCD_CONNECTIONS / (time.perf_counter() - started)
 
 
-def stable_leader(region: dsm.AgreedRegion) -> int:
-    while (leader := region.status().leader) is None or region.status().silent:
+def stable_leader(region: dsm.ConsensusRegion) -> int:
+    while (leader := region.status().leader) is None or region.status().unresponsive:
         time.sleep(0.01)
     time.sleep(PAUSE_S)
     return leader
 
 
-def leaders_killed(cluster: dsm.Cluster, region: dsm.AgreedRegion, count: int) -> list[int]:
+def leaders_killed(cluster: dsm.Cluster, region: dsm.ConsensusRegion, count: int) -> list[int]:
     """Nanoseconds from SIGKILL of the leader to the next acknowledged put, sorted."""
     taken = []
     for number in range(count):
@@ -157,7 +157,7 @@ def leaders_killed(cluster: dsm.Cluster, region: dsm.AgreedRegion, count: int) -
     return sorted(taken)
 
 
-def leader_cut_off(cluster: dsm.Cluster, region: dsm.AgreedRegion) -> float:
+def leader_cut_off(cluster: dsm.Cluster, region: dsm.ConsensusRegion) -> float:
     """Election time-outs until another leads."""
     leader = stable_leader(region)
     started = time.perf_counter()
@@ -199,7 +199,7 @@ def agreement(puts: int, many: int, kills: int, idle_s: float) -> Findings:
     found = Findings()
     with dsm.Cluster(nodes=3, faults=True) as cluster:
         region = cluster.region("config", protocol="raft")
-        assert isinstance(region, dsm.AgreedRegion)
+        assert isinstance(region, dsm.ConsensusRegion)
         in_a_row(region, puts // 10)
         single = in_a_row(region, puts)
         found.raw["agreed_put_us"] = percentiles(single)

@@ -16,7 +16,7 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
 
     __path__[0] = find_built_package(__path__[0])
 
-from dsm_native._base import aliases as _aliases  # noqa: F401 - installs the former module paths
+from dsm_native._base import aliases as _aliases  # also installs the former module paths
 from dsm_native._base.stale_segments import clean
 from dsm_native.attached import current
 from dsm_native.cluster.cluster import Cluster, attach
@@ -82,17 +82,23 @@ if typing.TYPE_CHECKING:
     from dsm_native.health.reports import CheckReport, NodeInfo
     from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
-    from dsm_native.regions.agreed import AgreedRegion, AgreementStatus
-    from dsm_native.regions.agreed_transaction import AgreedTransaction
+    from dsm_native.regions.agreed import ConsensusRegion, ConsensusStatus
+    from dsm_native.regions.agreed_transaction import ConsensusTransaction
     from dsm_native.regions.key_lock import KeyLock
     from dsm_native.regions.replicated import Lag, ReplicatedRegion, Sibling
     from dsm_native.regions.sessions import Session
-    from dsm_native.regions.trace import PassedMessage
+    from dsm_native.regions.trace import TracedMessage
     from dsm_native.sync.atomics import AtomicArray, Counter
     from dsm_native.sync.barriers import Barrier
     from dsm_native.sync.channels import Channel
     from dsm_native.sync.locks import Condition, Event, Holder, Lock, Semaphore
     from dsm_native.sync.queues import Delivery, Queue
+
+    # Former names (_base/aliases).
+    AgreedRegion = ConsensusRegion
+    AgreedTransaction = ConsensusTransaction
+    AgreementStatus = ConsensusStatus
+    PassedMessage = TracedMessage
 
 __version__ = "0.2.0"
 
@@ -119,6 +125,9 @@ __all__ = [
     "ClusterNotFoundError",
     "Condition",
     "ConflictError",
+    "ConsensusRegion",
+    "ConsensusStatus",
+    "ConsensusTransaction",
     "CorruptError",
     "Counter",
     "CounterOverflowError",
@@ -143,8 +152,8 @@ __all__ = [
     "LockTimeoutError",
     "Manager",
     "MessagesLostError",
-    "NewerFormatError",
     "NestingTooDeepError",
+    "NewerFormatError",
     "NoReplicasAvailableError",
     "NodeEvent",
     "NodeInfo",
@@ -169,6 +178,7 @@ __all__ = [
     "SystemCallError",
     "Tile",
     "TornWriteError",
+    "TracedMessage",
     "Transaction",
     "TransactionAbortedError",
     "TransactionRegion",
@@ -191,9 +201,6 @@ __all__ = [
 
 # These names are imported on first use, so that a short script starts quickly.
 _LATE = {
-    "AgreedRegion": "regions.agreed",
-    "AgreedTransaction": "regions.agreed_transaction",
-    "AgreementStatus": "regions.agreed",
     "Array": "arrays.array",
     "AtomicArray": "sync.atomics",
     "Barrier": "sync.barriers",
@@ -204,6 +211,9 @@ _LATE = {
     "CheckReport": "health.reports",
     "CheckpointReport": "checkpoints.checkpoint",
     "Condition": "sync.locks",
+    "ConsensusRegion": "regions.agreed",
+    "ConsensusStatus": "regions.agreed",
+    "ConsensusTransaction": "regions.agreed_transaction",
     "Counter": "sync.atomics",
     "Damage": "health.injection",
     "Delivery": "sync.queues",
@@ -219,7 +229,6 @@ _LATE = {
     "Manager": "managed.manager",
     "NodeEvent": "health.failures",
     "NodeInfo": "health.reports",
-    "PassedMessage": "regions.trace",
     "Pool": "managed.pool",
     "Queue": "sync.queues",
     "ReplicatedRegion": "regions.replicated",
@@ -229,6 +238,7 @@ _LATE = {
     "Session": "regions.sessions",
     "Sibling": "regions.replicated",
     "Tile": "arrays.geometry",
+    "TracedMessage": "regions.trace",
     "VectorClock": "_native.vector_clock",
     "VerifyReport": "cluster.restore",
     "WorkerLostError": "exceptions",
@@ -243,6 +253,9 @@ _LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync
 def __getattr__(name: str) -> typing.Any:
     if name in _LATE_PACKAGES:
         return importlib.import_module(f"{__name__}.{name}")
+    if _aliases.CLASSES.get(name) in _LATE:
+        value = globals()[name] = __getattr__(_aliases.CLASSES[name])
+        return value
     if name not in _LATE:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = importlib.import_module(f"{__name__}.{_LATE[name]}")
@@ -251,4 +264,4 @@ def __getattr__(name: str) -> typing.Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_LATE})
+    return sorted({*globals(), *__all__})

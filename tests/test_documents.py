@@ -20,6 +20,7 @@ from processes import ROOT, environment, gone
 
 import dsm_native as dsm
 from dsm_native import cli, testing
+from dsm_native._base.aliases import CLASSES
 from dsm_native.regions.region import DirectRegion
 
 README = ROOT / "README.md"
@@ -153,7 +154,7 @@ def test_every_public_name_is_in_the_reference():
     reference = "".join(path.read_text() for path in (ROOT / "docs/api").glob("*.md"))
     documented = set(re.findall(r"^\.\. auto\w+:: dsm_native\.([\w.]+)$", reference, re.M))
     of_cluster = {f"Cluster.{name}" for name in dir(dsm.Cluster) if not name.startswith("_")}
-    assert {"open", *dsm.__all__, *of_cluster} <= documented
+    assert {"open", *dsm.__all__, *of_cluster} - set(CLASSES) <= documented
 
 
 def test_the_readme_is_short():

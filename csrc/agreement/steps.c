@@ -1,4 +1,4 @@
-/* Learning, proposing and asking. */
+/* Learning steps, forwarding cuts to the leader, and asking a majority for a read. */
 #include "steps.h"
 
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* Noting a message. */
+/* Puts the description of a message into the trace queue. */
 #include "trace.h"
 
 #include <stdio.h>

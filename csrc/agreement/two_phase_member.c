@@ -66,6 +66,8 @@ static void learn(dsm_member *member, const dsm_decision *decided) {
   two_phase_state *self = member->state;
   if (decided->step.number <= self->steps.latest.number) return;
   self->transaction = decided->transaction;
+  /* What we observed as the coordinator is stale by the time that we take over again. */
+  if ((self->transaction & 7) != member->seat) self->missed = self->doublings = 0;
   dsm_steps_learn(member, &self->steps, &decided->step);
 }
 

@@ -1,4 +1,4 @@
-/* Messages, seats and sleep. */
+/* The driver's loop: deliver messages, take and release seats, serve clients, sleep. */
 #include "driver.h"
 
 #include <stdlib.h>

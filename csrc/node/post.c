@@ -1,4 +1,4 @@
-/* Pipes, and messages that wait. */
+/* Pipes between drivers, and the queue of messages that slow links delay. */
 #include "post.h"
 
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-/* Telling outcomes, and setting them aside. */
+/* Storing and finding outcomes, and moving them out of slots that are reused. */
 #include "outcome.h"
 
 #include "../mem/lock.h"

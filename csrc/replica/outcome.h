@@ -1,12 +1,12 @@
-/* Outcomes: what came of a record, kept for a writer who cannot tell by himself.
+/* Outcomes: the result of a record, stored for a writer that cannot compute it itself.
  *
- * A log goes round in a millisecond, faster than a writer who had to wait may wake. Nobody waits
- * for him: who needs the slot sets the outcome aside, as a payload under the record's stamp.
+ * A log can wrap around in a millisecond, before a waiting writer wakes. No process waits for that
+ * writer. A process that needs the slot moves the outcome to a payload named by the record's stamp.
  *
- *   I  it is in the slot while that is `awaited`; it is set aside before that ends
- *   I  of the writer and who sets it aside, the second to end `awaited` removes the payload
+ *   I  the outcome is in the slot while `awaited` is set, and is moved before `awaited` is cleared
+ *   I  of the writer and the mover, the second to clear `awaited` removes the payload
  *
- * A writer who is killed before he was told leaves some bytes.
+ * A writer that is killed before it has read its outcome leaves one small payload.
  */
 #ifndef DSM_REPLICA_OUTCOME_H
 #define DSM_REPLICA_OUTCOME_H

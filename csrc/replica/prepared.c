@@ -1,4 +1,4 @@
-/* The word that decides, and the writes of a record. */
+/* Reads a transaction's decision, and iterates over the writes in its record. */
 #include "prepared.h"
 
 #include "../mem/lock.h"

@@ -1,17 +1,17 @@
-/* Transactions over several ordered regions: two-phase commit, with its maker as the coordinator.
+/* Transactions over several ordered regions: two-phase commit, coordinated by the caller.
  *
- *   begin     a word "undecided" under the transaction's number, an object of a hidden region
- *   prepare   region after region a record with all that is to be written there enters the ordered
- *             log. No copy follows the log beyond it, so what was read can be compared
- *   decide    the word becomes the regions that have to commit; or it goes, which aborts
+ *   begin     stores the word "undecided" under the transaction's number, in a hidden region
+ *   prepare   appends a record with a region's writes to its ordered log, region after region. No
+ *             replica follows the log beyond that record, so the caller can validate its reads
+ *   decide    sets the word to the regions that must commit, or deletes it, which aborts
  *
- *   I  one store decides for all regions, and whoever follows a log finds it
- *   I  no word, no transaction: a number is never used again
- *   I  regions are prepared in the order of their numbers, so transactions never wait in a circle
- *   I  the word stays until the log of each region has lost the record
+ *   I  one store decides for all regions, and every process that follows a log finds it
+ *   I  a missing word means an abort; a number is never reused
+ *   I  regions are prepared in the order of their numbers, so transactions cannot deadlock
+ *   I  the word stays until every region's log has overwritten the record
  *
- * Killed before the decision: whoever meets the record aborts it; of one that hangs, after a time.
- * A `blocking` one is left undecided until somebody decides, as in the books.
+ * A process that reaches an undecided record aborts it if the coordinator is dead, or after a
+ * timeout. A `blocking` transaction stays undecided until a process aborts it explicitly.
  */
 #ifndef DSM_REPLICA_PREPARED_H
 #define DSM_REPLICA_PREPARED_H

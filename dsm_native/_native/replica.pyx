@@ -153,14 +153,14 @@ cdef class ReplicaCore(ReplicaReader):
         self.posted.append(record.position)
         return record.stamp
 
-    def await_posted(self, timeout=None):
+    def _await_posted(self, timeout=None):
         """Blocks until what was left as requests is decided, and the home has it. Once."""
         if self.last.stamp:
             self.submit_patiently(&self.last, self.name, timeout)
 
-    def posting(self, ReplicaReader other):
+    def _start_posting(self, ReplicaReader other):
         """From now on changes through this handle are left as requests at the other's home, until
-        await_posted()."""
+        _await_posted()."""
         self.share(other, other.seat)
         self.posts = True
         self.posted = []

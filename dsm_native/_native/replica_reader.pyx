@@ -128,7 +128,7 @@ cdef class ReplicaReader(RegionReader):
             found.append((lag.records, lag.age_ns * 1e-9, lag.lost))
         return found
 
-    def views(self):
+    def _member_views(self):
         """Of an agreed region, for each seat: (term, the seat that leads in it or None, whether its
         node drives its member, requests that wait for a decision)."""
         cdef uint64_t view, ordered, tail = 0
@@ -161,7 +161,7 @@ cdef class ReplicaReader(RegionReader):
         dsm_seat_position(&call, &self.group, self.seat, 0, &position)
         return tail, min(tail, position)
 
-    def awaited(self):
+    def _awaited_transaction(self):
         """The number of the transaction that the home's copy has come to, or None."""
         cdef dsm_op record
         cdef uint64_t position = 0
@@ -173,17 +173,17 @@ cdef class ReplicaReader(RegionReader):
             return record.argument
         return None
 
-    def wish_leader(self, unsigned seat):
+    def _request_leader(self, unsigned seat):
         """Whoever leads the members hands that over, if the protocol has leaders."""
         handle_ready(self.handle)
         self.group.seats[0].state.led_by = 1 + seat
 
-    def next_epoch(self):
+    def _start_epoch(self):
         """The members are to begin anew; two who say so at once may count as one."""
         handle_ready(self.handle)
         self.group.seats[0].state.epoch += 1
 
-    def listen(self, uint64_t nanoseconds):
+    def _renew_trace(self, uint64_t nanoseconds):
         """For so long somebody wants to know of the members' messages."""
         handle_ready(self.handle)
         self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds

@@ -50,14 +50,14 @@ def _start(arguments: argparse.Namespace) -> int:
 
 
 def _trace(arguments: argparse.Namespace) -> int:
-    from dsm_native.regions.agreed import AgreedRegion
+    from dsm_native.regions.agreed import ConsensusRegion
     from dsm_native.regions.trace import chart
 
     with visit(arguments.name) as cluster:
         if arguments.region not in cluster.regions:
             raise UsageError(f"the cluster has no region {arguments.region!r}")
         region = cluster.region(arguments.region)
-        if not isinstance(region, AgreedRegion):
+        if not isinstance(region, ConsensusRegion):
             raise UsageError(
                 f"region {arguments.region!r} has no protocol, so there are no messages"
             )

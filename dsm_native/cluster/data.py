@@ -78,8 +78,8 @@ class Data:
         (default True). conflict: what becomes of concurrent writes in an eventual region:
         "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
         that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft",
-        "paxos", "two_phase_commit" or "module:Class" (see `AgreedRegion`). learners: with "raft",
-        so many of the copies follow the log and have no vote. ttl, max_bytes:
+        "paxos", "two_phase_commit" or "module:Class" (see `ConsensusRegion`). learners: with
+        "raft", so many of the copies follow the log and have no vote. ttl, max_bytes:
         objects expire after so many seconds, or make room for others; the region is then the
         `cache` of its name, and takes none of the other settings.
         Settings that differ from those of the existing region raise UsageError; left out, they are

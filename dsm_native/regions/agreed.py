@@ -1,8 +1,7 @@
-"""Agreed regions: replicated regions whose members agree on the order of changes by a protocol.
+"""Consensus regions: replicated regions whose members order the changes by a protocol.
 
-A change is decided once a majority of the members has it, so the region goes on while one of them
-hangs, or is cut off; a side without a majority refuses. Without such needs a strong region does the
-same in a hundredth of the time.
+A change is decided once a majority of the members has it. The region therefore stays available
+while one member is stopped or cut off, and a side without a majority refuses changes.
 """
 
 from __future__ import annotations
@@ -23,60 +22,63 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.agreed_transaction import AgreedTransaction, decisions
+from dsm_native.regions.agreed_transaction import ConsensusTransaction, decisions
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.replicated import ReplicatedRegion, named
-from dsm_native.regions.trace import PassedMessage, listen
+from dsm_native.regions.trace import TracedMessage, listen
 from dsm_native.regions.transaction import RETRIES, Result, transact
 
 PROTOCOLS = ("direct", "raft", "paxos", "two_phase_commit")
-PAUSE_S = 0.01  # a leader looks some times as often as it beats
-CUSTOM = 4  # the number of all others, which are written in Python
-PATHS = OWN_REGIONS + "protocols"  # region's name -> where the modules of its maker are found
+PAUSE_S = 0.01  # between checks of the status
+CUSTOM = 4  # the number of every protocol that is written in Python
+PATHS = OWN_REGIONS + "protocols"  # region name -> the module path of its creator
 
 
 @public
-class AgreementStatus(NamedTuple):
-    """What the members of an agreed region know of each other, as of about now.
+class ConsensusStatus(NamedTuple):
+    """The state of a consensus region's members, as `ConsensusRegion.status` reports it.
 
-    term: of the latest election that any of them knows; with "paxos" the ballot, with
-    "two_phase_commit" the number of the transaction. leader: the node that leads in it, or
-    None. silent: nodes that do not drive their member yet, or whose member found its memory
-    lost. requests: changes that were asked for and are not decided yet. decided: changes that
-    are, since the region was made. applied: how many of them the home's copy has. undecided: the
-    number of the transaction for whose decision the region waits, or None.
+    Attributes:
+        term: The latest Raft term that any member knows. With "paxos" it is the ballot, and with
+            "two_phase_commit" the number of the transaction.
+        leader: The node that leads in that term, or None.
+        unresponsive: The nodes whose member takes no part. It has not started yet, has lost its
+            saved state, or runs a class that raised an exception.
+        requests: The number of changes that wait for a decision.
+        decided: The number of changes that were decided since the region was created.
+        applied: The number of decided changes that the home replica has applied.
+        undecided: The number of the transaction whose decision the region waits for, or None.
     """
 
     term: int
     leader: int | None
-    silent: tuple[int, ...]
+    unresponsive: tuple[int, ...]
     requests: int
     decided: int
     applied: int
     undecided: int | None
 
 
-class AgreedRegion(ReplicatedRegion):
-    """Objects under keys whose changes a majority of the members agrees on. Made by
-    `Cluster.region(protocol=)`.
+class ConsensusRegion(ReplicatedRegion):
+    """A region whose changes are decided by a majority of its members.
 
-    Linearizable: a read sees every change that returned before it began, whatever is killed,
-    stopped or cut off. `get(consistency="sequential")` reads the home's copy without
-    asking. A call on a side without a majority raises UnreachableError after its time-out, and
-    nothing was changed.
+    `Cluster.region(protocol=...)` returns it. The region is linearizable: a read sees every change
+    that returned before the read started, whichever process is killed, stopped or cut off.
+    `get(consistency="sequential")` reads the home replica without asking the members. On a side
+    without a majority, a call raises `UnreachableError` after its timeout and changes nothing.
     """
 
     __slots__ = ()
 
     @property
     def protocol(self) -> str:
-        """By which its members agree: "raft", "paxos", "two_phase_commit", or a "module:class"."""
+        """The protocol: "raft", "paxos", "two_phase_commit", or a "module:Class"."""
         *_, choice, number = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
         return protocol_name(number, choice)
 
     @property
     def voters(self) -> tuple[int, ...]:
-        """The `members` of which a majority decides; the others are learners."""
+        """The `members` that count toward a majority. The others are learners."""
         *_, seats, learners, _, _ = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
         return self.members[: seats - learners]
 
@@ -87,59 +89,95 @@ class AgreedRegion(ReplicatedRegion):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> None:
-        """Stores many objects: a mapping, or an iterable of (key, value).
+        """Store many objects. Hundreds are decided together, which is far faster than `put`.
 
-        Some hundred are decided together, which makes each a hundred times cheaper than a put.
+        The call is not atomic. After an error, a prefix of the items is stored.
 
-        After any error some are stored, in their order.
+        Args:
+            items: A mapping, or an iterable of `(key, value)` pairs.
+            timeout: Seconds for each wait. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted for compatibility with other regions. Every write is linearizable.
+
+        Raises:
+            UnreachableError: If no majority decided within `timeout`.
+            StoreFullError: If the store has no space for a value.
         """
         batch = type(self)(
             self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
         )
-        batch.posting(self)
+        batch._start_posting(self)
         try:
             ReplicatedRegion.put_many(batch, items, timeout=timeout, consistency=consistency)
-        finally:  # what was left as requests would else be decided after later changes
-            batch.await_posted(timeout)
+        finally:  # otherwise pending requests could be decided after later changes
+            batch._await_posted(timeout)
 
     async def put_async(self, key: Any, value: Any, *, timeout: float | None = None) -> None:
-        """put() for asyncio: what coroutines store meanwhile is decided together, as by put_many.
+        """Store an object from a coroutine. Concurrent calls are decided together.
 
-        Who awaits one before he begins the next has them in that order.
+        A call that is awaited before the next one starts takes effect before it.
+
+        Args:
+            key: The key.
+            value: The value.
+            timeout: Seconds for each wait. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            UnreachableError: If no majority decided within `timeout`.
+            StoreFullError: If the store has no space for a value of the batch.
         """
-        from dsm_native.regions.group_commit import (
-            put_grouped,  # asyncio, for whom it is there anyway
-        )
+        from dsm_native.regions.group_commit import put_grouped  # it imports asyncio
 
         await put_grouped(self, key, value, timeout)
 
     def transaction(  # type: ignore[override]
         self, *, timeout: float | None = None, blocking: bool = False
-    ) -> AgreedTransaction:
-        """A transaction over keys of this region, and of other agreed ones by its `region(other)`.
+    ) -> ConsensusTransaction:
+        """Start a strictly serializable transaction over this and other consensus regions.
 
-        Strictly serialisable. Leaving the block commits, by two-phase commit over the regions: some
-        0.2 ms for each, in which the region's other readers and writers wait. When its process is
-        killed before the decision, whoever waits aborts it. With `blocking` nobody does, as in the
-        books: the regions wait until somebody calls `abort()`.
+        `region(other)` adds another region. Leaving the `with` block commits by two-phase commit,
+        during which other readers and writers of those regions wait. If the process is killed
+        before the decision, a waiting caller aborts the transaction.
+
+        Args:
+            timeout: Seconds that the commit may wait. Defaults to the cluster's `lock_timeout`.
+            blocking: If true, no waiting caller aborts it, as in textbook two-phase commit. The
+                regions then wait until a process calls `abort`.
+
+        Returns:
+            The transaction, which is a context manager.
         """
-        return AgreedTransaction(self, timeout, blocking=blocking)
+        return ConsensusTransaction(self, timeout, blocking=blocking)
 
     def transact(  # type: ignore[override]
         self,
-        function: Callable[[AgreedTransaction], Result],
+        function: Callable[[ConsensusTransaction], Result],
         *,
         retries: int = RETRIES,
         timeout: float | None = None,
     ) -> Result:
-        """Runs function(transaction), commits, and returns what it returned; again, when something
-        that it read was changed meanwhile. See Region.transact."""
-        return transact(self, function, retries, timeout, AgreedTransaction)
+        """Run a function in a transaction and commit it. After a conflict, run it again.
+
+        Args:
+            function: Called with the transaction. It may run several times.
+            retries: How often to run it again.
+            timeout: Seconds that a commit may wait. Defaults to the cluster's `lock_timeout`.
+
+        Returns:
+            The function's result from the run that committed.
+
+        Raises:
+            TransactionAbortedError: If every run met a conflict. Nothing was changed.
+        """
+        return transact(self, function, retries, timeout, ConsensusTransaction)
 
     def abort(self, transaction: int) -> None:
-        """Ends a `blocking` transaction that its process has left undecided: `status()` names it.
+        """Abort a `blocking` transaction that its process has left undecided.
 
-        UsageError: nothing waits for it.
+        Args:
+            transaction: Its number, from `status().undecided`.
+
+        Raises:
+            UsageError: If that transaction is not undecided.
         """
         words = decisions(self.handle)
         try:
@@ -149,71 +187,99 @@ class AgreedRegion(ReplicatedRegion):
                 return
         except (KeyNotFoundError, VersionConflictError):
             pass
-        raise UsageError(f"transaction {transaction} is not undecided; see region.status()")
+        raise UsageError(
+            f"cannot abort transaction {transaction}: it is not undecided; "
+            f"pass region.status().undecided"
+        )
 
-    def trace(self, seconds: float | None = None) -> Iterator[PassedMessage]:
-        """The members' messages as they pass, once you iterate; without `seconds` until you stop.
+    def trace(self, seconds: float | None = None) -> Iterator[TracedMessage]:
+        """Yield the messages between the members, from the start of the iteration.
 
-        Each message costs its members some µs more while somebody listens. `dsm trace` prints them,
-        or draws a chart.
+        Tracing slows each message by some microseconds. `dsm trace` prints or draws the messages.
+
+        Args:
+            seconds: How long to trace. By default, until the caller stops iterating.
+
+        Returns:
+            An iterator of messages. A slow caller misses some.
         """
         return listen(self.handle, self, seconds)
 
     def transfer(self, node: int, timeout: float | None = None) -> None:
-        """Has that node's member lead from now on; for regions with `protocol="raft"`.
+        """Make a node's member the Raft leader, and wait until it leads.
 
-        Blocks until it does, some milliseconds; LockTimeoutError after `timeout` seconds (default:
-        lock_timeout): it may still come. UsageError: the node has no vote.
+        Args:
+            node: One of `voters`.
+            timeout: Seconds to wait. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            UsageError: If the protocol is not "raft", or the node has no vote.
+            LockTimeoutError: If the node does not lead within `timeout`. It may still do so later.
         """
         if self.protocol != "raft":
             raise UsageError(
-                f"protocol {self.protocol!r} finds its leader by itself; raft's is chosen"
+                f"cannot transfer the lead of region {self.name!r}: protocol {self.protocol!r} "
+                f'chooses its own leader; use protocol="raft"'
             )
         if node not in self.voters:
-            raise UsageError(f"node must be one of {self.voters}, not {node!r}")
-        for status in self._watch(timeout, f"node {node} did not come to lead"):
+            raise UsageError(
+                f"cannot transfer the lead of region {self.name!r}: node {node!r} has no vote; "
+                f"pass one of {self.voters}"
+            )
+        for status in self._watch(timeout, "transfer", f"node {node} did not become the leader"):
             if status.leader == node:
                 return
-            self.wish_leader(self.members.index(node))
+            self._request_leader(self.members.index(node))
 
     def readmit(self, timeout: float | None = None) -> None:
-        """Has silent members take part again: those that lost their votes, or whose class raised.
+        """Restart all members, so that unresponsive ones take part again.
 
-        All members stop, forget their votes, and begin at term 1 from what is decided; no change is
-        lost or made twice. The region's writers wait meanwhile: under a second, or until a node
-        that hangs is replaced. LockTimeoutError after `timeout` seconds (default: lock_timeout).
+        The members discard their saved state and continue from the decided changes. No change is
+        lost or repeated. Writers wait meanwhile: for under a second, or until a stopped node has
+        resumed or was replaced.
+
+        Args:
+            timeout: Seconds to wait. Defaults to the cluster's `lock_timeout`.
+
+        Raises:
+            LockTimeoutError: If a member is still unresponsive after `timeout`.
         """
-        self.next_epoch()
-        for status in self._watch(timeout, "not all members came back to"):
-            if not status.silent:
+        self._start_epoch()
+        for status in self._watch(timeout, "readmit", "not all members restarted"):
+            if not status.unresponsive:
                 return
 
-    def _watch(self, timeout: float | None, otherwise: str) -> Iterator[AgreementStatus]:
+    def _watch(
+        self, timeout: float | None, operation: str, cause: str
+    ) -> Iterator[ConsensusStatus]:
         limit = self.handle.lock_timeout if timeout is None else timeout
         end = time.monotonic() + limit
         while True:
             yield (status := self.status())
             if time.monotonic() > end:
-                raise LockTimeoutError(f"{otherwise} region {self.name!r} in {limit} s; {status}")
+                raise LockTimeoutError(
+                    f"{operation}() of region {self.name!r} timed out: {cause} within {limit} s; "
+                    f"check cluster.nodes and cluster.links ({status})"
+                )
             time.sleep(PAUSE_S)
 
-    def status(self) -> AgreementStatus:
-        """Who leads, who is silent, how much waits."""
-        nodes, members = self.nodes(), self.views()
+    def status(self) -> ConsensusStatus:
+        """Return the leader, the unresponsive members and the region's progress."""
+        nodes, members = self.nodes(), self._member_views()
         term = max(term for term, *_ in members)
         leaders = {leader for at, leader, *_ in members if at == term and leader is not None}
-        return AgreementStatus(
+        return ConsensusStatus(
             term,
             nodes[leaders.pop()] if leaders else None,
             tuple(node for node, (*_, driven, _) in zip(nodes, members, strict=True) if not driven),
             sum(waiting for *_, waiting in members),
             *self.progress(),
-            self.awaited(),
+            self._awaited_transaction(),
         )
 
 
 def protocol_number(protocol: Any) -> int:
-    """Its place among the names; CUSTOM for "module:class". UsageError."""
+    """Return the index in `PROTOCOLS`, or `CUSTOM` for a "module:Class", or raise UsageError."""
     if protocol is None:
         return 0
     if protocol in PROTOCOLS:
@@ -230,17 +296,17 @@ def protocol_number(protocol: Any) -> int:
 
 
 def protocol_name(number: int, choice: str) -> str:
-    """How the region's maker has named it."""
+    """Return the protocol's name as the region's creator gave it."""
     return choice if number == CUSTOM else PROTOCOLS[number]
 
 
 def note_path(handle: Handle, region: str) -> None:
-    """The nodes are to find the modules that this process finds."""
+    """Store this process's module path, so that the nodes can import the protocol."""
     hidden_region(handle, PATHS)[region] = [os.path.realpath(entry) for entry in sys.path]
 
 
 def factory_finder(handle: Handle) -> Callable[[int], Any]:
-    """For a node: (region's number) -> what makes its protocol."""
+    """Return a function that finds the protocol class for a region number, for use in a node."""
 
     def find(number: int) -> Any:
         region = handle.region_names()[number]

@@ -1,9 +1,9 @@
-"""Transactions over regions with one ordered log, sequential or agreed, by two-phase commit.
+"""Transactions over sequential and consensus regions, by two-phase commit.
 
-Whoever commits is the coordinator, and each region that the transaction touches takes part. First,
-region after region, a record with all writes enters the log; the region then waits, so what was
-read can be compared with what there is. One store decides for all. csrc/replica/prepared.h has the
-rest, and what follows from a kill.
+The committing thread is the coordinator, and each region of the transaction is a participant. In
+the first phase a record with all writes enters each region's log. The region then waits, so the
+coordinator can validate its reads. One store decides for all regions. csrc/replica/prepared.h
+describes the records and the effects of a kill.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _MISSING = object()
 
 
 class _Read(NamedTuple):
-    """What was read: the home copy's own version of the object, and the one that users know."""
+    """A read key, with the home replica's own version and the version that users see."""
 
     key: Any
     local: int
@@ -45,7 +45,7 @@ class _Read(NamedTuple):
 
 
 class TwoPhaseCommit:
-    """What a transaction has read and will write, and its commit."""
+    """The state of one transaction across its regions, and its commit."""
 
     def __init__(self, handle: Handle, timeout: float | None, blocking: bool) -> None:
         self.handle = handle
@@ -53,7 +53,7 @@ class TwoPhaseCommit:
             handle.lock_timeout if timeout is None else check_lock_timeout(timeout, "timeout")
         )
         self.blocking = blocking
-        self.views: dict[int, AgreedView] = {}
+        self.views: dict[int, ConsensusView] = {}
         self.thread = threading.get_ident()
         self.state = "open"
         self.error: TransactionAbortedError | None = None
@@ -68,19 +68,21 @@ class TwoPhaseCommit:
         }
 
     def ready(self) -> None:
-        """UsageError unless it is open, and this thread's."""
+        """Raise UsageError unless the transaction is open and belongs to this thread."""
         if self.state != "open":
-            ended = f"the transaction has ended ({self.state}); begin another one"
+            ended = f"cannot use the transaction: it has ended ({self.state}); start another one"
             raise UsageError(ended) from self.error
         if threading.get_ident() != self.thread:
-            raise UsageError("the transaction belongs to another thread; begin one in each")
+            raise UsageError(
+                "cannot use the transaction: it belongs to another thread; start one per thread"
+            )
 
     def fail(self, error: TransactionAbortedError) -> None:
         self.state, self.error = "aborted", error
         raise error
 
     def look_again(self) -> None:
-        """Aborts it if what it has read is no longer there, and so was not there together."""
+        """Abort the transaction if its reads no longer form one consistent state."""
         for view in self.views.values():
             if (end := view.target.progress()[0]) != view.seen:
                 view.target.catch_up()
@@ -101,8 +103,8 @@ class TwoPhaseCommit:
         except VersionConflictError:
             self.fail(
                 TransactionAbortedError(
-                    "the regions did not wait longer for a decision. Nothing was changed; "
-                    "transact() tries again"
+                    "cannot commit the transaction: a waiting caller aborted it because the "
+                    "decision took too long. Nothing was changed; transact() retries"
                 )
             )
         finally:
@@ -137,11 +139,11 @@ class TwoPhaseCommit:
         return stamps
 
 
-class AgreedView(TransactionSteps):
-    """One region as a transaction sees it: item access, `get`, `put`, `delete`, `add`, ….
+class ConsensusView(TransactionSteps):
+    """One region within a transaction, with item access, `get`, `put`, `delete` and `add`.
 
-    Reads show the transaction's own writes first. Values written are encoded at once: changing them
-    later changes nothing. There is no iteration and no length: a transaction is over keys.
+    Reads see the transaction's own writes. A value is encoded when it is written, so later changes
+    to the object have no effect. A view has no iteration and no length.
     """
 
     def __init__(self, target: ReplicaCore, core: TwoPhaseCommit) -> None:
@@ -153,7 +155,7 @@ class AgreedView(TransactionSteps):
         self.writes: dict[bytes, tuple[Any, bytes]] = {}
 
     def compare(self) -> None:
-        """Aborts the transaction if something that it has read here has changed."""
+        """Abort the transaction if a key that it has read in this region has changed."""
         for key, local, version in self.known.values():
             if version_of(self.target, key) != local:
                 self._changed(key, version)
@@ -166,8 +168,8 @@ class AgreedView(TransactionSteps):
             found = 0
         self.core.fail(
             TransactionAbortedError(
-                f"{key!r} of region {name!r} was changed by another after the transaction had read "
-                f"it. Nothing was changed; transact() tries again",
+                f"the transaction was aborted: {key!r} of region {name!r} was changed after the "
+                f"transaction had read it. Nothing was changed; transact() retries",
                 key=key,
                 region=name,
                 expected=expected,
@@ -190,9 +192,17 @@ class AgreedView(TransactionSteps):
         return value
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """The value of the key, or `default`.
+        """Read a key.
 
-        TransactionAbortedError if what the transaction read before is no longer there.
+        Args:
+            key: The key.
+            default: The result for a missing key.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            TransactionAbortedError: If a key that the transaction read earlier has changed.
         """
         self.core.ready()
         name = self.target.encode_write(key, None, True)
@@ -203,22 +213,35 @@ class AgreedView(TransactionSteps):
         return default if value is _MISSING else value
 
     def put(self, key: Any, value: Any) -> None:
-        """The key will hold the value as it is now, if the transaction commits."""
+        """Store a value when the transaction commits.
+
+        Args:
+            key: The key.
+            value: The value, which is encoded now.
+        """
         self.core.ready()
         name = self.target.encode_write(key, None, True)
         self.writes[name] = key, self.target.encode_write(key, value)
 
     def delete(self, key: Any) -> None:
-        """The key will be gone, if the transaction commits. KeyNotFoundError if it is absent."""
+        """Delete a key when the transaction commits.
+
+        Args:
+            key: The key.
+
+        Raises:
+            KeyNotFoundError: If the key is missing.
+        """
         self[key]
         name = self.target.encode_write(key, None, True)
         self.writes[name] = key, name
 
 
-class AgreedTransaction(TransactionBlock, AgreedView):
-    """Made by `transaction` of a sequential or agreed region; itself a view of that region.
+class ConsensusTransaction(TransactionBlock, ConsensusView):
+    """A transaction over sequential and consensus regions, and a view of the first of them.
 
-    As a context manager it commits at the end of the block, and discards if the block raises.
+    The region's `transaction` method returns it. As a context manager it commits at the end of the
+    block, or discards its writes if the block raises.
     """
 
     def __init__(
@@ -227,26 +250,36 @@ class AgreedTransaction(TransactionBlock, AgreedView):
         super().__init__(region, TwoPhaseCommit(region.handle, timeout, blocking))
         self.core.views[region.number] = self
 
-    def region(self, region: ReplicaCore) -> AgreedView:
-        """The view of another such region of the same cluster within this transaction."""
+    def region(self, region: ReplicaCore) -> ConsensusView:
+        """Add another region to the transaction.
+
+        Args:
+            region: A sequential or consensus region of the same cluster handle.
+
+        Returns:
+            The view of that region within this transaction.
+
+        Raises:
+            UsageError: If the region cannot take part, or the transaction has 48 regions already.
+        """
         ordered = isinstance(region, ReplicaCore) and region.ordered
         if not ordered or region.handle is not self.core.handle:
             raise UsageError(
-                f"{region!r} cannot take part: a transaction is over sequential and agreed regions "
-                f"of one handle, or over strong ones"
+                f"{region!r} cannot take part: a transaction is over sequential and consensus "
+                f"regions of one handle, or over strong regions"
             )
         if self.core.blocking and region.consistency == "sequential":
             raise UsageError(f"{region!r} has no abort(); begin the transaction without blocking=")
         if region.number not in self.core.views:
             if len(self.core.views) == REGIONS_MAX:
                 raise UsageError(f"a transaction is over {REGIONS_MAX} regions at most")
-            self.core.views[region.number] = AgreedView(region, self.core)
-        view: AgreedView = self.core.views[region.number]
+            self.core.views[region.number] = ConsensusView(region, self.core)
+        view: ConsensusView = self.core.views[region.number]
         return view
 
 
 def abort_unless_committed(words: RegionCore, number: int, undecided: int) -> bool:
-    """Ends what is undecided; whether the transaction is committed."""
+    """Abort the transaction if it is undecided. Return whether it is committed."""
     try:
         words.delete(number, if_version=undecided)
     except KeyNotFoundError:
@@ -258,10 +291,10 @@ def abort_unless_committed(words: RegionCore, number: int, undecided: int) -> bo
 
 @contextlib.contextmanager
 def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
-    """Within the block these regions stand still, with all of each transaction or nothing:
-    they wait for one that changes nothing.
+    """Pause these regions within the block, each with all or none of every transaction.
 
-    LockTimeoutError at the end, if they did not wait so long.
+    The regions wait for an empty transaction. LockTimeoutError is raised at the end of the block if
+    a waiting caller has aborted it.
     """
     words = decisions(handle)
     number = chance.getrandbits(62)
@@ -271,11 +304,14 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
             region.prepare(b"", number, words.number, place, False, None)
         yield
         if number not in words:
-            raise LockTimeoutError("the regions did not stand still so long; try again")
+            raise LockTimeoutError(
+                "checkpoint failed: the pause on transactional regions expired before the "
+                "snapshot point was set; retry the checkpoint"
+            )
     finally:
         abort_unless_committed(words, number, undecided)
 
 
 def decisions(handle: Handle) -> RegionCore:
-    """Of transactions: number -> 0, undecided; or a bit for each region that has to write."""
+    """Return the decisions by transaction number: 0 if undecided, or a bit per region."""
     return hidden_region(handle, DECISIONS)

@@ -1,4 +1,4 @@
-"""Puts of coroutines to agreed regions: those that come while others are decided go together."""
+"""Group commit for `put_async`: puts that arrive during a decision form the next batch."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from dsm_native.regions.agreed import AgreedRegion
+    from dsm_native.regions.agreed import ConsensusRegion
 
-# What waits to be stored, by event loop, region, home and time-out; while somebody stores there.
+# The next batch, by event loop, region, home and timeout. A key exists while a batch is stored.
 _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}
 
 
-async def put_grouped(region: AgreedRegion, key: Any, value: Any, timeout: float | None) -> None:
-    """Stores the value, together with what others store now. See AgreedRegion.put_async."""
-    region.encode_write(key, value)  # what cannot be stored concerns this call alone
+async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: float | None) -> None:
+    """Store the value in one batch with the concurrent puts of this event loop."""
+    region.encode_write(key, value)  # an invalid item must not fail the whole batch
     loop = asyncio.get_running_loop()
     place = loop, region.handle, region.number, region.home, timeout
     done = loop.create_future()
@@ -26,11 +26,11 @@ async def put_grouped(region: AgreedRegion, key: Any, value: Any, timeout: float
     await done
 
 
-def _store(place: Any, region: AgreedRegion, timeout: float | None) -> None:
-    """Stores what waits now, in a thread, and then what has come meanwhile."""
+def _store(place: Any, region: ConsensusRegion, timeout: float | None) -> None:
+    """Store the waiting puts in a thread, and then those that have arrived meanwhile."""
     items, _waiting[place] = _waiting[place], []
 
-    def tell(error: BaseException | None) -> None:
+    def finish(error: BaseException | None) -> None:
         for *_, done in items:
             if done.cancelled():
                 continue
@@ -47,6 +47,6 @@ def _store(place: Any, region: AgreedRegion, timeout: float | None) -> None:
     try:
         stored = asyncio.get_running_loop().run_in_executor(None, store)
     except RuntimeError as error:  # the loop's threads were shut down
-        tell(error)
+        finish(error)
     else:
-        stored.add_done_callback(lambda ended: tell(ended.exception()))
+        stored.add_done_callback(lambda ended: finish(ended.exception()))

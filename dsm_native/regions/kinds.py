@@ -3,7 +3,7 @@
 strong                          DirectRegion       one object, kept on several nodes
 sequential, causal, eventual    ReplicatedRegion  a copy at each of several nodes (replicated.py)
 … with concurrent values        ResolvingRegion
-strong, by a protocol           AgreedRegion       the same; a majority agrees on the order
+strong, by a protocol           ConsensusRegion       the same; a majority agrees on the order
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def _open_with_settings(
 ) -> Region:
     from dsm_native.regions.agreed import (
         CUSTOM,
-        AgreedRegion,
+        ConsensusRegion,
         note_path,
         protocol_name,
         protocol_number,
@@ -108,7 +108,7 @@ def _open_with_settings(
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
     has_choice = "" if has_protocol else has_choice
-    kind = AgreedRegion if has_protocol else ReplicatedRegion
+    kind = ConsensusRegion if has_protocol else ReplicatedRegion
     region = open_replicated(handle, name, number, has_copies, pickles, seats, has_choice, kind)
     return seen_by(handle).only(region)
 

@@ -26,7 +26,7 @@ from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.replica_reader import note_shown
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
-from dsm_native.regions.agreed_transaction import AgreedTransaction
+from dsm_native.regions.agreed_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
 from dsm_native.regions.stamped_wait import StampedWait
 
@@ -174,7 +174,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         Strictly serialisable: its reads are strong ones. While it commits, other writers wait.
         """
         self._ordered("a transaction")
-        return AgreedTransaction(self, timeout)
+        return ConsensusTransaction(self, timeout)
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
         self.await_owed(seconds)

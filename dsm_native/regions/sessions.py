@@ -34,7 +34,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.agreed import AgreedRegion
+from dsm_native.regions.agreed import ConsensusRegion
 from dsm_native.regions.hidden import kept_region
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
@@ -119,7 +119,7 @@ class Seen:
                     handle, name, 1, True, 0, (), 0, ""
                 )
                 if LEVELS[level] in ("sequential", "causal"):
-                    kind = AgreedRegion if agreed else ReplicatedRegion
+                    kind = ConsensusRegion if agreed else ReplicatedRegion
                     made = open_replicated(handle, name, number, copies, pickles, seats, "", kind)
                     self.only(made)
 

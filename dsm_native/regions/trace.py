@@ -1,4 +1,4 @@
-"""Messages between the members of an agreed region, as they pass: to learn from, and to draw."""
+"""Traces of the messages between the members of a consensus region, and charts of them."""
 
 from __future__ import annotations
 
@@ -15,59 +15,66 @@ from dsm_native._native.queue import QueueCore
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native.exceptions import QueueEmptyError
 
-SLOTS = 4096  # as csrc/agreement/trace.h has it; who reads too slowly misses messages
+SLOTS = 4096  # DSM_TRACE_SLOTS in csrc/agreement/trace.h
 HEAD = struct.Struct("=QQIBBBB")
 SLICE_S = 0.05
-LISTEN_NS = 1_000_000_000  # renewed in each slice; who was killed has listened that long
+LISTEN_NS = 1_000_000_000  # tracing ends this long after the last renewal
 
 TOP, STEP, LANE, MARGIN = 60, 26, 260, 90  # of a chart, in pixels
 
 
 @public
-class PassedMessage(NamedTuple):
-    """A message from one node to another. sent, came: seconds, as `time.monotonic()` counts them;
-    came is None if it was lost on the way. fields: its numbers, for programs: epoch, from_seat,
-    to_seat, and those of its protocol, as term, index, ballot or step."""
+class TracedMessage(NamedTuple):
+    """A message between two members, as `ConsensusRegion.trace` yields it.
+
+    Attributes:
+        sent: When it was sent, in the seconds of `time.monotonic`.
+        received: When it was received, or None if it was lost.
+        source: The sending node.
+        target: The receiving node.
+        text: A short description.
+        fields: Its numbers: `epoch`, `from_seat`, `to_seat`, and those of the protocol, such as
+            `term`, `index`, `ballot` or `step`.
+    """
 
     sent: float
-    came: float | None
+    received: float | None
     source: int
     target: int
     text: str
     fields: dict[str, int]
 
     def __str__(self) -> str:
-        took = "lost" if self.came is None else f"{(self.came - self.sent) * 1e6:,.0f} µs"
+        took = "lost" if self.received is None else f"{(self.received - self.sent) * 1e6:,.0f} µs"
         return f"{self.source} → {self.target}  {self.text}  ({took})"
 
 
-def listen(handle: Handle, region: ReplicaReader, seconds: float | None) -> Iterator[PassedMessage]:
-    """The messages of the region's members from now on."""
+def listen(handle: Handle, region: ReplicaReader, seconds: float | None) -> Iterator[TracedMessage]:
+    """Yield the messages of the region's members from now on."""
     items = QueueCore(handle, f"{OWN_REGIONS}trace.{region.number}", SLOTS, False)
     end = None if seconds is None else time.monotonic() + seconds
-    begun = time.monotonic_ns()
+    start_ns = time.monotonic_ns()
     while end is None or time.monotonic() < end:
-        region.listen(LISTEN_NS)
+        region._renew_trace(LISTEN_NS)
         try:
             item = items.get(True, SLICE_S)
         except QueueEmptyError:
             continue
-        sent, came, epoch, source, target, from_seat, to_seat = HEAD.unpack_from(item)
-        if sent >= begun:  # else it is left from an earlier listener
+        sent, received, epoch, source, target, from_seat, to_seat = HEAD.unpack_from(item)
+        if sent >= start_ns:  # else it is left from an earlier listener
             text, _, numbers = item[HEAD.size :].decode(errors="replace").partition("\t")
             fields = {"epoch": epoch, "from_seat": from_seat, "to_seat": to_seat}
             fields |= {name: int(number) for name, number in re.findall(r"(\w+)=(\d+)", numbers)}
-            yield PassedMessage(sent / 1e9, came / 1e9 or None, source, target, text, fields)
+            yield TracedMessage(sent / 1e9, received / 1e9 or None, source, target, text, fields)
 
 
-def chart(messages: Iterable[PassedMessage], title: str = "") -> str:
-    """A message-sequence chart as SVG: a line for each node, time goes down, one step for each
-    event, whatever it took."""
+def chart(messages: Iterable[TracedMessage], title: str = "") -> str:
+    """Draw a message-sequence chart as SVG, with a line per node and a row per event."""
     passed = sorted(messages, key=lambda message: message.sent)
     nodes = sorted({message.source for message in passed} | {message.target for message in passed})
     lanes = {node: MARGIN + LANE * place for place, node in enumerate(nodes)}
     moments = {message.sent for message in passed}
-    moments |= {message.came for message in passed if message.came is not None}
+    moments |= {message.received for message in passed if message.received is not None}
     rows = {moment: TOP + STEP * place for place, moment in enumerate(sorted(moments))}
     width, height = 2 * MARGIN + LANE * max(0, len(lanes) - 1), TOP + STEP * (len(rows) + 1)
     parts = [
@@ -92,10 +99,10 @@ def _escaped(text: str) -> str:
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
 
 
-def _arrow(message: PassedMessage, lanes: dict[int, int], rows: dict[float, int]) -> list[str]:
+def _arrow(message: TracedMessage, lanes: dict[int, int], rows: dict[float, int]) -> list[str]:
     x1, x2, y1 = lanes[message.source], lanes[message.target], rows[message.sent]
-    lost = message.came is None
-    y2 = y1 if message.came is None else rows[message.came]
+    lost = message.received is None
+    y2 = y1 if message.received is None else rows[message.received]
     x2 = (x1 + x2) // 2 if lost else x2
     style = 'stroke="#b00" stroke-dasharray="4"' if lost else 'stroke="black"'
     x, y = (x1 + x2) / 2, (y1 + y2) / 2 - 4

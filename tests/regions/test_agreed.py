@@ -51,7 +51,7 @@ def whole(cluster, region, idle=True):
         alive = all(node.state == "alive" for node in cluster.nodes)
         status = region.status()
         busy = idle and status.requests
-        if alive and not status.silent and not busy and region.members == (0, 1, 2):
+        if alive and not status.unresponsive and not busy and region.members == (0, 1, 2):
             return
         time.sleep(0.02)
     raise AssertionError(f"{cluster.nodes}, {region.status()}")
@@ -99,7 +99,7 @@ def test_its_status_counts_what_was_decided(region):
         region["x"] = number
     after = region.status()
     assert after.decided == after.applied == before.decided + 10
-    assert after.silent == ()
+    assert after.unresponsive == ()
     while region.status().requests:  # who has decided counts it after it has told us
         time.sleep(0.001)
 
@@ -249,7 +249,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
         made.links.partition([0, 1], [2])
         with pytest.raises(dsm.UnreachableError):
             region.at(0).add("n", timeout=1)
-        assert region.status().silent == (1,)
+        assert region.status().unresponsive == (1,)
         region.readmit()
         assert (region.at(1)["n"], region.at(0).add("n")) == (2, 3)
 
@@ -281,7 +281,7 @@ def test_messages_can_be_watched_and_drawn(cluster, region):
 
     eventually(watch, "a put falls into the time of a trace")
     assert {message.source for message in seen} <= {0, 1, 2}
-    assert all(message.came is None or message.came >= message.sent for message in seen)
+    assert all(message.received is None or message.received >= message.sent for message in seen)
     drawn = ElementTree.fromstring(chart(seen, "a & b"))
     assert len(drawn.findall("{http://www.w3.org/2000/svg}line")) >= len(seen)
 
@@ -349,7 +349,7 @@ def test_a_protocol_that_raises_concerns_its_own_region(monkeypatch, capfd):
             lambda: told.append(capfd.readouterr().err) or "as it was written" in "".join(told),
             "its nodes have imported this module, and asked the class",
         )
-        eventually(lambda: broken.status().silent, "it is silent")
+        eventually(lambda: broken.status().unresponsive, "it is silent")
         sound = made.region("sound", protocol="raft")
         sound["x"] = 1
         assert sound["x"] == 1

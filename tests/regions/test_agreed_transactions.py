@@ -112,7 +112,7 @@ def test_it_can_be_left(regions):
         change["all"] = 1
     with pytest.raises(dsm.KeyNotFoundError):
         cash.transact(lambda change: change.region(bank).delete("nothing"))
-    with pytest.raises(dsm.UsageError, match="strong ones"):
+    with pytest.raises(dsm.UsageError, match="strong regions"):
         cash.transaction().region(object())
 
 

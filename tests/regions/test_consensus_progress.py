@@ -157,7 +157,7 @@ def test_large_state_spills_survives_a_kill_and_is_freed_by_readmit():
         assert count_objects(cluster) > before + 8
         pid = cluster.faults.kill(0)
         eventually(lambda: cluster.nodes[0].pid not in (pid, None), "the node is replaced")
-        eventually(lambda: not region.status().silent, "its member has loaded its state")
+        eventually(lambda: not region.status().unresponsive, "its member has loaded its state")
         region.readmit(PATIENCE_S)
         assert count_objects(cluster) <= before
         assert region["n"] == 11
@@ -203,7 +203,7 @@ def test_two_phase_commit_replaces_a_corrupt_decision_record():
         # A step has its number, then the count of requests of each of five seats.
         corrupt_control(cluster, struct.pack("=5Q", 0, 77, 0, 0, 0))
         assert region.add("n", timeout=PATIENCE_S) == 78
-        assert not region.status().silent
+        assert not region.status().unresponsive
 
 
 def test_the_request_of_a_killed_client_reaches_every_replica():

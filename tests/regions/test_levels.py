@@ -72,7 +72,7 @@ def traced(region):
     seen, over = [], threading.Event()
 
     def listen():
-        while isinstance(region, dsm.AgreedRegion) and not over.is_set():
+        while isinstance(region, dsm.ConsensusRegion) and not over.is_set():
             seen.extend(region.trace(0.5))
 
     thread = threading.Thread(target=listen)

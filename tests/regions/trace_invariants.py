@@ -72,7 +72,7 @@ INVARIANTS = {check.__name__: check for check in (raft, paxos, two_phase_commit)
 
 
 def check_trace(protocol, messages):
-    """Of `AgreedRegion.trace`; AssertionError."""
+    """Of `ConsensusRegion.trace`; AssertionError."""
     epochs = defaultdict(list)
     for message in sorted(messages, key=lambda message: message.sent):
         epochs[message.fields["epoch"]].append((message.text.split()[0], Counter(message.fields)))

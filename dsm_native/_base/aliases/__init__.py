@@ -18,6 +18,15 @@ if TYPE_CHECKING:
 # Keys of `stats()["recovery"]` that count work the engine no longer does.
 RETIRED_COUNTERS = {"array_scrub_rounds": 0, "array_scrubbed_bytes": 0}
 
+# Former class names, and the current ones. They are found wherever the current name is.
+CLASSES = {
+    "AgreedRegion": "ConsensusRegion",
+    "AgreedTransaction": "ConsensusTransaction",
+    "AgreedView": "ConsensusView",
+    "AgreementStatus": "ConsensusStatus",
+    "PassedMessage": "TracedMessage",
+}
+
 
 def forward(module: str) -> "Callable[[str], Any]":
     """Return a module-level `__getattr__` that serves the former names of `module`."""

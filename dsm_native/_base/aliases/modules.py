@@ -10,6 +10,8 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from dsm_native._base.aliases import CLASSES
+
 # Former packages, and the packages that replace them.
 PACKAGES = {"objects": "regions", "backends": "etcd"}
 
@@ -132,7 +134,7 @@ def resolve(module: str, name: str) -> Any:
     if child in MODULES or child in PACKAGES:
         return _load(child)
     if short in MODULES and getattr(sys.modules[module].__spec__, "origin", None) is None:
-        successor = _load(MODULES[short])
+        successor, name = _load(MODULES[short]), CLASSES.get(name, name)
         if name == "__all__":
             return [each for each in dir(successor) if not each.startswith("_")]
         if hasattr(successor, name):

@@ -34,11 +34,13 @@ STATS_KEYS = {
 # By class name. A constructor accepts a renamed member's former name as a keyword too.
 MEMBERS = {
     "CheckReport": {"messages": "texts"},
+    "ConsensusStatus": {"unresponsive": "silent"},
     "Delivery": {"nack": "give_back", "delivery_count": "times"},
     "Failure": {"detected_by": "found"},
     "Link": {"bandwidth": "width"},
     "Network": {"heal": "mend"},
     "NodeEvent": {"detected_by": "found"},
+    "TracedMessage": {"received": "came"},
     "VerifyReport": {"ok": "sound"},
 }
 # By the qualified name of a function or method.
