@@ -5,11 +5,11 @@ BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 
-.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross clean
+.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross release-fixtures clean
 
 help:
 	@echo "make demo | test | test-all | others | bench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make memcheck | levels | mutations | litmus | clean"
+	@echo "make memcheck | levels | mutations | litmus | release-fixtures | clean"
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -144,6 +144,10 @@ litmus:
 # Plants every known bug in the C core; docs/mutations.md says which test caught it.
 mutations: build $(VENV)/test
 	$(BIN)/python tests/mutations/plant.py --write
+
+# Records the API and stored data of this version, so that the tests hold later versions to them.
+release-fixtures: build $(VENV)/test
+	$(BIN)/python tests/released/add_release.py $(RELEASE)
 
 clean:
 	rm -rf build dist *.egg-info $(VENV) .pytest_cache .hypothesis .mypy_cache .ruff_cache

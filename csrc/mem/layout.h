@@ -38,7 +38,9 @@ typedef struct dsm_detection_shm {
   uint32_t timeout_ms;   /* of silence, then it is taken for hung, and killed */
   uint32_t recovery;     /* dsm_on_node_death */
   uint32_t faults;       /* 1: faults may be injected */
-  uint32_t reserved[4];
+  uint32_t accrual;      /* 1: phi accrual may suspect a node earlier */
+  uint32_t phi_suspect_milli, phi_dead_milli; /* its thresholds, in thousandths */
+  uint32_t pause_ms; /* silence beyond the mean interval that accrual tolerates */
 } dsm_detection_shm;
 
 typedef enum dsm_on_node_death {

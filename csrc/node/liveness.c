@@ -1,23 +1,27 @@
 /* Feeding the detector with the beats of the slots. */
 #include "liveness.h"
 
+#include <float.h>
 #include <stdlib.h>
 
 /* Beats are seen in memory however late we look, so our lateness only hints that the others may be
  * starved like us: it doubles the patience, and is a stall from a tenth of a second on. */
 #define HEALTH_MAX 1u
 #define OBSERVER_PERIOD_US_MIN 50000u
+#define ACCRUAL_SAMPLES 64u
 #define PEERS (1 + DSM_NODES_MAX)
 
 typedef struct peer {
-  dsm_detector detector;
-  uint64_t beat_ns; /* latest that the detector was told */
-  bool known;       /* false until first seen, and with settings that the detector refuses */
+  dsm_detector detector; /* counts missed beats, which bounds the time to a verdict */
+  dsm_detector accrual;  /* if enabled, learns the intervals and may reach a verdict earlier */
+  uint64_t beat_ns;      /* latest that the detector was told */
+  bool known;            /* false until first seen, and with settings that the detector refuses */
 } peer;
 
 struct dsm_liveness {
   dsm_observer observer;
   dsm_detector_options options;
+  bool accrues;
   uint64_t patience_ns; /* silence that nobody needs to judge */
   uint32_t calm[PEERS]; /* incarnation that was alive at the latest judgement; 0: none */
   peer peers[PEERS];
@@ -38,10 +42,19 @@ dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns) {
       .interval_us = period_us,
       .missed_suspected = beats_of(chosen->suspect_ms, chosen->heartbeat_ms),
       .missed_dead = beats_of(chosen->timeout_ms, chosen->heartbeat_ms),
+      .phi_suspected = chosen->phi_suspect_milli / 1000.0,
+      .phi_dead = chosen->phi_dead_milli / 1000.0,
+      .deviation_min_us = period_us / 2,
+      .pause_us = (uint64_t)chosen->pause_ms * 1000u,
+      .samples = ACCRUAL_SAMPLES,
   };
+  self->accrues = chosen->accrual == 1;
   self->patience_ns = period_us * 2000u;
   /* Where deaths are only reported, nobody is given up: a silence may still end. */
-  if (chosen->recovery == DSM_ON_DEATH_NOTHING) self->options.missed_dead = UINT32_MAX;
+  if (chosen->recovery == DSM_ON_DEATH_NOTHING) {
+    self->options.missed_dead = UINT32_MAX;
+    self->options.phi_dead = DBL_MAX;
+  }
   return self;
 }
 
@@ -62,6 +75,11 @@ static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32
   if (found->known && found->detector.incarnation == incarnation) return found;
   found->beat_ns = 0;
   found->known = dsm_detector_init(&found->detector, incarnation, &self->options, now_us) == DSM_OK;
+  if (found->known && self->accrues) {
+    dsm_detector_options options = self->options;
+    options.accrual = true;
+    found->known = dsm_detector_init(&found->accrual, incarnation, &options, now_us) == DSM_OK;
+  }
   return found->known ? found : NULL;
 }
 
@@ -70,8 +88,16 @@ static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32
 static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint32_t participant,
                  uint64_t now_ns) {
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-  return self->calm[participant] == incarnation && incarnation != 0 &&
+  return self->calm[participant] == incarnation && incarnation != 0 && !self->accrues &&
          now_ns < dsm_load_relaxed_u64(&slot->beat_ns) + self->patience_ns;
+}
+
+/* beat_us: the time of a new heartbeat, or 0 if there was none. */
+static void update(dsm_detector *detector, const dsm_local_health *health, uint64_t beat_us,
+                   uint64_t stall_us, uint64_t now_us) {
+  if (beat_us) dsm_detector_beat(detector, detector->incarnation, beat_us);
+  if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
+  dsm_detector_check(detector, health, now_us);
 }
 
 void dsm_liveness_look(dsm_liveness *liveness, const dsm_space *space, uint64_t now_ns) {
@@ -88,11 +114,10 @@ void dsm_liveness_look(dsm_liveness *liveness, const dsm_space *space, uint64_t 
     /* A beat that is stored just now is seen at the next look: nobody is that close to dying. */
     uint64_t beat_ns = dsm_load_relaxed_u64(&slot->beat_ns);
     dsm_detector *detector = &found->detector;
-    if (beat_ns != found->beat_ns)
-      dsm_detector_beat(detector, detector->incarnation, beat_ns / 1000u);
+    uint64_t beat_us = beat_ns != found->beat_ns ? beat_ns / 1000u : 0;
     found->beat_ns = beat_ns;
-    if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
-    dsm_detector_check(detector, health, now_us);
+    update(detector, health, beat_us, stall_us, now_us);
+    if (liveness->accrues) update(&found->accrual, health, beat_us, stall_us, now_us);
     if (detector->state == DSM_PEER_ALIVE) liveness->calm[i] = (uint32_t)detector->incarnation;
   }
 }
@@ -101,5 +126,6 @@ dsm_peer_state dsm_liveness_verdict(const dsm_liveness *liveness, uint32_t parti
                                     uint32_t incarnation) {
   const peer *found = participant < PEERS ? &liveness->peers[participant] : NULL;
   if (!found || !found->known || found->detector.incarnation != incarnation) return DSM_PEER_ALIVE;
-  return found->detector.state;
+  dsm_peer_state missed = found->detector.state, accrual = found->accrual.state;
+  return missed > accrual ? missed : accrual;
 }

@@ -1,15 +1,16 @@
-/* Failure detection: has this peer been silent for too long, as seen by this observer?
+/* Failure detection: decides whether a peer has been unresponsive for too long.
  *
- * Two ways to judge silence: beats missed, counted against thresholds; and phi accrual (Hayashibara
- * et al., "The phi accrual failure detector", 2004), which learns the intervals' distribution. Both
- * are stretched by the observer's local health (Dadgar, Phillips, Currey, "Lifeguard", 2018): who
- * is late itself must not accuse others.
+ * A detector either counts missed heartbeats or uses phi accrual (Hayashibara et al., "The phi
+ * accrual failure detector", 2004), which learns the distribution of the intervals. The observer's
+ * local health stretches both (Dadgar, Phillips, Currey, "Lifeguard", 2018), so an observer that is
+ * late itself does not accuse others.
  *
- * The law: alive -> suspected -> dead, never alive -> dead in one check; a beat clears a suspicion;
- * dead is final for an incarnation, and only a higher one starts again. A verdict is a suspicion to
- * act upon, never a proof of death: that comes from the kernel.
+ * A peer goes from alive to suspected to dead, one step per check. A heartbeat clears a suspicion.
+ * Dead is final for an incarnation; only a higher incarnation starts again. A verdict is a reason
+ * to act, not a proof of death, which only the kernel can give.
  *
- * Pure: the caller owns every struct and passes `now_us`. One thread at a time per struct.
+ * The functions are pure: the caller owns every struct and passes `now_us`. One thread at a time
+ * may use a struct.
  */
 #ifndef DSM_PROTO_FAILURE_DETECTOR_H
 #define DSM_PROTO_FAILURE_DETECTOR_H

@@ -67,6 +67,10 @@ cdef extern from "mem/layout.h" nogil:
         uint32_t timeout_ms
         uint32_t recovery
         uint32_t faults
+        uint32_t accrual
+        uint32_t phi_suspect_milli
+        uint32_t phi_dead_milli
+        uint32_t pause_ms
     ctypedef struct dsm_config_shm:
         uint64_t cluster_id
         uint64_t node_segment_bytes

@@ -85,7 +85,7 @@ cdef class Handle:
 
         With `linger_ms` nobody owns the cluster: it ends so long after the last has left.
 
-        watching: the numbers of dsm_detection_shm (csrc/mem/layout.h), in order. With the seed of
+        watching: the numbers of `packed` in health/detection.py, in that order. With the seed of
         an earlier cluster, nobody can attach until `reveal`.
         """
         cdef Handle self = Handle()
@@ -102,7 +102,9 @@ cdef class Handle:
         options.virtual_nodes = virtual_nodes
         options.scrub_kib_per_s = scrub_kib_per_s
         (options.detection.heartbeat_ms, options.detection.suspect_ms,
-         options.detection.timeout_ms, options.detection.recovery,
+         options.detection.timeout_ms, options.detection.accrual,
+         options.detection.phi_suspect_milli, options.detection.phi_dead_milli,
+         options.detection.pause_ms, options.detection.recovery,
          options.detection.faults) = watching
         options.ownerless = linger_ms is not None
         options.linger_ms = linger_ms or 0

@@ -168,10 +168,11 @@ def suspected(Handle handle, uint32_t node, uint32_t incarnation):
 
 
 def watching(Handle handle):
-    """What the cluster was made with: the numbers of dsm_detection_shm, in order."""
+    """What the cluster was made with: the numbers of `packed` in health/detection.py."""
     handle_ready(handle)
     cdef const dsm_detection_shm *chosen = &handle.space.config.detection
-    return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.recovery,
+    return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.accrual,
+            chosen.phi_suspect_milli, chosen.phi_dead_milli, chosen.pause_ms, chosen.recovery,
             chosen.faults)
 
 

@@ -1,7 +1,7 @@
-"""How a cluster watches its nodes, and what follows a death: settings, checked before use. Pure.
+"""Validated settings for how a cluster detects hung nodes and responds to a node's death.
 
-A killed process is reported by the kernel at once, whatever stands here. These settings are for
-those that live and do nothing: stopped, or starved for good.
+The kernel reports a killed process at once, whatever these settings are. They apply to nodes that
+are alive but unresponsive, such as stopped or starved processes.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsm_native._base.aliases.names import current_value, public
-from dsm_native._base.validation import check_count
+from dsm_native._base.validation import check_count, check_flag
 from dsm_native.exceptions import UsageError
 
 RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
@@ -18,37 +18,80 @@ _MS_MAX = 3_600_000
 
 
 @public
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Detection:
-    """When a silent node counts as hung. All times in milliseconds.
+    """When an unresponsive node counts as hung. All times are in milliseconds.
 
-    heartbeat_ms: between two beats of a node, and between two looks at all others; 1 to 60,000.
-    suspect_ms: silence after which a node is suspected (and cleared by its next beat); at least two
-    beats. timeout_ms: silence after which it counts as hung: it is killed, its end awaited, and it
-    is replaced; at least one beat more.
+    An observer that was paused itself does not count that time against other nodes.
 
-    An observer that was away itself forgives as much silence to all others.
+    Args:
+        heartbeat_ms: The interval between a node's heartbeats and between checks, 1 to 60,000.
+        suspect_ms: The time without a heartbeat after which a node is suspected, at least two
+            intervals. The next heartbeat clears the suspicion.
+        timeout_ms: The time after which a node counts as hung and is killed and replaced, at
+            least one interval more than `suspect_ms`.
+        accrual: Also use a phi accrual detector, which learns how regular each node's heartbeats
+            are. It can act earlier than `suspect_ms` and `timeout_ms`, but never later.
+        phi_suspect: With `accrual`, the phi at which a node is suspected.
+        phi_dead: With `accrual`, the phi at which a node counts as hung. A phi of 8 means that a
+            healthy node is this late once in 10^8 intervals.
+        pause_ms: With `accrual`, the delay beyond the mean interval that is tolerated.
+
+    Raises:
+        UsageError: If a setting is out of range.
     """
 
     heartbeat_ms: int = 100
     suspect_ms: int = 1_000
     timeout_ms: int = 3_000
+    accrual: bool = False
+    phi_suspect: float = 3.0
+    phi_dead: float = 8.0
+    pause_ms: int = 500
 
     def __post_init__(self) -> None:
         beat = check_count("heartbeat_ms", self.heartbeat_ms, 1, 60_000)
         suspect = check_count("suspect_ms", self.suspect_ms, 2 * beat, _MS_MAX)
         check_count("timeout_ms", self.timeout_ms, suspect + beat, _MS_MAX)
+        check_count("pause_ms", self.pause_ms, 0, _MS_MAX)
+        check_flag("accrual", self.accrual)
+        _check_phi("phi_suspect", self.phi_suspect, 100)
+        _check_phi("phi_dead", self.phi_dead, _thousandths(self.phi_suspect) + 100)
+
+    def _effective(self) -> tuple[float, ...]:
+        """The settings that have an effect, which decide equality."""
+        accrual = (self.phi_suspect, self.phi_dead, self.pause_ms) if self.accrual else ()
+        return (self.heartbeat_ms, self.suspect_ms, self.timeout_ms, *accrual)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Detection):
+            return NotImplemented
+        return self._effective() == other._effective()
+
+    def __hash__(self) -> int:
+        return hash(self._effective())
+
+
+def _thousandths(phi: float) -> int:
+    """Return a phi as the core stores it."""
+    return round(phi * 1000)
+
+
+def _check_phi(name: str, value: Any, lowest: int) -> None:
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not number or not 0 <= value <= 1000 or _thousandths(value) < lowest:
+        raise UsageError(f"{name} must be a number from {lowest / 1000:g} to 1000, not {value!r}")
 
 
 PRESETS = {
     "default": Detection(),
-    "fast": Detection(heartbeat_ms=20, suspect_ms=100, timeout_ms=400),
-    "relaxed": Detection(heartbeat_ms=500, suspect_ms=5_000, timeout_ms=20_000),
+    "fast": Detection(heartbeat_ms=20, suspect_ms=100, timeout_ms=400, pause_ms=100),
+    "relaxed": Detection(heartbeat_ms=500, suspect_ms=5_000, timeout_ms=20_000, pause_ms=2_500),
 }
 
 
 def check_detection(value: Any) -> Detection:
-    """The settings that a preset's name or a Detection stands for."""
+    """Return the settings for a preset's name or a Detection, or raise UsageError."""
     if isinstance(value, Detection):
         return value
     if isinstance(value, str) and value in PRESETS:
@@ -58,7 +101,7 @@ def check_detection(value: Any) -> Detection:
 
 
 def check_recovery(value: Any) -> str:
-    """The name of a recovery strategy."""
+    """Return the current name of a recovery strategy, or raise UsageError."""
     value = current_value(value)
     if isinstance(value, str) and value in RECOVERIES:
         return value
@@ -66,19 +109,25 @@ def check_recovery(value: Any) -> str:
 
 
 def packed(detection: Detection, recovery: str, faults: bool) -> tuple[int, ...]:
-    """As the core stores them: the numbers of dsm_detection_shm, in order."""
+    """Return the settings as the numbers that `Handle.create` stores in dsm_detection_shm."""
     return (
         detection.heartbeat_ms,
         detection.suspect_ms,
         detection.timeout_ms,
+        int(detection.accrual),
+        _thousandths(detection.phi_suspect),
+        _thousandths(detection.phi_dead),
+        detection.pause_ms,
         RECOVERIES[recovery],
         int(faults),
     )
 
 
 def unpacked(numbers: tuple[int, ...]) -> tuple[Detection, str, bool]:
-    """What `packed` was given; how any process learns what the cluster was made with."""
-    beat, suspect, timeout, recovery, faults = numbers
-    detection = Detection(beat, suspect, timeout)
+    """Reverse `packed`, so that any attached process can read the cluster's settings."""
+    beat, suspect, timeout, accrual, phi_suspect, phi_dead, pause, recovery, faults = numbers
+    detection = Detection(
+        beat, suspect, timeout, bool(accrual), phi_suspect / 1000, phi_dead / 1000, pause
+    )
     names = {number: name for name, number in RECOVERIES.items()}
     return detection, current_value(names[recovery]), bool(faults)

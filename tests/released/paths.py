@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import dsm_native as dsm
@@ -51,8 +51,8 @@ def reconstructors() -> Iterator[object]:
         yield from importlib.import_module("dsm_native.managed.proxy").Proxy.__subclasses__()
 
 
-def own_paths(things: Iterator[object]) -> set[str]:
-    return {path for path in map(path_of, things) if path.startswith("dsm_native")}
+def own_paths(things: Iterable[object]) -> set[str]:
+    return {path_of(it) for it in things if getattr(it, "__module__", "").startswith("dsm_native")}
 
 
 if __name__ == "__main__":

@@ -9,9 +9,10 @@ import typing
 from unittest import mock
 
 import pytest
+from processes import ROOT, eventually
 
 import dsm_native as dsm
-from dsm_native._base.aliases.names import STATS_KEYS, VALUES, current_value
+from dsm_native._base.aliases.names import KEYWORDS, MEMBERS, STATS_KEYS, VALUES, current_value
 from dsm_native.cli import main
 from dsm_native.health.links import Link
 from dsm_native.testing.network import Conditions, Network
@@ -96,3 +97,33 @@ def test_the_class_region_declares_its_methods(shared):
 def test_the_demo_indexes_files(capsys):
     assert main(["demo", "--nodes", "2", "--files", "8"]) == 0
     assert "8 files" in capsys.readouterr().out
+
+
+def test_the_upgrading_page_lists_every_alias():
+    page = (ROOT / "docs/upgrading.md").read_text().replace("=`", "`")
+    for table in (VALUES, STATS_KEYS, *MEMBERS.values(), *KEYWORDS.values()):
+        for current, former in table.items():
+            assert f"| `{current}` | `{former}` |" in page
+
+
+def test_accrual_suspects_a_stopped_node_before_the_fixed_timeout(name):
+    detection = dsm.Detection(20, 3_000_000, 3_600_000, True, 3.0, 8.0, 100)
+    settings = {"detection": detection, "recovery": "none", "faults": True}
+    with dsm.Cluster(2, name=name, stripes=16, **settings) as cluster:
+        assert dataclasses.astuple(cluster.detection) == dataclasses.astuple(detection)
+        cluster.faults.pause(1)
+        eventually(lambda: (1, "suspected") in node_events(cluster), "accrual suspects the node")
+        cluster.faults.resume(1)
+        eventually(lambda: (1, "cleared") in node_events(cluster), "the suspicion is cleared")
+
+
+def node_events(cluster):
+    return [(event.node, event.kind) for event in cluster.events()]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"accrual": 1}, {"phi_dead": 3.0}, {"phi_suspect": float("nan")}, {"pause_ms": -1}]
+)
+def test_accrual_settings_are_checked(wrong):
+    with pytest.raises(dsm.UsageError, match=next(iter(wrong))):
+        dsm.Detection(**wrong)

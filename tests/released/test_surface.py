@@ -25,7 +25,7 @@ PERMANENT = {line for file in FILES for line in file.read_text().splitlines() if
 
 
 def test_the_surface_of_every_release_is_there():
-    command = [sys.executable, HERE / "surface.py", "check", HERE / "77410fc/surface.txt"]
+    command = [sys.executable, HERE / "surface.py", "check", *HERE.glob("*/surface.txt")]
     result = subprocess.run(command, capture_output=True, text=True, env=environment())
     assert result.returncode == 0, result.stdout + result.stderr
 
@@ -47,7 +47,7 @@ def test_every_alias_has_a_target():
 
 def test_pickles_name_only_permanent_reconstructors():
     """On failure, add a new callable to pickled.txt, or decorate a moved one with `pickled_as`."""
-    things = list(paths.reconstructors())
+    things = [thing for thing in paths.reconstructors() if paths.own_paths([thing])]
     assert len(things) > 20
     found = {path for path in paths.own_paths(things) if not path.startswith("dsm_native:")}
     assert found - PERMANENT == set()

@@ -5,10 +5,11 @@ from __future__ import annotations
 import doctest
 import inspect
 import re
+import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
-from trials import TRIALS
 
 from dsm_native import testing
 from dsm_native.testing.faults import KINDS
@@ -22,11 +23,12 @@ def test_its_examples_print_what_it_says():
     assert (failed, tried) == (0, 2)
 
 
-def test_every_kind_of_fault_and_every_checker_is_told():
+def test_every_kind_of_fault_and_every_checker_is_told(monkeypatch):
     for name in (*KINDS, *(name for name in testing.__all__ if name.startswith("check_"))):
         assert re.search(rf"^\| `{name}` \|", PAGE, re.MULTILINE), name
     assert PAGE.count("\n| two-phase commit |") == 1
-    for protocol in TRIALS:
+    monkeypatch.setattr(sys, "path", [str(ROOT / "tests/protocols"), *sys.path])
+    for protocol in import_module("trials").TRIALS:
         assert f"| {protocol.split(',')[0]} |".lower() in PAGE.lower(), protocol
 
 
