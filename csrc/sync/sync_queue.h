@@ -1,15 +1,18 @@
-/* A queue of items, first in, first out, which grows as memory allows unless it has a bound.
+/* A first-in, first-out queue that grows as memory allows, unless it has a bound.
  *
- *   I  a put fills the slot behind the tail and becomes true by storing the tail; a get copies the
- *      slot at the head and becomes true by storing the head. Positions only grow.
- *   I  with acknowledgement, a get first copies the item to a place, marked with its position and
- *      its taker; the place counts once the head has passed that position. An acknowledgement frees
- *      the place; the taker's death, or giving back, makes it the first to be taken again.
- *   I  the numbers of places in use and of items to be delivered again are derived.
- *   I  an item carries a checksum salted with queue and position: a damaged one is told, not
- *      delivered, and is passed over.
+ *   I  A put fills the slots behind the tail and commits by storing the tail. A get copies the slots
+ *      at the head and commits by storing the head. Positions count slots, and only grow.
+ *   I  An item occupies one slot, followed by up to 31 continuation slots. Two derived words count
+ *      the continuation slots that were put and taken, which turns positions into item counts.
+ *   I  With acknowledgement, an item occupies one slot. A get first copies it to a place that is
+ *      marked with its position and its consumer. The place is valid once the head has passed that
+ *      position. An acknowledgement frees the place. If the consumer dies or requeues the item, it
+ *      is the next one to be delivered.
+ *   I  The numbers of places in use and of items to be redelivered are derived.
+ *   I  Each slot has a checksum, salted with the queue and the position. A corrupted item is
+ *      reported once and skipped.
  *
- * Sleepers on word 0 wait for items, those on word 1 for room and for the end of all items.
+ * Sleepers on word 0 wait for items. Those on word 1 wait for space, or for all items to be done.
  */
 #ifndef DSM_SYNC_SYNC_QUEUE_H
 #define DSM_SYNC_SYNC_QUEUE_H
@@ -18,7 +21,11 @@
 
 #define DSM_SYNC_QUEUE_MAXSIZE 0u /* settings; 0: no bound */
 #define DSM_SYNC_QUEUE_ACKNOWLEDGE 1u
-#define DSM_SYNC_ITEM_BYTES 240u
+#define DSM_SYNC_SLOT_BYTES 240u
+#define DSM_SYNC_ITEM_SLOTS 32u
+#define DSM_SYNC_ITEM_BYTES (DSM_SYNC_ITEM_SLOTS * DSM_SYNC_SLOT_BYTES)
+#define DSM_SYNC_CONTINUATION 254u /* the codec of every slot of an item but the first */
+#define DSM_SYNC_CONTINUED 255u    /* the length of a full slot that a continuation follows */
 /* The codec of an item that names an object elsewhere. Without acknowledgement a get leaves it at
  * the head: who has fetched the object passes it (dsm_sync_queue_pass). */
 #define DSM_SYNC_REFERENCE 255u
@@ -26,7 +33,7 @@
 typedef struct dsm_sync_slot_shm {
   dsm_atomic_u64 head;  /* sealed: bytes 8 | codec 8 | low 28 bits of the position */
   dsm_atomic_u64 check; /* of the bytes, salted with queue and position */
-  uint8_t bytes[DSM_SYNC_ITEM_BYTES];
+  uint8_t bytes[DSM_SYNC_SLOT_BYTES];
 } dsm_sync_slot_shm;
 _Static_assert(sizeof(dsm_sync_slot_shm) == 256, "four lines");
 
@@ -42,7 +49,7 @@ _Static_assert(sizeof(dsm_sync_place_shm) == 40, "no gaps");
 
 typedef struct dsm_sync_item {
   uint8_t codec;
-  uint8_t length;
+  uint32_t length;
   uint32_t place;   /* with acknowledgement */
   uint64_t receipt; /* proves that the place is still ours */
   uint32_t times;   /* deliveries, this one included */
@@ -56,12 +63,15 @@ typedef struct dsm_sync_queue_counts {
   uint64_t unfinished; /* put and neither acknowledged nor told done */
 } dsm_sync_queue_counts;
 
-/* DSM_RETRY if full, DSM_STORE_FULL. *more: there is room for another. At most DSM_SYNC_ITEM_BYTES.
- */
+/* DSM_RETRY if full, DSM_STORE_FULL. *more: there is space for another item. The length is at most
+ * DSM_SYNC_ITEM_BYTES, or DSM_SYNC_SLOT_BYTES with acknowledgement. */
 dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
                               const void *bytes, uint32_t length, bool *more);
 /* DSM_RETRY if empty; DSM_STORE_FULL; DSM_CORRUPT: the item was damaged, and is gone. */
 dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out);
+/* Spins for a few microseconds, without the lock, until an item seems to be there. A consumer that
+ * keeps up with its producer thus spares it a system call per item. */
+bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync);
 /* Takes the item of that position if it is still the next one. */
 dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync, uint64_t position);
 /* DSM_NOT_OWNER if the receipt is out of date: the item was delivered again. */

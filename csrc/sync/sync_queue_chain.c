@@ -3,7 +3,7 @@
 
 #include "../base/crash.h"
 
-#define SLOTS (DSM_SYNC_BLOCK_BYTES / sizeof(dsm_sync_slot_shm))
+#define SLOTS DSM__QUEUE_SLOTS
 #define TURN_BITS 20 /* an end: block | low bits of the number of the 64 positions */
 #define TURN_MASK ((1u << TURN_BITS) - 1)
 #define SPARES_KEPT 8u
@@ -154,6 +154,25 @@ dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, 
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
   if (DSM_UNLIKELY(!is_for(end, tail))) DSM_TRY(append(call, sync, head, tail, &end));
   return slot_of(call, sync, end, tail, slot);
+}
+
+dsm_status dsm__queue_beyond_last(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                                  uint64_t position, dsm_sync_slot_shm **slot) {
+  uint64_t end;
+  uint32_t next;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
+  uint32_t last = (uint32_t)(end >> TURN_BITS);
+  DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
+  if (next == 0)
+    DSM_TRY(grow(call, sync, (position - head) & DSM_SEAL_VALUE_MASK, position, last, &next));
+  return slot_of(call, sync, end_of(next, position), position, slot);
+}
+
+dsm_status dsm__queue_follow_tail(dsm_call *call, const dsm_sync *sync, uint64_t tail) {
+  uint64_t end, latest = (tail - 1) & DSM_SEAL_VALUE_MASK;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
+  /* The block is linked already, so this takes no memory. */
+  return is_for(end, latest - SLOTS) ? append(call, sync, latest, latest, &end) : DSM_OK;
 }
 
 dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,

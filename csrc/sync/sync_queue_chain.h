@@ -3,6 +3,8 @@
  *
  *   I  the first block has the item at the head, or is the one before it; the last has the latest
  *      item. `first` and `last` say with each block which 64 positions it is for.
+ *   I  an item may end in the block after `last`. Then `last` moves on right after the commit, or
+ *      in the repair.
  *   I  what follows the last block is spare, for the next items: as many blocks as the queue has
  *      items for, and 8 if it is short, so that one that goes up and down seldom asks for memory.
  *   I  blocks with places, 55 in each, are a chain of their own. It has one before there is an
@@ -28,6 +30,10 @@
 #define DSM__QUEUE_PLACES 3      /* the first block with places, or 0 */
 #define DSM__QUEUE_SPARES 4      /* derived: blocks behind the last one */
 #define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the place to be delivered again first, or 0 */
+#define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
+#define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
+
+#define DSM__QUEUE_SLOTS (DSM_SYNC_BLOCK_BYTES / sizeof(dsm_sync_slot_shm)) /* per block */
 
 #define DSM__PLACE_FREE 0u
 #define DSM__PLACE_TAKEN 1u
@@ -58,11 +64,22 @@ static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
   return dsm_sync_read(call, sync, word, "word of a queue", value);
 }
 
-void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
-                           uint64_t position, uint8_t codec, const void *bytes, uint32_t length);
-/* Bytes and codec of a slot if they verify for that queue and position. */
+/* Fills the slots from `tail` on, without committing them. *end: the position after the item. */
+dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                                 uint8_t codec, const void *bytes, uint32_t length, uint64_t *end);
+/* Copies the item at `head`. *end: the position after the item, also if it is corrupted; `head` if
+ * the chain is corrupted. */
+dsm_status dsm__queue_item_read(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                                dsm_sync_item *out, uint64_t *end);
+/* Copies one slot, if it verifies for that queue and position. */
 dsm_status dsm__queue_slot_read(dsm_call *call, const dsm_sync *sync, const dsm_sync_slot_shm *slot,
                                 uint64_t position, dsm_sync_item *out);
+/* Counts the continuation slots between two positions. */
+dsm_status dsm__queue_count_continuations(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                                          uint64_t tail, uint64_t *count);
+/* The number of items between head and tail. */
+dsm_status dsm__queue_length(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                             uint64_t *length);
 
 /* The slot at the head of a queue that is not empty. */
 dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
@@ -70,6 +87,11 @@ dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
 /* The slot for the next item; DSM_STORE_FULL, DSM_TOO_MANY. */
 dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            dsm_sync_slot_shm **slot);
+/* The first slot of the block after the last one, which starts at `position`. */
+dsm_status dsm__queue_beyond_last(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                                  uint64_t position, dsm_sync_slot_shm **slot);
+/* Moves `last` on if the latest item ends in the block after it. */
+dsm_status dsm__queue_follow_tail(dsm_call *call, const dsm_sync *sync, uint64_t tail);
 /* Goes from the slot of a position to that of the next one. */
 dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,
                                 uint32_t *block, dsm_sync_slot_shm **slot);

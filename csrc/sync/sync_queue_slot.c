@@ -1,4 +1,4 @@
-/* Writing and reading a queue's slots. */
+/* Writes and reads the slots of a queue's items. The caller holds the queue's lock, and commits. */
 #include "sync_queue_chain.h"
 
 #include <string.h>
@@ -8,32 +8,117 @@
 #define SLOT_POSITION_MASK ((1ull << 28) - 1)
 #define CHECK_SEED 0x51554555ull
 
+_Static_assert(DSM_SYNC_SLOT_BYTES < DSM_SYNC_CONTINUED, "the length fits eight bits");
+_Static_assert(DSM_SYNC_ITEM_SLOTS <= DSM__QUEUE_SLOTS, "an item spans at most two blocks");
+
+static uint64_t after(uint64_t position) {
+  return (position + 1) & DSM_SEAL_VALUE_MASK;
+}
+
 static uint64_t check_of(const dsm_sync *sync, uint64_t position, const void *bytes,
                          uint64_t length) {
   return dsm_hash64(bytes, length, CHECK_SEED + ((uint64_t)sync->index << 44) + position);
 }
 
-void dsm__queue_slot_write(const dsm_space *space, const dsm_sync *sync, dsm_sync_slot_shm *slot,
-                           uint64_t position, uint8_t codec, const void *bytes, uint32_t length) {
-  memcpy(slot->bytes, bytes, length);
-  dsm_store_relaxed_u64(&slot->check, check_of(sync, position, bytes, length));
-  dsm_sync_set(space, &slot->head,
-               (uint64_t)length << 36 | (uint64_t)codec << 28 | (position & SLOT_POSITION_MASK));
+dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                                 uint8_t codec, const void *bytes, uint32_t length, uint64_t *end) {
+  dsm_sync_slot_shm *slot;
+  DSM_TRY(dsm__queue_last(call, sync, head, tail, &slot));
+  for (const uint8_t *source = bytes;; source += DSM_SYNC_SLOT_BYTES) {
+    bool continued = length > DSM_SYNC_SLOT_BYTES;
+    uint32_t size = continued ? DSM_SYNC_SLOT_BYTES : length;
+    memcpy(slot->bytes, source, size);
+    dsm_store_relaxed_u64(&slot->check, check_of(sync, tail, source, size));
+    dsm_sync_set(call->space, &slot->head,
+                 (uint64_t)(continued ? DSM_SYNC_CONTINUED : size) << 36 | (uint64_t)codec << 28 |
+                     (tail & SLOT_POSITION_MASK));
+    *end = tail = after(tail);
+    if (!continued) return DSM_OK;
+    length -= size;
+    codec = DSM_SYNC_CONTINUATION;
+    slot++;
+    if (tail % DSM__QUEUE_SLOTS == 0)
+      DSM_TRY(dsm__queue_beyond_last(call, sync, head, tail, &slot));
+  }
+}
+
+/* Appends the bytes of the slot to `out`, which must have space for them. */
+static dsm_status append_slot(dsm_call *call, const dsm_sync *sync, const dsm_sync_slot_shm *slot,
+                              uint64_t position, dsm_sync_item *out, uint8_t *codec,
+                              bool *continued) {
+  uint64_t head;
+  DSM_TRY(dsm__queue_read(call, sync, &slot->head, &head));
+  *continued = head >> 36 == DSM_SYNC_CONTINUED;
+  *codec = (uint8_t)(head >> 28);
+  uint64_t size = *continued ? DSM_SYNC_SLOT_BYTES : head >> 36;
+  if (size > DSM_SYNC_SLOT_BYTES || size > DSM_SYNC_ITEM_BYTES - out->length ||
+      (head & SLOT_POSITION_MASK) != (position & SLOT_POSITION_MASK))
+    return dsm_sync_damaged(call, sync, "item of a queue");
+  uint8_t *target = out->bytes + out->length;
+  memcpy(target, slot->bytes, size);
+  if (check_of(sync, position, target, size) != dsm_load_relaxed_u64(&slot->check))
+    return dsm_sync_damaged(call, sync, "bytes of an item of a queue");
+  out->length += (uint32_t)size;
+  return DSM_OK;
 }
 
 dsm_status dsm__queue_slot_read(dsm_call *call, const dsm_sync *sync, const dsm_sync_slot_shm *slot,
                                 uint64_t position, dsm_sync_item *out) {
-  uint64_t head;
-  DSM_TRY(dsm__queue_read(call, sync, &slot->head, &head));
-  uint64_t length = head >> 36;
-  if (length > DSM_SYNC_ITEM_BYTES ||
-      (head & SLOT_POSITION_MASK) != (position & SLOT_POSITION_MASK))
-    return dsm_sync_damaged(call, sync, "item of a queue");
-  memcpy(out->bytes, slot->bytes, length);
-  if (check_of(sync, position, out->bytes, length) != dsm_load_relaxed_u64(&slot->check))
-    return dsm_sync_damaged(call, sync, "bytes of an item of a queue");
-  out->length = (uint8_t)length;
-  out->codec = (uint8_t)(head >> 28);
+  bool continued;
+  out->length = 0;
   out->position = position;
+  return append_slot(call, sync, slot, position, out, &out->codec, &continued);
+}
+
+static bool is_continuation(const dsm_space *space, const dsm_sync_slot_shm *slot) {
+  bool ok;
+  uint64_t head = dsm_sync_get(space, &slot->head, &ok);
+  return ok && (uint8_t)(head >> 28) == DSM_SYNC_CONTINUATION;
+}
+
+/* Moves to the slot of `position` from the one before it. */
+static dsm_status step(dsm_call *call, const dsm_sync *sync, uint64_t position,
+                       dsm_sync_slot_shm **slot) {
+  uint32_t block = 0;
+  ++*slot;
+  return position % DSM__QUEUE_SLOTS ? DSM_OK
+                                     : dsm__queue_following(call, sync, position, &block, slot);
+}
+
+dsm_status dsm__queue_item_read(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
+                                dsm_sync_item *out, uint64_t *end) {
+  dsm_sync_slot_shm *slot;
+  bool continued = false;
+  uint8_t codec;
+  *end = head;
+  DSM_TRY(dsm__queue_first(call, sync, head, &slot));
+  out->length = 0;
+  out->position = head;
+  dsm_status status = append_slot(call, sync, slot, head, out, &out->codec, &continued);
+  if (status == DSM_OK && out->codec == DSM_SYNC_CONTINUATION)
+    status = dsm_sync_damaged(call, sync, "start of an item of a queue");
+  uint64_t position = after(head);
+  for (unsigned slots = 1; slots < DSM_SYNC_ITEM_SLOTS && position != tail; slots++) {
+    if (status == DSM_OK && !continued) break;
+    DSM_TRY(step(call, sync, position, &slot));
+    if (status == DSM_OK)
+      status = append_slot(call, sync, slot, position, out, &codec, &continued);
+    else if (!is_continuation(call->space, slot)) /* the rest of a corrupted item is skipped */
+      break;
+    position = after(position);
+  }
+  *end = position;
+  return status == DSM_OK && continued ? dsm_sync_damaged(call, sync, "end of an item of a queue")
+                                       : status;
+}
+
+dsm_status dsm__queue_count_continuations(dsm_call *call, const dsm_sync *sync, uint64_t head,
+                                          uint64_t tail, uint64_t *count) {
+  dsm_sync_slot_shm *slot;
+  uint32_t block = 0;
+  for (*count = 0; head != tail; head = after(head)) {
+    DSM_TRY(dsm__queue_following(call, sync, head, &block, &slot));
+    *count += is_continuation(call->space, slot);
+  }
   return DSM_OK;
 }

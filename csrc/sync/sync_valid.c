@@ -17,7 +17,7 @@ static const struct {
     [DSM_SYNC_BARRIER] = {2, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_EVENT] = {1, 0, 0},
     [DSM_SYNC_CONDITION] = {1, 0, DSM_SYNC_WAITERS_MAX},
-    [DSM_SYNC_QUEUE] = {6, 6, 0},
+    [DSM_SYNC_QUEUE] = {6, 8, 0},
     [DSM_SYNC_SEAT] = {0, 1, 0},
 };
 
@@ -64,11 +64,12 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   dsm_sync_slot_shm *slot;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
-  uint64_t items = (tail - head) & DSM_SEAL_VALUE_MASK;
+  uint64_t items, slots = (tail - head) & DSM_SEAL_VALUE_MASK;
+  DSM_TRY(dsm__queue_length(call, sync, head, tail, &items));
   if (maxsize && items > maxsize) return dsm_sync_damaged(call, sync, "ends of a queue");
   if (!at->begun) *at = (progress){.next = head, .end = tail, .begun = true};
   /* While the item before the next one waits, its block is where it was. */
-  if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= items) {
+  if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
     at->next = head;
     at->block = 0;
   }

@@ -120,13 +120,13 @@ cdef extern from "sync/sync_condition.h" nogil:
 cdef extern from "sync/sync_queue.h" nogil:
     ctypedef struct dsm_sync_item:
         uint8_t codec
-        uint8_t length
+        uint32_t length
         uint32_t place
         uint64_t receipt
         uint32_t times
         cbool more
         uint64_t position
-        uint8_t bytes[240]
+        uint8_t bytes[7680]
     ctypedef struct dsm_sync_queue_counts:
         uint64_t waiting
         uint64_t unfinished

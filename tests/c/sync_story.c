@@ -313,6 +313,68 @@ static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_
   return first;
 }
 
+/* Items of three slots. The next put, or the next get, crosses into another block. */
+#define LONG_BYTES (2 * DSM_SYNC_SLOT_BYTES + 1)
+
+static dsm_status put_long(sync_world *world, fixture *by, uint8_t number) {
+  uint8_t bytes[LONG_BYTES];
+  bool more;
+  memset(bytes, number, sizeof bytes);
+  return dsm_sync_queue_put(&by->call, &world->sync, 6, bytes, sizeof bytes, &more);
+}
+
+static void prepare_long(sync_world *world, uint32_t passed) {
+  dsm_sync_item item;
+  dsm_call *call = &world->owner.call;
+  sync_story_run_as(world->owner_pid);
+  for (uint32_t i = 0; i < passed; i++) {
+    must(put_long(world, &world->owner, 0) == DSM_OK, "there is room");
+    must(dsm_sync_queue_get(call, &world->sync, &item) == DSM_OK, "got");
+    must(dsm_sync_queue_done(call, &world->sync) == DSM_OK, "done");
+  }
+  for (uint8_t i = 0; i < STORY_ITEMS; i++)
+    must(put_long(world, &world->owner, i) == DSM_OK, "there is room");
+}
+
+static void prepare_long_put(sync_world *world) {
+  prepare_long(world, 21 - STORY_ITEMS);
+}
+
+static void prepare_long_get(sync_world *world) {
+  prepare_long(world, 21);
+}
+
+static void act_put_long(sync_world *world) {
+  must(put_long(world, &world->victim, STORY_ITEMS) == DSM_OK, "put");
+}
+
+/* The queue holds the items from `first` to `end`, counts them exactly, and works on. */
+static void expect_long(sync_world *world, fixture *by, uint32_t first, uint32_t end) {
+  dsm_sync_item item;
+  dsm_sync_queue_counts counts;
+  for (uint32_t number = first; number < 60; number++) {
+    must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
+    must(counts.waiting == end - number && counts.unfinished == end, "counts are of items");
+    must(dsm_sync_queue_get(&by->call, &world->sync, &item) == DSM_OK, "got");
+    must(item.length == LONG_BYTES, "an item is whole");
+    for (uint32_t i = 0; i < LONG_BYTES; i++) must(item.bytes[i] == number, "and in order");
+    must(put_long(world, by, (uint8_t)end++) == DSM_OK, "there is room");
+  }
+}
+
+static bool is_committed(const char *last) {
+  return !last || is(last, "sync.queue.committed") || is(last, "sync.queue.appended") ||
+         is(last, "lock.drop");
+}
+
+static void judge_long_put(sync_world *world, fixture *by, const char *last) {
+  expect_long(world, by, 0, STORY_ITEMS + is_committed(last));
+}
+
+static void judge_long_got(sync_world *world, fixture *by, const char *last) {
+  expect_long(world, by, is_committed(last), STORY_ITEMS);
+}
+
 static void judge_put(sync_world *world, fixture *by, const char *last) {
   uint32_t times, end = take_all(world, by, 0, &times);
   bool before = last && !is(last, "lock.drop");
@@ -375,6 +437,8 @@ const sync_story sync_stories[] = {
     STORY("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, judge_put),
     STORY("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, judge_put),
     STORY("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get, judge_got),
+    STORY("long item is put", QUEUE, 4, 0, prepare_long_put, act_put_long, judge_long_put),
+    STORY("long item is got", QUEUE, 4, 0, prepare_long_get, act_get, judge_long_got),
     STORY("item is taken from the next block", QUEUE, 4, 1, prepare_next_block, act_get,
           judge_delivered_again),
     STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, judge_delivered_again),

@@ -4,7 +4,7 @@
 #include <time.h>
 
 #include "../../csrc/mem/lock.h"
-#include "../../csrc/sync/sync_queue.h"
+#include "../../csrc/sync/sync_queue_chain.h"
 #include "check_main.h"
 #include "crash_story.h"
 #include "leaks_ignored.h"
@@ -126,8 +126,38 @@ static void test_leaving_beside_a_stopped_one(void) {
   end();
 }
 
+/* Whichever slot of a long item is corrupted, the item is reported once and the next one follows. */
+static void test_corrupted_long_item(void) {
+  static const sync_story plain = {.name = "plain", .kind = DSM_SYNC_QUEUE, .settings = {2, 0}};
+  uint8_t bytes[2 * DSM_SYNC_SLOT_BYTES + 1];
+  begin(17);
+  dsm_sim_process_run(owner_pid);
+  dsm_call *call = &owner.call;
+  dsm_sync sync = sync_story_open(&plain, &owner);
+  for (uint32_t round = 0; round < 90; round++) {
+    bool more;
+    dsm_sync_item item;
+    dsm_sync_queue_counts counts;
+    dsm_sync_slot_shm *slot;
+    uint32_t block = 0;
+    memset(bytes, (int)round, sizeof bytes);
+    for (int i = 0; i < 2; i++)
+      CHECK_EQUAL(dsm_sync_queue_put(call, &sync, 6, bytes, sizeof bytes, &more), DSM_OK);
+    CHECK_EQUAL(dsm_sync_queue_put(call, &sync, 6, bytes, 1, &more), DSM_RETRY);
+    CHECK_EQUAL(dsm__queue_following(call, &sync, 6 * round + round % 3, &block, &slot), DSM_OK);
+    ((uint8_t *)slot)[round % 2 ? offsetof(dsm_sync_slot_shm, bytes) : 0] ^= 1;
+    CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_CORRUPT);
+    CHECK_EQUAL(dsm_sync_queue_count(call, &sync, &counts), DSM_OK);
+    CHECK_EQUAL(counts.waiting, 1);
+    CHECK_EQUAL(dsm_sync_queue_get(call, &sync, &item), DSM_OK);
+    CHECK(item.length == sizeof bytes && memcmp(item.bytes, bytes, sizeof bytes) == 0);
+  }
+  end();
+}
+
 int main(void) {
   test_memory_ends();
+  test_corrupted_long_item();
   test_many_are_delivered_again();
   test_leaving_beside_a_stopped_one();
   return check_result("sim_queue");
