@@ -1,28 +1,51 @@
-# A queue's items as bytes, and the hot methods put and get. dsm_native.sync.queues adds the rest.
+# Encodes a queue's items and implements put and get. dsm_native.sync.queues adds the rest.
 #
-# Items have the codecs of a region's values. Up to 240 bytes of them lie in the ring itself; for
-# larger ones the ring holds the key of an object of a hidden region (put_large, fetch_large, which
-# the Python class has).
+# Items use the codecs of region values. An item is stored in the queue's own slots if it fits:
+# DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
+# region, and the queue holds its key. The object is stored before its key is queued, so a killed
+# producer can only leave an orphan, which `Queue.remove_orphans` deletes.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
-    Encoded, decode_object, decode_plain, encode_object, encode_plain,
+    CODEC_PICKLE, Encoded, decode_object, decode_plain, encode_key, encode_object, encode_plain,
 )
 from dsm_native._native.core cimport (
-    DSM_OK, DSM_RETRY, dsm_call, dsm_status, uint8_t, uint32_t, uint64_t,
+    DSM_ANY_VERSION, DSM_OK, DSM_RETRY, dsm_call, dsm_key, dsm_os_monotonic_ns, dsm_part,
+    dsm_space, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.record_codec cimport (
+    RECORD_BYTES_MAX, decode_record, encode_record, is_record,
+)
+from dsm_native._native.region cimport OP_PUT, Change, RegionCore, lay_parts
 from dsm_native._native.sync cimport (
-    DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync_item,
-    dsm_sync_queue_acknowledge, dsm_sync_queue_count, dsm_sync_queue_counts, dsm_sync_queue_done,
-    dsm_sync_queue_get, dsm_sync_queue_give_back, dsm_sync_queue_pass, dsm_sync_queue_put,
-    dsm_sync_wake, seconds_of,
+    DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync,
+    dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count, dsm_sync_queue_counts,
+    dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_give_back, dsm_sync_queue_pass,
+    dsm_sync_queue_put, dsm_sync_wake, seconds_of,
 )
 from libcpp cimport bool as cbool
 
 import collections
 import os
 
-from dsm_native.exceptions import ForkedError, QueueEmptyError, QueueFullError, UsageError
+from dsm_native.exceptions import (
+    ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
+)
+
+
+cdef extern from "sync/sync_queue.h" nogil:
+    enum:
+        DSM_SYNC_SLOT_BYTES
+    cbool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync) noexcept
+
+
+# The key of an item in the hidden region. dsm_native.sync.queues reads the first two fields.
+cdef struct ItemKey:
+    uint32_t queue
+    uint32_t pid
+    uint64_t time_ns
+    uint64_t serial
 
 
 cdef enum:
@@ -35,10 +58,11 @@ cdef enum:
     PASS = 6
 
 cdef enum:
-    ITEMS = 0  # what takers sleep on
-    ROOM = 1   # what putters sleep on, and who waits for the end of all items
+    ITEMS = 0  # consumers sleep on this word
+    ROOM = 1   # producers and callers of join sleep on this word
 
 cdef object RETRY = object()
+cdef uint64_t next_serial = 0
 
 
 cdef double limit_of(bint block, object timeout) except? -1:
@@ -51,10 +75,11 @@ cdef double limit_of(bint block, object timeout) except? -1:
 
 
 cdef class QueueCore(SyncCore):
-    """A queue; without `await` and pickling."""
+    """The native part of `dsm_native.Queue`."""
 
     cdef dict open_items  # of an acknowledged queue: (process, taker()) -> what is not done
     cdef readonly bint acknowledge
+    cdef RegionCore large_items  # opened on first use
 
     def __init__(self, Handle handle, str name, uint64_t maxsize, bint acknowledge):
         self.open(handle, DSM_SYNC_QUEUE, name, (maxsize, acknowledge), 0)
@@ -99,64 +124,141 @@ cdef class QueueCore(SyncCore):
         what.length = length
         if self.tries(&what):
             return 0
-        # The last word is from inside the queue: a held lock says nothing about its room.
+        # The final attempt waits for the lock: a held lock does not mean that the queue is full.
         if (limit == 0 or not self.waits(&what, ROOM, limit)) and self.does(&what):
-            raise QueueFullError(f"queue {self.name!r} has {self.maxsize} items")
+            raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
+                                 f"(maxsize={self.maxsize})")
         if what.number:  # others who wait for room may not have been woken for it
             dsm_sync_wake(&self.sync, ROOM, 1)
         return 0
 
     def put(self, item, bint block=True, timeout=None):
-        """Puts the item behind the others; it is there, as a whole, once this returns.
+        """Append an item to the queue. The item is stored completely, or not at all.
 
-        Waits for room, at most `timeout` seconds (None: as long as it takes), then QueueFullError
-        (a queue.Full). StoreFullError if there is no memory for it, LockTimeoutError if a stopped
-        process keeps the queue to itself. Items are what a region takes as values; those of more
-        than 240 bytes once encoded lie in the cluster's nodes.
+        Args:
+            item: Any value that a region accepts.
+            block: Whether to wait while the queue is full.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueFullError: If the queue stayed full. This is a `queue.Full`.
+            StoreFullError: If there is no memory for the item.
+            LockTimeoutError: If a stopped process holds the queue's internal lock.
         """
         cdef Encoded plain
+        cdef dsm_value value
+        cdef unsigned char record[RECORD_BYTES_MAX]
         cdef double limit = limit_of(block, timeout)
-        cdef bytes data
         handle_ready(self.handle)
         item = self.sent(item)
         keep = encode_plain(item, &plain)
-        if keep is not NotImplemented:
-            if plain.length > DSM_SYNC_ITEM_BYTES:
-                self.put_large(item, block, timeout)
-            else:
-                self.put_bytes(plain.codec, plain.parts[0].bytes, <uint32_t>plain.length, limit)
-            return
-        parts, codec = encode_object(item, True)
-        if sum([memoryview(part).nbytes for part in parts]) > DSM_SYNC_ITEM_BYTES:
-            self.put_large(item, block, timeout)
-            return
-        data = b"".join(parts)
-        self.put_bytes(codec, PyBytes_AS_STRING(data), <uint32_t>PyBytes_GET_SIZE(data), limit)
+        if keep is NotImplemented:
+            plain.length = encode_record(item, record)
+            if plain.length == 0:
+                self.put_object(item, limit)
+                return
+            plain.codec = CODEC_PICKLE
+            plain.parts[0] = dsm_part(&record[0], plain.length)
+        if self.fits(plain.length):
+            self.put_bytes(plain.codec, plain.parts[0].bytes, <uint32_t>plain.length, limit)
+        else:
+            value = dsm_value(&plain.parts[0], 1, plain.codec, plain.length)
+            self.put_large(&value, limit)
 
-    def put_reference(self, bytes key, bint block, timeout):
-        """Puts the key of an object that holds the item."""
+    cdef inline bint fits(self, uint64_t length) noexcept:
+        if self.acknowledge:
+            return length <= <uint64_t>DSM_SYNC_SLOT_BYTES
+        return length <= <uint64_t>DSM_SYNC_ITEM_BYTES
+
+    cdef int put_object(self, object item, double limit) except -1:
+        cdef dsm_value value
+        cdef bytes data
+        cdef list buffers
+        buffers, value.codec = encode_object(item, True)
+        cdef dsm_part *parts = <dsm_part *>PyMem_Malloc(len(buffers) * sizeof(dsm_part))
+        if parts == NULL:
+            raise MemoryError()
+        try:
+            _windows = lay_parts(buffers, parts, &value.length)
+            if self.fits(value.length):
+                data = b"".join(buffers)
+                return self.put_bytes(value.codec, PyBytes_AS_STRING(data),
+                                      <uint32_t>PyBytes_GET_SIZE(data), limit)
+            value.parts = parts
+            value.part_count = <uint32_t>len(buffers)
+            return self.put_large(&value, limit)
+        finally:
+            PyMem_Free(parts)
+
+    cdef RegionCore region(self):
+        if self.large_items is None:
+            self.large_items = self._items()
+        return self.large_items
+
+    cdef int put_large(self, const dsm_value *value, double limit) except -1:
+        global next_serial
+        cdef RegionCore region = self.region()
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        cdef Change change
+        next_serial += 1
+        cdef ItemKey fields = ItemKey(self.sync.index, os.getpid(), dsm_os_monotonic_ns(),
+                                      next_serial)
+        cdef bytes key = (<char *>&fields)[:sizeof(ItemKey)]
+        handle_ready(self.handle)
+        encode_key(key, scratch, self.handle, region.index, &encoded)
+        change.kind = OP_PUT
+        change.prefetched = False
+        change.key = &encoded
+        change.value = value
+        change.condition.replicas = region.replication_factor
+        change.condition.if_version = DSM_ANY_VERSION
+        region.change(&change, self.name, None)
+        try:
+            self.put_reference(key, limit)
+        except BaseException:
+            self.discard_large(key)
+            raise
+        return 0
+
+    cpdef put_reference(self, bytes key, double limit):
+        """Queue the key of a large item. `limit` is the wait in seconds, or -1 for no limit."""
         self.put_bytes(DSM_SYNC_REFERENCE, PyBytes_AS_STRING(key),
-                       <uint32_t>PyBytes_GET_SIZE(key), limit_of(block, timeout))
+                       <uint32_t>PyBytes_GET_SIZE(key), limit)
+
+    cpdef bint discard_large(self, bytes key) except -1:
+        """Delete a large item without unpickling it. Returns False if it was gone already."""
+        try:
+            self.region().delete(key)
+        except KeyNotFoundError:
+            return False
+        return True
 
     # ---- taking ---------------------------------------------------------------------------------
 
     cdef object decoded(self, dsm_sync_item *item):
-        # The value, or RETRY if the item was somebody else's by the time.
+        # Returns the value, or RETRY if another consumer has taken the item.
         if item.codec == DSM_SYNC_REFERENCE:
             key = (<char *>item.bytes)[:item.length]
             try:
-                found, value = self.fetch_large(key)
+                region = self.region()
+                handle_ready(self.handle)
+                value = region.look_up(key, RETRY)
             except Exception:
-                if not self.acknowledge:  # it is taken, as a small item would be
-                    self.discard_large(key.decode())
+                if not self.acknowledge:  # it is consumed, as a small item would be
+                    self.discard_large(key)
                     self.passes(item.position)
                 raise
             if not self.acknowledge:
+                if value is not RETRY and not self.discard_large(key):
+                    value = RETRY  # another consumer was faster
                 self.passes(item.position)
-            elif not found:
-                # Its object went before its taker was killed: it had been acknowledged.
+            elif value is RETRY:
+                # Its previous consumer was killed in the middle of the acknowledgement.
                 self.complete(item.place, item.receipt, True)
-            return value if found else RETRY
+            return value
+        if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
+            return decode_record(item.bytes, item.length)
         value = decode_plain(item.codec, item.bytes, item.length)
         if value is NotImplemented:
             value = decode_object(item.codec, bytearray((<char *>item.bytes)[:item.length]))
@@ -169,15 +271,18 @@ cdef class QueueCore(SyncCore):
         self.does(&what)
         return 0
 
+    cdef bint polls(self, Attempt *what) except -1:
+        return dsm_sync_queue_poll(self.handle.space, &self.sync) and self.tries(what)
+
     cdef object get_item(self, dsm_sync_item *item, double limit):
         cdef Attempt what
         what.action = GET
         what.item = item
         while True:
-            if not self.tries(&what):
+            if not self.tries(&what) and not (limit != 0 and self.polls(&what)):
                 came = self.waits(&what, ITEMS, limit) if limit else self.inherits(&what)
                 if not came and self.does(&what):
-                    raise QueueEmptyError(f"queue {self.name!r} has no item")
+                    raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
                 if item.more:
                     dsm_sync_wake(&self.sync, ITEMS, 1)
             try:
@@ -195,14 +300,21 @@ cdef class QueueCore(SyncCore):
         return (<char *>item.bytes)[:item.length]
 
     def get(self, bint block=True, timeout=None):
-        """Takes the first item.
+        """Remove and return the first item.
 
-        Waits for one, at most `timeout` seconds (None: as long as it takes), then QueueEmptyError
-        (a queue.Empty), or LockTimeoutError as `put`. With acknowledgement, `task_done` says that
-        it was dealt with; until then it is delivered again if this process dies.
+        In a queue with acknowledgement, call `task_done` when the item has been processed. If this
+        process dies before that, the item is delivered again.
+
+        Args:
+            block: Whether to wait while the queue is empty.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueEmptyError: If no item arrived in time. This is a `queue.Empty`.
+            LockTimeoutError: If a stopped process holds the queue's internal lock.
         """
         cdef dsm_sync_item item
-        # Asked first: no interrupt comes between the item's being taken and its being noted.
+        # Computed first, so that no interrupt can come between taking and recording the item.
         taker = (os.getpid(), self.taker()) if self.acknowledge else None
         value = self.get_item(&item, limit_of(block, timeout))
         if self.acknowledge:
@@ -211,22 +323,21 @@ cdef class QueueCore(SyncCore):
         return value
 
     def remove_items(self):
-        """Takes all items that wait, without looking into them."""
+        """Discard all waiting items without decoding them."""
         cdef dsm_sync_item item
         cdef Attempt what
         what.action = GET
         what.item = &item
         while self.tries(&what):
             if item.codec == DSM_SYNC_REFERENCE:
-                self.discard_large(self.reference_of(&item).decode())
+                self.discard_large(self.reference_of(&item))
                 if not self.acknowledge:
                     self.passes(item.position)
             if self.acknowledge:
                 self.complete(item.place, item.receipt, True)
 
     def take_into(self, delivery, bint block, timeout):
-        """Takes the first item, and lets the delivery have it, which gives it back if it is lost.
-        """
+        """Take the first item and store it in `delivery`, which requeues it if it is dropped."""
         cdef dsm_sync_item item
         delivery.item = self.get_item(&item, limit_of(block, timeout))
         delivery.times = item.times
@@ -236,7 +347,7 @@ cdef class QueueCore(SyncCore):
         delivery._open = True
 
     def complete(self, uint32_t place, uint64_t receipt, bint done):
-        """Acknowledges what was taken, or gives it back. NotOwnerError if it is not ours now."""
+        """Acknowledge or requeue an item. Raises NotOwnerError if it was delivered again."""
         cdef Attempt what
         what.action = ACKNOWLEDGE if done else GIVE_BACK
         what.number = place
@@ -250,7 +361,8 @@ cdef class QueueCore(SyncCore):
         mine = self.open_items.get(taker)
         if not mine:
             if any(process != pid for process, _ in self.open_items):
-                raise ForkedError(f"what was got from queue {self.name!r} is the parent process's")
+                raise ForkedError(f"cannot call task_done() on queue {self.name!r}: the parent "
+                                  f"process got the item, and must acknowledge it")
             raise UsageError("task_done() called too many times")
         fields = mine.popleft()
         if not mine:
@@ -268,7 +380,7 @@ cdef class QueueCore(SyncCore):
 
     @property
     def maxsize(self):
-        """How many items may wait in it; 0: as many as memory holds."""
+        """The maximum number of waiting items, or 0 if only memory limits it."""
         return self.sync.settings[0]
 
     def counts(self):

@@ -1,20 +1,19 @@
-"""Queues that processes share by name, with the interface of `queue.Queue`.
+"""Named queues with the interface of `queue.Queue`, for any number of producers and consumers.
 
-First in, first out; any number of producers and consumers. A put or a get of a process that is
-killed happened or did not. With `acknowledge=True` what a killed process had taken and not
-acknowledged is delivered again, so that each item is dealt with at least once; without it, at most
-once: a killed process takes what it got with it, and nothing else.
+Items are delivered first in, first out. A put or get in a killed process either happened or did
+not. With `acknowledge=True`, items that a killed process had not acknowledged are delivered again,
+so each is processed at least once. Without it, a killed process loses only the items that it got.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
+import struct
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.queue import QueueCore
@@ -24,22 +23,28 @@ from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
     ForkedError,
-    KeyNotFoundError,
     QueueEmptyError,
     QueueFullError,
     UsageError,
 )
-from dsm_native.regions.hidden import hidden_region
+from dsm_native.regions.hidden import kept_region
 from dsm_native.sync import waiting
 
-MAXSIZE_MAX = 1 << 40
-REGION = OWN_REGIONS + "queues"  # holds the items that are too large for the ring
+if TYPE_CHECKING:
+    import typing_extensions
 
-_serial = itertools.count()
+    Item = typing_extensions.TypeVar("Item", default=Any)
+else:
+    Item = TypeVar("Item")
+
+MAXSIZE_MAX = 1 << 40
+REGION = OWN_REGIONS + "queues"  # holds the items that are too large for the queue's own slots
+
+_KEY_START = struct.Struct("II")  # queue and pid of ItemKey in _native/queue.pyx
 _MISSING = object()
 
 
-class Delivery:
+class Delivery(Generic[Item]):
     """An item that was taken and is to be acknowledged: `item`, `times`, `ack`, `give_back`.
 
     As a context manager it acknowledges at the end of the block, and gives the item back if the
@@ -49,13 +54,13 @@ class Delivery:
 
     __slots__ = ("_key", "_open", "_pid", "_place", "_queue", "_receipt", "item", "times")
 
-    item: Any
+    item: Item
     times: int
     _place: int
     _receipt: int
     _key: bytes | None
 
-    def __init__(self, queue: Queue, block: bool, timeout: float | None) -> None:
+    def __init__(self, queue: Queue[Item], block: bool, timeout: float | None) -> None:
         self._queue, self._open, self._pid = queue, False, os.getpid()
         queue.take_into(self, block, timeout)
 
@@ -84,7 +89,7 @@ class Delivery:
         if not self._open:
             raise UsageError("the item was acknowledged or given back already")
 
-    def __enter__(self) -> Any:
+    def __enter__(self) -> Item:
         return self.item
 
     def __exit__(self, kind: object, *exception: object) -> None:
@@ -94,51 +99,29 @@ class Delivery:
             self.give_back()
 
 
-class Queue(QueueCore):
-    """A queue by name, as `queue.Queue`. Made by `Cluster.queue`.
+class Queue(QueueCore, Generic[Item]):
+    """A named queue with the interface of `queue.Queue`. Open one with `Cluster.queue`.
 
-    It takes memory as items come, and gives it back as they go. With acknowledgement: `with
-    queue.take() as item:` or `get` and `task_done` (which acknowledges the oldest open item of this
-    thread, or of this task of an event loop). Without: a `get` of a process that is killed loses at
-    most the item that it was taking, and `join` counts the `task_done` of the living only.
+    The queue allocates memory as items arrive and releases it as they leave. Annotate it as
+    `Queue[Job]` to have the item type checked.
+
+    With acknowledgement, use `with queue.take() as item:`, or `get` followed by `task_done`.
+    Without it, a process that is killed in `get` loses at most that one item, and `join` keeps
+    waiting for the `task_done` calls that a killed process did not make.
     """
 
+    if TYPE_CHECKING:
+
+        def put(self, item: Item, block: bool = True, timeout: float | None = None) -> None: ...  # noqa: D102
+        def get(self, block: bool = True, timeout: float | None = None) -> Item: ...  # noqa: D102
+
     def _items(self) -> RegionCore:
-        return hidden_region(self.handle, REGION)
-
-    # ---- items that are too large for the ring ------------------------------------------------
-
-    def put_large(self, item: Any, block: bool, timeout: float | None) -> None:
-        """Puts the item into the hidden region, and its key into the ring."""
-        key = f"{self.index}.{os.getpid()}.{next(_serial)}.{os.urandom(4).hex()}"
-        region = self._items()
-        region.put(key, item)
-        try:
-            self.put_reference(key.encode(), block, timeout)
-        except BaseException:
-            self.discard_large(key)
-            raise
-
-    def fetch_large(self, key: bytes) -> tuple[bool, Any]:
-        """The item, which leaves the region unless it is still to be acknowledged."""
-        items, text = self._items(), key.decode()
-        item = items.get(text, _MISSING)  # a KeyNotFoundError of this is the item's own
-        if item is not _MISSING and not self.acknowledge:
-            try:
-                items.delete(text)
-            except KeyNotFoundError:  # another taker was faster
-                return False, None
-        return item is not _MISSING, item
-
-    def discard_large(self, key: str) -> None:
-        """Removes an item, without unpickling it."""
-        with contextlib.suppress(KeyNotFoundError):
-            self._items().delete(key)
+        return kept_region(self.handle, REGION)
 
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
         give_by(self.handle, "queue", self.name)
         if key is not None:
-            self.discard_large(key.decode())
+            self.discard_large(key)
         self.complete(place, receipt, True)
 
     def _in_use(self) -> bool:
@@ -146,10 +129,13 @@ class Queue(QueueCore):
         return self.counts()[1 if self.acknowledge else 0] > 0
 
     def remove_orphans(self) -> int:
-        """Removes what producers left that were killed between the two steps of a put; how many.
+        """Delete large items whose producer was killed before it queued them.
 
-        Nothing is removed unless the queue is seen empty after the dead were found out: a dead
-        producer refers to nothing any more, and an empty queue to nothing at all.
+        The call deletes nothing unless the queue is empty after the dead producers were identified.
+        At that point no reference to their items can exist or appear.
+
+        Returns:
+            The number of deleted items.
         """
         if REGION not in self.handle.region_numbers():
             return 0
@@ -157,8 +143,8 @@ class Queue(QueueCore):
         if len(region) == 0 or self._in_use():
             return 0
         alive = {entry["pid"] for entry in self.handle.participants() if entry["alive"]}
-        mine = [key.split(".") for key in region if key.startswith(f"{self.index}.")]
-        orphans = [".".join(parts) for parts in mine if int(parts[1]) not in alive]
+        sources = ((key, *_KEY_START.unpack_from(key)) for key in region)
+        orphans = [key for key, queue, pid in sources if queue == self.index and pid not in alive]
         if self._in_use():
             return 0
         for key in orphans:
@@ -166,13 +152,13 @@ class Queue(QueueCore):
         return len(orphans)
 
     def delete(self) -> None:
-        """Gives the name back, and removes the items that wait; see `Lock.delete`."""
+        """Release the name and discard the waiting items. See `Lock.delete`."""
         super().delete()
         self.remove_items()
 
     @staticmethod
     def taker() -> Any:
-        """Who takes an item and is to say that it is done: an event loop's task, or a thread."""
+        """Identify the consumer for `task_done`: the current asyncio task, or else the thread."""
         if "asyncio" in sys.modules:
             import asyncio
 
@@ -182,56 +168,81 @@ class Queue(QueueCore):
 
     # ---- the interface of queue.Queue -----------------------------------------------------------
 
-    def put_nowait(self, item: Any) -> None:
-        """As `put(item, block=False)`."""
+    def put_nowait(self, item: Item) -> None:
+        """Append an item, or raise `QueueFullError` at once if the queue is full."""
         self.put(item, False)
 
-    def get_nowait(self) -> Any:
-        """As `get(block=False)`."""
+    def get_nowait(self) -> Item:
+        """Remove and return the first item, or raise `QueueEmptyError` at once."""
         return self.get(False)
 
-    def take(self, block: bool = True, timeout: float | None = None) -> Delivery:
-        """Takes the first item, to be acknowledged; for queues with acknowledgement."""
+    def take(self, block: bool = True, timeout: float | None = None) -> Delivery[Item]:
+        """Take the first item as a `Delivery`, which the caller must acknowledge.
+
+        Args:
+            block: Whether to wait while the queue is empty.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueEmptyError: If no item arrived in time.
+            UsageError: If the queue was opened without `acknowledge=True`.
+        """
         self._acknowledged()
         return Delivery(self, block, timeout)
 
     def task_done(self) -> None:
-        """One item that this thread got has been dealt with. UsageError (a ValueError) if none is
-        left."""
+        """Report that one item has been processed.
+
+        With acknowledgement, this acknowledges the oldest open item that the calling thread or
+        asyncio task received from `get`.
+
+        Raises:
+            UsageError: If no item is open. This is a `ValueError`.
+        """
         if not self.acknowledge:
             self.count_done()
             return
         self._acknowledge(*self.next_open())
 
     def join(self, timeout: float | None = None) -> bool:
-        """Waits until every item that was put is done; False after `timeout` seconds."""
+        """Wait until every item that was put is done.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if all items are done, False if the timeout expired.
+        """
         return self.finished() or bool(self.await_finished(timeout))
 
     def qsize(self) -> int:
-        """Items that wait to be taken, those to be delivered again included."""
+        """Return the number of waiting items, including those to be delivered again."""
         return int(self.counts()[0])
 
     @property
     def unfinished_tasks(self) -> int:
-        """Items that were put and are not done."""
+        """The number of items that were put and are not done yet."""
         return int(self.counts()[1])
 
     def empty(self) -> bool:
-        """Whether no item waits to be taken, as of about now."""
+        """Return whether no item is waiting. Another process can change that at any time."""
         return self.qsize() == 0
 
     def full(self) -> bool:
-        """Whether a put would wait, as of about now."""
+        """Return whether `put` would wait. Another process can change that at any time."""
         return 0 < self.maxsize <= self.qsize()
 
     def _acknowledged(self) -> None:
         if not self.acknowledge:
-            raise UsageError(f"queue {self.name!r} has no acknowledgement; use get()")
+            raise UsageError(
+                f"cannot take() from queue {self.name!r}: it has no acknowledgement; "
+                f"use get(), or create the queue with acknowledge=True"
+            )
 
     # ---- in an event loop -----------------------------------------------------------------------
 
-    async def put_async(self, item: Any, timeout: float | None = None) -> None:
-        """As `put`, in an event loop."""
+    async def put_async(self, item: Item, timeout: float | None = None) -> None:
+        """Append an item without blocking the event loop. See `put`."""
 
         def attempt() -> bool:
             try:
@@ -241,7 +252,9 @@ class Queue(QueueCore):
             return True
 
         if not attempt() and not await waiting.until(self, 1, attempt, timeout):
-            raise QueueFullError(f"queue {self.name!r} has {self.maxsize} items")
+            raise QueueFullError(
+                f"cannot put into queue {self.name!r}: it is full (maxsize={self.maxsize})"
+            )
         if not self.full():
             self.pass_on(1)
 
@@ -257,22 +270,23 @@ class Queue(QueueCore):
             return True
 
         if not attempt() and not await waiting.until(self, 0, attempt, timeout):
-            raise QueueEmptyError(f"queue {self.name!r} has no item")
+            raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
         if not self.empty():
             self.pass_on(0)
         return got
 
-    async def get_async(self, timeout: float | None = None) -> Any:
-        """As `get`, in an event loop."""
-        return await self._get_async(self.get, timeout)
+    async def get_async(self, timeout: float | None = None) -> Item:
+        """Remove and return the first item without blocking the event loop. See `get`."""
+        item: Item = await self._get_async(self.get, timeout)
+        return item
 
-    async def take_async(self, timeout: float | None = None) -> Delivery:
-        """As `take`, in an event loop."""
-        delivery: Delivery = await self._get_async(self.take, timeout)
+    async def take_async(self, timeout: float | None = None) -> Delivery[Item]:
+        """Take the first item as a `Delivery` without blocking the event loop. See `take`."""
+        delivery: Delivery[Item] = await self._get_async(self.take, timeout)
         return delivery
 
     async def join_async(self, timeout: float | None = None) -> bool:
-        """As `join`, in an event loop."""
+        """Wait until every item is done, without blocking the event loop. See `join`."""
         return await waiting.until(self, 1, self.finished, timeout)
 
     def __repr__(self) -> str:

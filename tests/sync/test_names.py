@@ -105,6 +105,7 @@ def test_a_name_that_is_given_back_leads_to_a_new_object(shared, acknowledge):
     before = len(old._items())
     old.put("small")
     old.put(bytes(1000))
+    old.put(bytes(10_000))
     old.delete()
     new = shared.queue(name, 3)
     assert (new.qsize(), new.maxsize, old.qsize(), len(old._items())) == (0, 3, 0, before)

@@ -170,12 +170,29 @@ def test_items_of_every_kind_and_size(shared, acknowledge):
     assert len(found._items()) == before
 
 
+def test_the_bound_and_the_counts_are_in_items_whatever_their_size(shared):
+    found = shared.queue("many slots", 5)
+    sizes = [size + step for size in (0, 240, 480, 4096, 7680) for step in (0, 1)] * 9
+    waiting = []
+    for number, size in enumerate(sizes):
+        waiting.append(os.urandom(size) if number % 3 else {"data": os.urandom(size)})
+        found.put_nowait(waiting[-1])
+        assert (found.qsize(), found.unfinished_tasks) == (len(waiting), len(waiting))
+        if len(waiting) == 5:
+            with pytest.raises(dsm.QueueFullError):
+                found.put_nowait(0)
+            assert found.get_nowait() == waiting.pop(0)
+            found.task_done()
+    assert shared.check().clean
+    found.delete()
+
+
 def test_an_item_that_found_no_room_leaves_nothing(shared):
     found = shared.queue("no room", 1)
     found.put(1)
     before = len(found._items())
     with pytest.raises(dsm.QueueFullError):
-        found.put(bytes(1000), block=False)
+        found.put(bytes(10_000), block=False)
     assert len(found._items()) == before
 
 
@@ -360,7 +377,7 @@ def test_a_queue_that_is_being_checked_goes_on_and_is_neither_full_nor_empty(sha
 def test_a_large_item_that_names_what_is_gone_raises_as_a_small_one_does(shared, acknowledge):
     array = shared.array("goes before its item is taken", 1)
     found = shared.queue(f"names what is gone {acknowledge}", acknowledge=acknowledge)
-    found.put((array, bytes(1000)))
+    found.put((array, bytes(10_000)))
     array.delete()
     with pytest.raises(dsm.KeyNotFoundError, match="no array"):
         found.get_nowait()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import select
+import struct
 import threading
 import time
 
@@ -194,14 +195,14 @@ def test_what_a_killed_producer_left_is_removed(shared, acknowledge):
     region = queue._items()
 
     class Half(type(queue)):
-        def put_reference(self, key, block, timeout):
+        def put_reference(self, key, limit):
             os.kill(os.getpid(), 9)
 
     def left():
-        return [key for key in region if key.startswith(f"{queue.index}.")]
+        return [key for key in region if key.startswith(struct.pack("I", queue.index))]
 
     half = Half(queue.handle, name, 4, acknowledge)
-    with Child(lambda say: half.put(bytes(1000))) as child:
+    with Child(lambda say: half.put(bytes(10_000))) as child:
         assert child.ends() == 9
     assert len(left()) == 1
     queue.put("waits")
