@@ -7,7 +7,6 @@ otherwise than it went has no text.
 
 from __future__ import annotations
 
-import ast
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -38,7 +37,7 @@ def text_of(dtype: np.dtype[Any]) -> str | None:
 def dtype_of(text: str) -> np.dtype[Any]:
     """The dtype again. ValueError if that is none, ImportError without the module that has it."""
     try:
-        found = _made(ast.literal_eval(text))
+        found = _made(import_module("ast").literal_eval(text))
         if found.hasobject:  # its elements would be addresses
             raise ValueError(f"{text!r} stands for Python objects")
         return found

@@ -8,16 +8,18 @@ are not compared, record whether a number was a bool or a float.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import enum
 import struct
 import sys
-import uuid
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native.exceptions import CorruptError, DSMError, KeyTypeError
+
+if TYPE_CHECKING:
+    import datetime
 
 REAL, OTHER = 5, 6  # kinds, as in csrc/stripe/object.h
 SHOWN_AS_BOOL, SHOWN_AS_FLOAT = 1 << 4, 2 << 4
@@ -28,20 +30,35 @@ _PLAIN: dict[type, Callable[[Any], Any]] = {
     int: int.__int__,
     tuple: tuple,
 }
-_TEXTS: dict[type, Callable[[Any], str]] = {
-    datetime.date: datetime.date.isoformat,
-    datetime.datetime: lambda at: _in_utc(at).replace(fold=0).isoformat(),
-    datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
-    uuid.UUID: str,
-}
-_PARSERS: dict[str, Callable[[str], Any]] = {
-    "date": datetime.date.fromisoformat,
-    "datetime": datetime.datetime.fromisoformat,
-    "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
-    "UUID": uuid.UUID,
-    "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
-    "timedelta64": lambda text: import_module("numpy").timedelta64(int(text), "ns"),
-}
+
+
+@cache
+def _formatters() -> dict[type, Callable[[Any], str]]:
+    """Map key types to their text. Built on first use, because the imports are slow."""
+    import datetime
+    import uuid
+
+    return {
+        datetime.date: datetime.date.isoformat,
+        datetime.datetime: lambda at: _in_utc(at).replace(fold=0).isoformat(),
+        datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
+        uuid.UUID: str,
+    }
+
+
+@cache
+def _parsers() -> dict[str, Callable[[str], Any]]:
+    import datetime
+    import uuid
+
+    return {
+        "date": datetime.date.fromisoformat,
+        "datetime": datetime.datetime.fromisoformat,
+        "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
+        "UUID": uuid.UUID,
+        "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
+        "timedelta64": lambda text: import_module("numpy").timedelta64(int(text), "ns"),
+    }
 
 
 class _EnumModuleError(DSMError, ModuleNotFoundError):
@@ -70,13 +87,16 @@ def encoded(key: Any) -> tuple[int, Any]:
         plain = key.item() if key.dtype.kind in "biufSU" else key
         if type(plain) is not kind:
             return encoded(plain) if isinstance(plain, bool | float) else (0, plain)
-    for base in (*_PLAIN, float, *_TEXTS):
+    for base, convert in _PLAIN.items():
         if isinstance(key, base) and _equals_as(kind, base):
-            if base in _PLAIN:
-                return 0, _PLAIN[base](key)
-            if base is float:
-                return _real(float.__float__(key))  # type: ignore[arg-type]
-            return OTHER, f"{base.__name__} {_TEXTS[base](key)}".encode()
+            return 0, convert(key)
+    if isinstance(key, float) and _equals_as(kind, float):
+        return _real(float.__float__(key))
+    for base, formatter in _formatters().items():
+        if isinstance(key, base) and _equals_as(kind, base):
+            return OTHER, f"{base.__name__} {formatter(key)}".encode()
+    import datetime
+
     if isinstance(key, datetime.datetime):  # a Timestamp of pandas
         moment = datetime.datetime.combine(key, datetime.datetime.timetz(key))
         if key == moment:
@@ -115,7 +135,9 @@ def _time(key: Any) -> tuple[int, Any]:
 
 
 def _in_utc(at: datetime.datetime) -> datetime.datetime:
-    return at if at.utcoffset() is None else at.astimezone(datetime.UTC)
+    if at.utcoffset() is None:
+        return at
+    return at.astimezone(sys.modules["datetime"].UTC)
 
 
 def _member(key: enum.Enum) -> bytes:
@@ -156,7 +178,7 @@ def decoded(kind: int, data: bytes) -> Any:
             return None
         type_name, _, text = data.decode().partition(" ")
         if type_name not in ("Enum", "Flag"):
-            return _PARSERS[type_name](text)
+            return _parsers()[type_name](text)
         module, name, member = text.split(" ", 2)
         member_id = member if type_name == "Enum" else int(member)
     except (ValueError, KeyError, TypeError, OverflowError, struct.error) as error:

@@ -10,7 +10,8 @@ import dsm_native as dsm
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
-    "random", "subprocess", "dsm_native.arrays.array", "dsm_native.cache.cache",
+    "ast", "datetime", "random", "subprocess", "uuid",
+    "dsm_native.arrays.array", "dsm_native.cache.cache",
     "dsm_native.regions.replicated", "dsm_native.sync.queues", "dsm_native.tasks",
 }  # fmt: skip
 
