@@ -1,11 +1,12 @@
-"""Dictionaries that processes share, in the order in which their keys came.
+"""Managed dictionaries, which keep their keys in insertion order.
 
-    (dict,)               root: how many keys there are, and the numbers of the chunks of keys
-    (dict, number)        a chunk: keys in their order
-    (dict, "chunk", key)  in which chunk the key is
-    (dict, "value", key)  its value, so that reading one is reading one object
+    (dict,)               root: the number of keys, and the highest chunk number ever used
+    (dict, number)        chunk: [previous, next, keys]; chunk 0 has no keys and closes the ring
+    (dict, "chunk", key)  the number of the key's chunk
+    (dict, "value", key)  the value, so that a read touches one object
 
-Setting and deleting are transactions, so a kill leaves either state.
+Chunk numbers increase along the ring, and an empty chunk is unlinked. Every change is one
+transaction over a constant number of objects, so a kill leaves the old state or the new one.
 """
 
 from __future__ import annotations
@@ -13,55 +14,57 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-import math
 import pickle
 from collections.abc import Iterable, Iterator, MutableMapping
 from functools import partial
 from typing import Any
 
 from dsm_native._native.mirror import encoded_key
-from dsm_native.exceptions import KeyTypeError
+from dsm_native.exceptions import CorruptError, KeyTypeError
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
 from dsm_native.regions.region import DirectRegion
-from dsm_native.regions.transaction import Transaction
+from dsm_native.regions.transaction import Transaction, await_commit
 
-CHUNK_LEAST = 64
-BATCH = 16  # keys that are set at once
+CHUNK_MAX = 64
+BATCH = 16  # keys per transaction in `update` and `clear`
+PREVIOUS, NEXT, KEYS = range(3)
 
 
 class DictProxy(Proxy, MutableMapping[Any, Any]):
-    """A `dict` that processes share; see `Manager.dict`.
+    """A `dict` that processes share. Create one with `Manager.dict`.
 
-    Each method that concerns one key is atomic. Iteration, copies and `update` are not: others may
-    change other keys meanwhile, which ends no iteration. Keys that a region does not take are told
-    apart by their parts if they are frozen sets or dataclasses, else by their pickles.
+    Each method for a single key is atomic and takes constant time. Iteration, `copy`, `update` and
+    `clear` are not atomic, and a concurrent change never makes them raise. Frozen sets and
+    dataclasses as keys are compared by their members. Other keys that a region does not accept are
+    compared by their pickles.
     """
 
     @classmethod
-    def _made(cls, region: DirectRegion, items: Any = (), more: Any = None) -> Any:
-        made = cls._at(region, new_number())
-        region.put((made._number,), [0])
-        made.update(items, **(more or {}))
-        return made
+    def _create(cls, region: DirectRegion, items: Any = (), more: Any = None) -> Any:
+        proxy = cls._at(region, new_number())
+        region.put((proxy._number,), [0, 0])
+        region.put((proxy._number, 0), [0, 0, []])
+        proxy.update(items, **(more or {}))
+        return proxy
 
     def _address(self, key: Any) -> Any:
-        """What stands for the key within keys of the region."""
+        """Return the form of `key` that is used inside the region's keys."""
         if type(key) in (str, int, bytes):
             return key
         try:
-            encoded_key(key)  # whether it can be one
+            encoded_key(key)  # raises if a region does not accept it
         except KeyTypeError:
             hash(key)
         else:
             return key
         if isinstance(key, tuple):
             return tuple(map(self._address, key))
-        if isinstance(key, frozenset):  # its order depends on its past, and on the process
+        if isinstance(key, frozenset):  # equal sets can iterate in different orders
             return ("\0set", *sorted(encoded_key((self._address(item),)) for item in key))
         if getattr(vars(type(key)).get("__dataclass_params__"), "eq", False):
             compared = [getattr(key, one.name) for one in dataclasses.fields(key) if one.compare]
             module = type(key).__module__.replace("__mp_main__", "__main__")
-            with contextlib.suppress(TypeError):  # it has a hash of its own, and lists
+            with contextlib.suppress(TypeError):  # a custom hash allows unhashable fields
                 return ("\0record", module, type(key).__qualname__, *map(self._address, compared))
         return ("\0pickled", pickle.dumps(key))
 
@@ -72,24 +75,42 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         return count
 
     def keys(self) -> list[Any]:  # type: ignore[override]
-        """The keys, as `multiprocessing` returns them."""
-        chunks = self._region[(self._number,)][1:]
-        found = self._region.get_many([(self._number, chunk) for chunk in chunks], ())
-        return [key for keys in found for key in keys]
+        """Return a list of the keys, as `multiprocessing` does."""
+        keys: list[Any] = []
+        path, latest = [0], 0
+        missed: list[int] = []
+        while True:
+            chunk = self._region.get((self._number, path[-1]))
+            if chunk is None:  # unlinked meanwhile, or its commit is still in progress
+                gone = path.pop()
+                if not path or missed.count(gone) == 2:  # once at its creation, once at its end
+                    raise CorruptError(
+                        "cannot list the managed dict: a part of it was lost with its last "
+                        "replica; create a new dict"
+                    )
+                await_commit(self._region, (self._number, gone), (self._number, path[-1]))
+                missed.append(gone)
+                continue
+            if path[-1] > latest:
+                latest = path[-1]
+                keys += chunk[KEYS]
+            if not chunk[NEXT]:
+                return list(dict.fromkeys(keys))  # a key may have been deleted and added again
+            path.append(chunk[NEXT])
 
     def items(self) -> list[tuple[Any, Any]]:  # type: ignore[override]
-        """Pairs of keys and values."""
+        """Return a list of the (key, value) pairs."""
         keys = self.keys()
         places = [(self._number, "value", self._address(key)) for key in keys]
         values = self._region.get_many(places, MISSING)
         return [pair for pair in zip(keys, values, strict=True) if pair[1] is not MISSING]
 
     def values(self) -> list[Any]:  # type: ignore[override]
-        """The values."""
+        """Return a list of the values."""
         return [value for _, value in self.items()]
 
     def copy(self) -> dict[Any, Any]:
-        """A plain dict."""
+        """Return the items as a plain dict."""
         return dict(self.items())
 
     _getvalue = copy
@@ -104,7 +125,7 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         return value
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """The value of the key, or `default`."""
+        """Return the value of `key`, or `default` if the key is absent."""
         return self._region.get((self._number, "value", self._address(key)), default)
 
     def __contains__(self, key: object) -> bool:
@@ -115,29 +136,43 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
     def _set(self, transaction: Transaction, key: Any, address: Any, value: Any) -> None:
         place = (self._number, "chunk", address)
         if transaction.get(place) is None:
-            count, *chunks = transaction[(self._number,)]
-            keys = transaction[(self._number, chunks[-1])] if chunks else []
-            if not chunks or len(keys) >= max(CHUNK_LEAST, math.isqrt(count)):
-                chunks, keys = [*chunks, new_number()], []
-            transaction.put((self._number, chunks[-1]), [*keys, key])
-            transaction.put(place, chunks[-1])
-            transaction.put((self._number,), [count + 1, *chunks])
+            count, highest = transaction[(self._number,)]
+            last = transaction[(self._number, 0)][PREVIOUS]
+            chunk = transaction[(self._number, last)]
+            if not last or len(chunk[KEYS]) >= CHUNK_MAX:
+                highest += 1
+                self._link(transaction, last, NEXT, highest)
+                self._link(transaction, 0, PREVIOUS, highest)
+                chunk, last = [last, 0, []], highest
+            chunk[KEYS].append(key)
+            transaction.put((self._number, last), chunk)
+            transaction.put(place, last)
+            transaction.put((self._number,), [count + 1, highest])
         transaction.put((self._number, "value", address), value)
+
+    def _link(self, transaction: Transaction, number: int, direction: int, target: int) -> None:
+        chunk = transaction[(self._number, number)]
+        chunk[direction] = target
+        transaction.put((self._number, number), chunk)
 
     def _remove(self, transaction: Transaction, key: Any, address: Any) -> Any:
         value = transaction.pop((self._number, "value", address), MISSING)
         if value is MISSING:
             return value
-        chunk = transaction.pop((self._number, "chunk", address))
-        count, *chunks = transaction[(self._number,)]
-        left = transaction[(self._number, chunk)]
-        left.remove(key)
-        if left:
-            transaction.put((self._number, chunk), left)
+        number = transaction.pop((self._number, "chunk", address))
+        previous, following, keys = chunk = transaction[(self._number, number)]
+        try:
+            keys.remove(key)
+        except ValueError:  # an unpickled key need not equal its original
+            del keys[[*map(self._address, keys)].index(address)]
+        if keys:
+            transaction.put((self._number, number), chunk)
         else:
-            chunks.remove(chunk)
-            transaction.delete((self._number, chunk))
-        transaction.put((self._number,), [count - 1, *chunks])
+            transaction.delete((self._number, number))
+            self._link(transaction, previous, NEXT, following)
+            self._link(transaction, following, PREVIOUS, previous)
+        count, highest = transaction[(self._number,)]
+        transaction.put((self._number,), [count - 1, highest])
         return value
 
     def __setitem__(self, key: Any, value: Any) -> None:
@@ -148,7 +183,7 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         self.pop(key)
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
-        """Removes the key and returns its value: whoever gets it, nobody else does."""
+        """Remove `key` and return its value. No other process receives the same value."""
         address = self._address(key)
         value = self._transact(lambda transaction: self._remove(transaction, key, address))
         if value is not MISSING:
@@ -158,19 +193,19 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         return default
 
     def popitem(self) -> tuple[Any, Any]:
-        """Removes and returns the pair that came last. KeyError if there is none."""
+        """Remove and return the pair that was added last, or raise `KeyError` if there is none."""
 
         def last(transaction: Transaction) -> tuple[Any, Any]:
-            count, *chunks = transaction[(self._number,)]
-            if not count:
+            number = transaction[(self._number, 0)][PREVIOUS]
+            if not number:
                 raise KeyError("popitem(): dictionary is empty")
-            key = transaction[(self._number, chunks[-1])][-1]
+            key = transaction[(self._number, number)][KEYS][-1]
             return key, self._remove(transaction, key, self._address(key))
 
         return self._transact(last)
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
-        """The value of the key; if it is absent, stores and returns `default`."""
+        """Return the value of `key`. If the key is absent, store and return `default`."""
         address = self._address(key)
 
         def change(transaction: Transaction) -> Any:
@@ -183,7 +218,7 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         return self._transact(change)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Sets all items; each is atomic, the whole is not."""
+        """Set the given items. Each item is set atomically, but the whole update is not atomic."""
         pairs: Iterable[Any] = dict(other, **more).items()
         left = iter(pairs)
         while batch := list(itertools.islice(left, BATCH)):
@@ -194,6 +229,11 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
             self._set(transaction, key, self._address(key), value)
 
     def clear(self) -> None:
-        """Removes every key that is present throughout the call."""
-        for key in self.keys():
-            self.pop(key, None)
+        """Remove every key that is present throughout the call."""
+        left = iter(self.keys())
+        while batch := list(itertools.islice(left, BATCH)):
+            self._transact(partial(self._remove_all, batch))
+
+    def _remove_all(self, batch: list[Any], transaction: Transaction) -> None:
+        for key in batch:
+            self._remove(transaction, key, self._address(key))

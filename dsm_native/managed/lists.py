@@ -1,298 +1,270 @@
-"""Lists that processes share: chunks of entries, and a root that says which they are.
+"""The `list` interface of a managed list. `tree.py` stores the entries and makes changes atomic.
 
-    (list,)          root: number and length of each chunk, in order; never without any
-    (list, number)   a chunk: small values themselves, and (number,) for others
-    (list, number)   … each of which is an object of its own
-
-Every change is one transaction over the root and the chunks that it touches, so a kill leaves the
-list before or after it, and an append costs the same however long the list is. A chunk only ever
-grows at its end; any other change puts a new one in its place. So whoever has read a root finds the
-list of that moment in its chunks; or finds one missing, or shorter than the root says, and reads
-again once the commit that is changing them is through.
+An entry is a small value itself, or `(number,)` for a value that is stored as its own object. That
+object is stored before the list refers to it, and deleted after the list has dropped it.
 """
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-import math
-from bisect import bisect_left, bisect_right
+import operator
+import sys
 from collections.abc import Callable, Iterable, Iterator, MutableSequence
+from contextlib import contextmanager
 from typing import Any
 
-from dsm_native.exceptions import KeyNotFoundError, StoreFullError
+from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
+from dsm_native.managed import tree
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
+from dsm_native.managed.tree import Snapshot, StaleSnapshotError, Tree
 from dsm_native.regions.region import DirectRegion
-from dsm_native.regions.transaction import Transaction, await_commit, pause
 
-CHUNK_LEAST = 64
 SMALL = 64  # characters or bytes
-Where = Callable[[int], tuple[int, int]]  # of how many entries there are
-
-
-class _ChangedError(Exception):
-    """The list is no longer what a change was worked out for."""
+_SCALARS = frozenset({int, float, bool, type(None)})
+# These prove that a change was not committed. An interrupt can also arrive after the commit.
+_REFUSALS = (IndexError, TypeError, ValueError, StoreFullError, LockTimeoutError)
 
 
 def _is_small(value: Any) -> bool:
     kind = type(value)
-    if kind is str or kind is bytes:
-        return len(value) <= SMALL
-    return kind is int or kind is float or kind is bool or value is None
+    return kind in _SCALARS or ((kind is str or kind is bytes) and len(value) <= SMALL)
 
 
 class ListProxy(Proxy, MutableSequence[Any]):
-    """A `list` that processes share; see `Manager.list`.
+    """A `list` that processes share. Create one with `Manager.list`.
 
-    Each method is atomic. Iteration, slices and copies are of one moment.
+    Each method is atomic. An iteration, a slice or a copy shows the list at one instant. Access to
+    one item takes logarithmic time, at any position.
     """
 
+    _tree: Tree
+
     @classmethod
-    def _made(cls, region: DirectRegion, values: Iterable[Any] = ()) -> Any:
-        made = cls._at(region, new_number())
-        first = new_number()
-        region.put((made._number, first), [])
-        region.put((made._number,), [first, 0])
-        made.extend(values)
-        return made
+    def _create(cls, region: DirectRegion, values: Iterable[Any] = ()) -> Any:
+        proxy = cls._at(region, new_number())
+        region.put(proxy._number, tree.EMPTY_ROOT)
+        proxy.extend(values)
+        return proxy
+
+    @classmethod
+    def _at(cls, region: DirectRegion, number: int) -> Any:
+        proxy = super()._at(region, number)
+        proxy._tree = Tree(region, number)
+        return proxy
 
     # ---- reading ---------------------------------------------------------------------------------
 
-    def _entries(self) -> tuple[list[int], list[Any]]:
-        """The root, and the entries of that moment."""
-        while True:
-            root = self._region[(self._number,)]
-            places = [(self._number, chunk) for chunk in root[::2]]
-            chunks = self._region.get_many(places, ())
-            whole = list(zip(chunks, root[1::2], places, strict=True))
-            torn = [place for chunk, length, place in whole if len(chunk) < length]
-            if not torn:
-                return root, [entry for chunk, length, _ in whole for entry in chunk[:length]]
-            await_commit(self._region, (self._number,), torn[0])
-
-    def _values(self, entries: list[Any]) -> list[Any] | None:
-        """What the entries stand for; None if some of it is no longer there."""
-        apart = [(self._number, *entry) for entry in entries if type(entry) is tuple]
-        if not apart:
+    def _values(self, entries: list[Any]) -> list[Any]:
+        numbers = [entry[0] for entry in entries if type(entry) is tuple]
+        if not numbers:
             return entries
-        found = iter(self._region.get_many(apart, MISSING))
-        values = [next(found) if type(entry) is tuple else entry for entry in entries]
-        return None if any(value is MISSING for value in values) else values
+        stored = iter(self._tree.fetch(numbers))
+        return [next(stored) if type(entry) is tuple else entry for entry in entries]
 
-    def _read(self) -> tuple[list[int], list[Any], list[Any]]:
-        """Root, entries and values of one moment."""
-        while True:
-            root, entries = self._entries()
-            values = self._values(entries)
-            if values is not None:
-                return root, entries, values
+    def _read(self, selection: slice) -> list[Any]:
+        def read(snapshot: Snapshot) -> list[Any]:
+            indices = range(len(snapshot))[selection]
+            if abs(indices.step) > tree.LEAF_MAX:
+                return self._values([snapshot.entry_at(index) for index in indices])
+            return self._values(snapshot.entries(*_span(indices))[:: indices.step])
 
-    def _getvalue(self) -> list[Any]:
-        return self._read()[2]
+        return self._tree.run(read, writes=False)
 
-    copy = _getvalue
+    def _find(self, snapshot: Snapshot, value: Any, start: int, stop: int) -> int:
+        """Search in growing windows, so that an early match does not read the whole list."""
+        start, stop, _ = slice(start, stop).indices(len(snapshot))
+        window = tree.LEAF_MAX
+        while start < stop:
+            values = self._values(snapshot.entries(start, min(start + window, stop)))
+            if value in values:
+                return start + values.index(value)
+            start, window = start + window, window * 2
+        return -1
+
+    def copy(self) -> list[Any]:
+        """Return the items as a plain list."""
+        return self._read(slice(None))
+
+    _getvalue = copy
 
     def __len__(self) -> int:
-        return sum(self._region[(self._number,)][1::2])
+        root: tree.Root = self._region[self._number]
+        return root[2] + len(root[3])
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._getvalue()
+        yield from self.copy()
 
     def __reversed__(self) -> Iterator[Any]:
-        yield from reversed(self._getvalue())
+        yield from reversed(self.copy())
 
-    def index(self, value: Any, *bounds: int) -> int:
-        """As a list's. ValueError."""
-        return self._getvalue().index(value, *bounds)
+    def __contains__(self, value: object) -> bool:
+        return self._tree.run(lambda now: self._find(now, value, 0, len(now)), writes=False) >= 0
+
+    def index(self, value: Any, start: int = 0, stop: int = sys.maxsize) -> int:
+        """Return the position of the first item that equals `value`.
+
+        Raises:
+            ValueError: If there is no such item from `start` up to `stop`.
+        """
+        found = self._tree.run(lambda now: self._find(now, value, start, stop), writes=False)
+        if found < 0:
+            raise ValueError(f"{value!r} is not in list")
+        return found
 
     def __getitem__(self, index: Any) -> Any:
-        if isinstance(index, slice):
-            return self._getvalue()[index]
-        while True:
-            root = self._region[(self._number,)]
-            ends = list(itertools.accumulate(root[1::2]))
-            at = range(ends[-1])[index]
-            place = bisect_right(ends, at)
-            chunk = self._region.get((self._number, root[2 * place]), ())
-            at -= ends[place] - root[2 * place + 1]
-            if at >= len(chunk):
-                await_commit(self._region, (self._number,), (self._number, root[2 * place]))
-            elif (values := self._values([chunk[at]])) is not None:
-                return values[0]
+        if type(index) is int:  # one attempt without a snapshot, which is most of the cost
+            top, height, size, tail, _ = self._region[self._number]
+            position = index + size + len(tail) if index < 0 else index
+            if not 0 <= position < size + len(tail):
+                raise IndexError("list index out of range")
+            try:
+                if position < size:
+                    entry = self._tree.entry_at(top, height, position)
+                else:
+                    entry = tail[position - size]
+                value = self._region.get(entry[0], MISSING) if type(entry) is tuple else entry
+                if value is not MISSING:
+                    return value
+            except StaleSnapshotError:
+                pass
+        elif isinstance(index, slice):
+            return self._read(index)
+        return self._tree.run(
+            lambda now: self._values([now.entry_at(_position(now, index, "list"))]), writes=False
+        )[0]
 
     # ---- changing --------------------------------------------------------------------------------
 
-    def _store(self, values: Iterable[Any]) -> list[Any]:
-        """Entries for the values; what is not small has its object before the list refers to it."""
-        entries, apart = [], []
+    def _release(self, entries: Iterable[Any]) -> None:
+        self._tree.delete([entry[0] for entry in entries if type(entry) is tuple])
+
+    @contextmanager
+    def _entries_for(self, values: Iterable[Any]) -> Iterator[list[Any]]:
+        """Store the values for a change, and delete them again if the change is refused."""
+        entries, objects = [], []
         for value in values:
-            if not _is_small(value):
-                apart.append(((self._number, new_number()), value))
-                value = apart[-1][0][1:]
-            entries.append(value)
-        self._region.put_many(apart)
-        return entries
-
-    def _forget(self, entries: Iterable[Any]) -> None:
-        for entry in entries:
-            if type(entry) is tuple:
-                with contextlib.suppress(KeyNotFoundError):
-                    self._region.delete((self._number, *entry))
-
-    def _splice(self, where: Where, new: list[Any], root: list[int] | None = None) -> list[Any]:
-        """Puts the new entries in the place of others, which it returns.
-
-        root: the change was worked out for that one; _ChangedError if it is no more.
-        """
-
-        def change(transaction: Transaction) -> list[Any]:
-            now = transaction[(self._number,)]
-            if root is not None and root != now:
-                raise _ChangedError
-            chunks, lengths = now[::2], now[1::2]
-            ends = list(itertools.accumulate(lengths))
-            total = ends[-1]
-            start, stop = where(total)
-            size = max(CHUNK_LEAST, 4 * math.isqrt(total), len(new) // 500)
-            first = min(bisect_right(ends, start), len(ends) - 1)
-            last = max(first, min(bisect_left(ends, stop), len(ends) - 1))
-            if start == total and lengths[-1] + len(new) > size:
-                first = last + 1  # the last chunk is full, and stays as it is
-            touched = chunks[first : last + 1]
-            begin = ends[first] - lengths[first] if touched else total
-            held = [entry for chunk in touched for entry in transaction[(self._number, chunk)]]
-            removed = held[start - begin : stop - begin]
-            held[start - begin : stop - begin] = new
-            pieces = [held[at : at + size] for at in range(0, len(held), size)]
-            numbers = [new_number() for _ in pieces]
-            if new and start == total and touched:
-                numbers[:1] = touched
+            if _is_small(value):
+                entries.append(value)
             else:
-                for chunk in touched:
-                    transaction.delete((self._number, chunk))
-            changed = list(zip(numbers, pieces, strict=True))
-            if not changed and len(touched) == len(chunks):
-                changed = [(new_number(), [])]
-            for number, piece in changed:
-                transaction.put((self._number, number), piece)
-            pairs = [number for name, piece in changed for number in (name, len(piece))]
-            now[2 * first : 2 * last + 2] = pairs
-            transaction.put((self._number,), now)
-            return removed
-
-        return self._transact(change)
-
-    def _rework(self, work: Callable[[list[Any], list[Any]], list[Any]]) -> None:
-        """Replaces all entries by work(entries, values), as one change."""
-        for attempt in itertools.count():
-            root, entries, values = self._read()
-            now = work([*entries], values)
-            try:
-                self._splice(lambda total: (0, total), now, root)
-            except _ChangedError:
-                pause(attempt)
-                continue
-            kept = {entry for entry in now if type(entry) is tuple}
-            self._forget(entry for entry in entries if type(entry) is tuple and entry not in kept)
-            return
-
-    def _put(self, where: Where, values: Iterable[Any]) -> None:
-        """Puts new values there; what was there goes."""
-        with self._stored(values) as new:
-            removed = self._splice(where, new)
-        self._forget(removed)
-
-    @contextlib.contextmanager
-    def _stored(self, values: Iterable[Any]) -> Iterator[list[Any]]:
-        """Entries for the values, for a change that may fail."""
-        new = self._store(values)
+                objects.append((new_number(), value))
+                entries.append(objects[-1][:1])
         try:
-            yield new
-        except (IndexError, TypeError, ValueError, StoreFullError):
-            # Not at an interrupt, which may come when the list refers to them already.
-            self._forget(new)
+            self._region.put_many(objects)
+        except BaseException:
+            self._release(entries)
+            raise
+        try:
+            yield entries
+        except _REFUSALS:
+            self._release(entries)
             raise
 
+    def _change(
+        self, change: Callable[[Snapshot, list[Any]], list[Any]], values: Iterable[Any] = ()
+    ) -> None:
+        """Commit `change(snapshot, entries for the values)`, which returns the dropped entries."""
+        with self._entries_for(values) as new:
+            dropped = self._tree.run(lambda snapshot: change(snapshot, new))
+        self._release(dropped)
+
+    def append(self, value: Any) -> None:
+        """Add an item at the end."""
+        region, entry = self._region, value
+        if type(value) not in _SCALARS and not _is_small(value):
+            entry = (new_number(),)
+            region.put(entry[0], value)
+        try:
+            root, version = region.get_versioned(self._number)
+            if len(root[3]) < tree.LEAF_MAX and not root[4]:
+                root[3].append(entry)
+                try:
+                    region.put(self._number, root, if_version=version)
+                    return
+                except VersionConflictError:
+                    pass
+            self._tree.run(lambda now: now.splice(len(now), len(now), [entry]))
+        except _REFUSALS:
+            self._release([entry])
+            raise
+
+    def extend(self, values: Iterable[Any]) -> None:
+        """Add the items at the end, all at one instant."""
+        self._change(lambda now, new: now.splice(len(now), len(now), new), values)
+
+    def insert(self, index: int, value: Any) -> None:
+        """Insert an item before position `index`."""
+
+        def insert(snapshot: Snapshot, new: list[Any]) -> list[Any]:
+            position = slice(operator.index(index), None).indices(len(snapshot))[0]
+            return snapshot.splice(position, position, new)
+
+        self._change(insert, (value,))
+
     def __setitem__(self, index: Any, value: Any) -> None:
-        if not isinstance(index, slice):
-            self._put(_one(index), (value,))
-            return
-        with self._stored([*value]) as new:
-
-            def put(entries: list[Any], _: list[Any]) -> list[Any]:
-                entries[index] = new
-                return entries
-
-            self._rework(put)
+        if isinstance(index, slice):
+            self._change(lambda now, new: _replace_slice(now, index, new), value)
+        else:
+            self._change(lambda now, new: _replace_one(now, index, new), (value,))
 
     def __delitem__(self, index: Any) -> None:
         if isinstance(index, slice):
-
-            def delete(entries: list[Any], _: list[Any]) -> list[Any]:
-                del entries[index]
-                return entries
-
-            self._rework(delete)
+            self._change(lambda now, _: _replace_slice(now, index, None))
         else:
-            self._forget(self._splice(_one(index), []))
-
-    def insert(self, index: int, value: Any) -> None:
-        """As a list's."""
-
-        def where(total: int) -> tuple[int, int]:
-            at = slice(index, None).indices(total)[0]
-            return at, at
-
-        self._put(where, (value,))
-
-    def append(self, value: Any) -> None:
-        """As a list's."""
-        self.extend((value,))
-
-    def extend(self, values: Iterable[Any]) -> None:
-        """As a list's; all of it is there at once."""
-        self._put(lambda total: (total, total), values)
+            self._change(lambda now, _: _replace_one(now, index, []))
 
     def pop(self, index: int = -1) -> Any:
-        """As a list's: whoever gets it, nobody else does."""
-        removed = self._splice(_one(index, "pop"), [])
-        values = self._values(removed)
-        assert values is not None  # nobody else refers to them
-        self._forget(removed)
-        return values[0]
+        """Remove and return an item. No other process receives the same item.
+
+        Raises:
+            IndexError: If the list is empty, or `index` is out of range.
+        """
+        removed = self._tree.run(lambda now: _replace_one(now, index, [], "pop"))
+        try:
+            return self._region[removed[0][0]] if type(removed[0]) is tuple else removed[0]
+        finally:
+            self._release(removed)
 
     def remove(self, value: Any) -> None:
-        """As a list's. ValueError."""
+        """Remove the first item that equals `value`.
 
-        def work(entries: list[Any], values: list[Any]) -> list[Any]:
-            del entries[values.index(value)]
-            return entries
+        Raises:
+            ValueError: If there is no such item.
+        """
 
-        self._rework(work)
+        def remove(snapshot: Snapshot, _: list[Any]) -> list[Any]:
+            position = self._find(snapshot, value, 0, len(snapshot))
+            if position < 0:
+                raise ValueError("list.remove(x): x not in list")
+            return snapshot.splice(position, position + 1, [])
+
+        self._change(remove)
 
     def clear(self) -> None:
-        """As a list's."""
-        self._forget(self._splice(lambda total: (0, total), []))
+        """Remove all items."""
+        self._change(lambda now, _: now.splice(0, len(now), []))
+
+    def _reorder(self, reorder: Callable[[list[Any]], list[Any]]) -> None:
+        self._tree.run(lambda now: now.splice(0, len(now), reorder(now.entries(0, len(now)))))
 
     def reverse(self) -> None:
-        """As a list's."""
-        self._rework(lambda entries, _: entries[::-1])
+        """Reverse the order of the items."""
+        self._reorder(lambda entries: entries[::-1])
 
     def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
-        """As a list's."""
+        """Sort the items, as `list.sort` does. `key` runs again if the list changes meanwhile."""
 
-        def work(entries: list[Any], values: list[Any]) -> list[Any]:
+        def sort(entries: list[Any]) -> list[Any]:
+            values = self._values(entries)
             keys = values if key is None else [key(value) for value in values]
             order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
-            return [entries[at] for at in order]
+            return [entries[position] for position in order]
 
-        self._rework(work)
+        self._reorder(sort)
 
     def __add__(self, other: Any) -> list[Any]:
-        return self._getvalue() + [*other]
+        return self.copy() + [*other]
 
     def __mul__(self, times: int) -> list[Any]:
-        return self._getvalue() * times
+        return self.copy() * times
 
     __rmul__ = __mul__
 
@@ -300,15 +272,41 @@ class ListProxy(Proxy, MutableSequence[Any]):
         if times < 1:
             self.clear()
         else:
-            self.extend(self._getvalue() * (times - 1))
+            self.extend(self.copy() * (times - 1))
         return self
 
 
-def _one(index: int, what: str = "list assignment") -> Where:
-    def where(total: int) -> tuple[int, int]:
-        if not -total <= index < total:
-            raise IndexError(f"{what} index out of range")
-        at = index % total
-        return at, at + 1
+def _position(snapshot: Snapshot, index: Any, operation: str) -> int:
+    position, length = operator.index(index), len(snapshot)
+    if not -length <= position < length:
+        raise IndexError(f"{operation} index out of range")
+    return position % length
 
-    return where
+
+def _span(indices: range) -> tuple[int, int]:
+    """Return the start and stop of the shortest range that covers the indices."""
+    if not indices:
+        return 0, 0
+    return min(indices[0], indices[-1]), max(indices[0], indices[-1]) + 1
+
+
+def _replace_one(
+    snapshot: Snapshot, index: Any, new: list[Any], operation: str = "list assignment"
+) -> list[Any]:
+    position = _position(snapshot, index, operation)
+    return snapshot.splice(position, position + 1, new)
+
+
+def _replace_slice(snapshot: Snapshot, selection: slice, new: list[Any] | None) -> list[Any]:
+    """Assign to a slice, or delete it if `new` is None. Returns the dropped entries."""
+    indices = range(len(snapshot))[selection]
+    if indices.step == 1:
+        return snapshot.splice(indices.start, indices.start + len(indices), new or [])
+    entries = snapshot.entries(*_span(indices))
+    dropped = entries[:: indices.step]
+    if new is None:
+        del entries[:: indices.step]
+    else:
+        entries[:: indices.step] = new
+    snapshot.splice(*_span(indices), entries)
+    return dropped

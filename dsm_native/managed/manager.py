@@ -1,7 +1,7 @@
-"""`Manager`: what `multiprocessing.Manager()` returns, without a process in the middle.
+"""`Manager`: the interface of `multiprocessing.Manager()`, without a server process.
 
-Lists and dictionaries are objects of a cluster, locks and queues its own. So each call costs some
-microseconds, all processes work at once, and whoever is killed takes nothing along.
+Lists and dictionaries are stored in a cluster, and locks and queues are the cluster's own. All
+processes access them directly and concurrently. A killed process loses no completed change.
 """
 
 from __future__ import annotations
@@ -29,11 +29,15 @@ def _name() -> str:
 
 
 class Manager:
-    """As `multiprocessing.Manager()`: makes objects that processes share.
+    """Creates objects that processes share, as `multiprocessing.Manager()` does.
 
-    They may be passed to processes, tasks and each other, in whatever way, and stay until the
-    manager's cluster ends. cluster: where they are; default: one that all managers of this process
-    share, with no process in it, which ends when each was shut down and no other process uses it.
+    The objects can be passed to processes and tasks, and stored in each other. They exist until
+    the manager's cluster stops.
+
+    Args:
+        cluster: The cluster that stores the objects. By default, all managers of this process share
+            a private cluster without node processes. It stops when they have all been shut down
+            and no other process uses it.
     """
 
     def __init__(self, cluster: Cluster | None = None) -> None:
@@ -41,57 +45,57 @@ class Manager:
         self._cluster = cluster or open_cluster(f"manager{os.getpid()}.{_RUN}{PRIVATE}")
         self._region = managed_region(self._cluster._handle)
 
-    # Their names there, types of objects among them.
+    # The method names are those of `multiprocessing`.
     # ruff: noqa: N802
 
     def list(self, sequence: Iterable[Any] = (), /) -> ListProxy:
-        """A shared list."""
-        return ListProxy._made(self._region, sequence)  # type: ignore[no-any-return]
+        """Create a shared list."""
+        return ListProxy._create(self._region, sequence)  # type: ignore[no-any-return]
 
     def dict(self, items: Any = (), /, **more: Any) -> DictProxy:
-        """A shared dictionary."""
-        return DictProxy._made(self._region, items, more)  # type: ignore[no-any-return]
+        """Create a shared dictionary."""
+        return DictProxy._create(self._region, items, more)  # type: ignore[no-any-return]
 
     def Namespace(self, **attributes: Any) -> NamespaceProxy:
-        """An object whose attributes are shared."""
-        return NamespaceProxy._made(self._region, attributes)  # type: ignore[no-any-return]
+        """Create an object whose attributes are shared."""
+        return NamespaceProxy._create(self._region, attributes)  # type: ignore[no-any-return]
 
     def Value(self, typecode: Any, value: Any, lock: Any = True) -> ValueProxy:
-        """One shared value; typecode and lock say nothing here, nor do they there."""
-        return ValueProxy._made(self._region, value)  # type: ignore[no-any-return]
+        """Create a shared value. `typecode` and `lock` are ignored, as in `multiprocessing`."""
+        return ValueProxy._create(self._region, value)  # type: ignore[no-any-return]
 
     def Array(self, typecode: str, sequence: Iterable[Any], lock: Any = True) -> ArrayProxy:
-        """Shared numbers of a type of `array.array`. For large ones take `Cluster.array`."""
+        """Create a shared `array.array`. Use `Cluster.array` for large arrays."""
         return ArrayProxy(self._region, typecode, sequence)
 
     def Queue(self, maxsize: int = 0) -> queues.Queue:
-        """A queue as `queue.Queue`."""
+        """Create a queue with the interface of `queue.Queue`."""
         return self._cluster.queue(_name(), maxsize if maxsize > 0 else None)
 
     JoinableQueue = Queue
 
     def Lock(self) -> locks.Lock:
-        """A lock as `threading.Lock`, which its owner alone gives back, or loses by dying."""
+        """Create a lock. Only its owner can release it, and it is freed if the owner dies."""
         return self._cluster.lock(_name())
 
     def RLock(self) -> locks.Lock:
-        """A lock that its owner may take again."""
+        """Create a lock that its owner can acquire repeatedly."""
         return self._cluster.lock(_name(), reentrant=True)
 
     def Semaphore(self, value: int = 1) -> locks.Semaphore:
-        """A semaphore; permits of whoever dies return."""
+        """Create a semaphore. The permits of a dead process are released."""
         return self._cluster.semaphore(_name(), value)
 
     def BoundedSemaphore(self, value: int = 1) -> locks.Semaphore:
-        """One that never has more permits than at first."""
+        """Create a semaphore that never has more than `value` permits."""
         return self._cluster.semaphore(_name(), value, bounded=True)
 
     def Condition(self, lock: locks.Lock | None = None) -> locks.Condition:
-        """A condition, by default with a re-entrant lock of its own."""
+        """Create a condition variable, by default with its own reentrant lock."""
         return self._cluster.condition(_name(), lock)
 
     def Event(self) -> locks.Event:
-        """A flag to wait for."""
+        """Create an event that is not set."""
         return self._cluster.event(_name())
 
     def Barrier(
@@ -100,7 +104,7 @@ class Manager:
         action: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> barriers.Barrier:
-        """A barrier, which breaks when a party dies."""
+        """Create a barrier, which breaks when a party dies."""
         return self._cluster.barrier(_name(), parties, action, timeout)
 
     def Pool(
@@ -110,22 +114,22 @@ class Manager:
         initargs: Iterable[Any] = (),
         maxtasksperchild: int | None = None,
     ) -> Pool:
-        """A pool: nodes of its own, or those of the cluster that this manager was given."""
+        """Create a pool. It uses the nodes of the manager's `cluster`, if one was given."""
         given = self._given
         return Pool(processes, initializer, initargs, maxtasksperchild, cluster=given)
 
     # ---- its end ---------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Nothing: there is no process to start."""
+        """Do nothing, because there is no server process."""
 
     def shutdown(self) -> None:
-        """What it made is no longer for this process."""
+        """Leave the manager's private cluster. A cluster that was passed in stays open."""
         if self._given is None:
             self._cluster.close()
 
     def join(self, timeout: float | None = None) -> None:
-        """Nothing: there is no process to wait for."""
+        """Do nothing, because there is no server process."""
 
     def __enter__(self) -> Manager:
         return self

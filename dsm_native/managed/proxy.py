@@ -1,14 +1,15 @@
-"""Where managed objects are, and how a reference to one travels.
+"""The base class of managed objects, and the region that stores them.
 
-All of a cluster's lie in one hidden region, each under keys that begin with its number. A proxy is
-the region and that number: it can be pickled, and means the same object everywhere. They stay until
-the cluster ends.
+All managed objects of a cluster share one hidden region. A proxy consists of that region and a
+number. It can be pickled, and refers to the same object in every process. The objects exist until
+the cluster stops, and checkpoints do not include them.
 """
 
 from __future__ import annotations
 
 import copy
-import secrets
+import itertools
+import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -21,19 +22,29 @@ if TYPE_CHECKING:
     from dsm_native._native.handle import Handle
 
 REGION = OWN_REGIONS + "managed"
-NUMBER_BITS = 62  # drawn at random: two objects never meet
 MISSING: Any = object()
 
 Result = TypeVar("Result")
 
 
+def _restart_numbers() -> None:
+    """Each process counts from a random 62-bit number, so two ranges practically never overlap."""
+    global _numbers
+    _numbers = itertools.count((int.from_bytes(os.urandom(8)) >> 2) + 1)
+
+
+_numbers: itertools.count[int]
+_restart_numbers()
+os.register_at_fork(after_in_child=_restart_numbers)
+
+
 def new_number() -> int:
-    """A number that nothing else has."""
-    return secrets.randbits(NUMBER_BITS)
+    """Return a positive number that no other object has."""
+    return next(_numbers)
 
 
 def managed_region(handle: Handle) -> DirectRegion:
-    """The region of the cluster's managed objects."""
+    """Open or create the region of the cluster's managed objects."""
     return DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
 
 
@@ -42,7 +53,7 @@ class Proxy:
 
     _region: DirectRegion
     _number: int
-    _getvalue: Callable[[], Any]  # a copy of what it refers to, as `multiprocessing` names it
+    _getvalue: Callable[[], Any]  # returns a plain copy; the name is from `multiprocessing`
 
     @classmethod
     def _at(cls, region: DirectRegion, number: int) -> Any:
@@ -51,7 +62,7 @@ class Proxy:
         return proxy
 
     def _transact(self, change: Callable[[Transaction], Result]) -> Result:
-        """Runs it as one change, again for as long as others are faster."""
+        """Run `change` as one transaction, and repeat it after every conflict."""
         return transact(self._region, change, 1 << 30, None)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""A value, an array of numbers and a namespace that processes share, as a manager's are."""
+"""The managed `Value`, `Array` and `Namespace`, with the interfaces of `multiprocessing`."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from dsm_native.regions.region import DirectRegion
 
 
 class ValueProxy(Proxy):
-    """One value: `value`, `get`, `set`. `value += 1` is two steps, so take a lock for it."""
+    """One shared value. `value += 1` is a read and a write, so it needs a lock."""
 
     @classmethod
-    def _made(cls, region: DirectRegion, value: Any) -> Any:
-        made = cls._at(region, new_number())
-        made.set(value)
-        return made
+    def _create(cls, region: DirectRegion, value: Any) -> Any:
+        proxy = cls._at(region, new_number())
+        proxy.set(value)
+        return proxy
 
     def get(self) -> Any:
-        """The value."""
+        """Return the value."""
         return self._region[(self._number,)]
 
     def set(self, value: Any) -> None:
-        """Replaces the value."""
+        """Replace the value."""
         self._region.put((self._number,), value)
 
     _getvalue = get
@@ -37,7 +37,7 @@ class ValueProxy(Proxy):
 
     @property
     def value(self) -> Any:
-        """The value, to read and to replace."""
+        """The value. Assign to it to replace it."""
         return self.get()
 
     @value.setter
@@ -46,11 +46,11 @@ class ValueProxy(Proxy):
 
 
 class ArrayProxy(Proxy):
-    """Numbers of one C type, as `array.array` holds them: items and slices are read and set."""
+    """A shared `array.array` of fixed length. It supports item and slice access."""
 
     def __init__(self, region: DirectRegion, typecode: str, values: Iterable[Any]) -> None:
         self._typecode = typecode
-        self._items: ListProxy = ListProxy._made(region, array(typecode, values))
+        self._items: ListProxy = ListProxy._create(region, array(typecode, values))
         self._region, self._number = region, self._items._number
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -75,25 +75,25 @@ class ArrayProxy(Proxy):
             return
         new = array(self._typecode, value)
         if len(new) != len(range(len(self))[index]):
-            raise ValueError("an array keeps its length")
+            raise ValueError("cannot assign the slice: a managed array keeps its length")
         self._items[index] = new
 
 
 def _same_array(typecode: str, items: ListProxy) -> ArrayProxy:
-    made = ArrayProxy.__new__(ArrayProxy)
-    made._typecode, made._items = typecode, items
-    made._region, made._number = items._region, items._number
-    return made
+    proxy = ArrayProxy.__new__(ArrayProxy)
+    proxy._typecode, proxy._items = typecode, items
+    proxy._region, proxy._number = items._region, items._number
+    return proxy
 
 
 class NamespaceProxy(Proxy):
-    """Attributes that processes share. Those that begin with an underscore are this proxy's own."""
+    """Attributes that processes share. Names that start with an underscore stay local."""
 
     _attributes: DictProxy
 
     @classmethod
-    def _made(cls, region: DirectRegion, attributes: dict[str, Any]) -> Any:
-        return cls._at(region, DictProxy._made(region, attributes)._number)
+    def _create(cls, region: DirectRegion, attributes: dict[str, Any]) -> Any:
+        return cls._at(region, DictProxy._create(region, attributes)._number)
 
     @classmethod
     def _at(cls, region: DirectRegion, number: int) -> Any:
@@ -128,5 +128,5 @@ class NamespaceProxy(Proxy):
         return SimpleNamespace(**super().__deepcopy__(memo))
 
     def __str__(self) -> str:
-        told = ", ".join(f"{name}={value!r}" for name, value in sorted(self._getvalue().items()))
-        return f"Namespace({told})"
+        listed = ", ".join(f"{name}={value!r}" for name, value in sorted(self._getvalue().items()))
+        return f"Namespace({listed})"

@@ -14,11 +14,12 @@ import subprocess
 import sys
 
 import pytest
-from passing_commit import PassingRegion, await_commit
+from children import Child
+from passing_commit import ABSENT, PassingRegion, await_commit
 from processes import ROOT, environment
 
 import dsm_native as dsm
-from dsm_native.managed import dicts, lists, results
+from dsm_native.managed import dicts, lists, results, tree
 from dsm_native.managed.proxy import REGION
 
 CLEAN = multiprocessing.get_context("forkserver")
@@ -55,49 +56,116 @@ LIST_CALLS = [
     lambda some, a, b: some[a],
     lambda some, a, b: some[a:b],
     lambda some, a, b: some.index(b),
+    lambda some, a, b: some.index(b, a),
+    lambda some, a, b: b in some,
+    lambda some, a, b: some[b :: a or 5],
+    lambda some, a, b: some.extend(range(b * 3)),
+    lambda some, a, b: some.__setitem__(slice(a * 4, b * 4), range(b)),
+    lambda some, a, b: some.__setitem__(slice(b, a, -2), [LARGE, a]),
+    lambda some, a, b: some.__delitem__(slice(b, a, -2)),
     lambda some, a, b: (some.__imul__(2), None)[1] if len(some) < 20 else some.clear(),
 ]
 
 
 def test_a_list_is_a_list(manager, monkeypatch):
-    monkeypatch.setattr(lists, "CHUNK_LEAST", 3)  # so that there are many chunks
+    monkeypatch.setattr(tree, "LEAF_MAX", 4)  # so that the tree has several levels
+    monkeypatch.setattr(tree, "CHILDREN_MAX", 4)
     seed = random.randrange(1 << 32)
     chance = random.Random(seed)
+    before = len(manager._region)
     ours, plain = manager.list([1, 2, LARGE]), [1, 2, LARGE]
-    for _ in range(300):
+    for _ in range(3000):
         call, a, b = chance.choice(LIST_CALLS), chance.randint(-6, 6), chance.randint(-6, 12)
         told = [outcome(call, some, a, b) for some in (ours, plain)]
         assert told[0] == told[1], seed
         assert (ours[:], len(ours)) == (plain, len(plain)), seed
-    region, number = ours._region, ours._number
     ours.clear()
-    assert len([key for key in region if key[0] == number]) == 2  # a root and an empty chunk
+    assert len(manager._region) == before + 1, seed  # only the root is left
 
 
-def test_a_list_is_of_one_moment_while_a_commit_changes_it(manager, monkeypatch):
-    monkeypatch.setattr(lists, "await_commit", await_commit)
-    plain = manager.list([1, 2])
-    handle, root = plain._region.handle, (plain._number,)
-    region = PassingRegion(
-        handle, REGION, *handle.open_region(REGION, handle.replicas, True, False)
-    )
-    some = lists.ListProxy._at(region, plain._number)
+class CountingRegion(PassingRegion):
+    """Counts the objects that are read."""
 
-    def after(change, value, *keys):
-        before = {key: region[key] for key in keys}
-        change(value)
-        region.old = before
-        return some
+    reads = 0
 
-    def chunk():
-        return *root, region[root][-2]
+    def get(self, key, default=None):
+        self.reads += 1
+        return super().get(key, default)
 
-    assert after(plain.append, 3, chunk())[-1] == 3
-    assert after(plain.append, 4, chunk())[:] == [1, 2, 3, 4]
-    after(plain.append, 5, chunk()).reverse()
-    assert plain[:] == [5, 4, 3, 2, 1]
-    assert after(plain.remove, 5, root)[0] == 4  # its chunk is no longer there
-    assert after(plain.remove, 4, root)[:] == [3, 2, 1]
+
+def reopened(proxy, kind):
+    handle = proxy._region.handle
+    region = kind(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
+    return type(proxy)._at(region, proxy._number)
+
+
+def test_operations_on_a_long_list_read_few_objects(manager):
+    items = manager.list(range(200_000))
+    for call in (
+        lambda some: some[:10],
+        lambda some: some[::50_000],
+        lambda some: some.pop(0),
+        lambda some: some.insert(100_000, 1),
+        lambda some: some.remove(5),
+        lambda some: 7 in some,
+        lambda some: some.__setitem__(slice(5000, 5003), [1]),
+        lambda some: some.__delitem__(slice(-5, None)),
+    ):
+        counted = reopened(items, CountingRegion)
+        call(counted)
+        assert 0 < counted._region.reads < 20
+    items.clear()
+
+
+def append_forever(some, begun):
+    for number in range(1 << 30):
+        some.append(number)
+        if number == 1000:
+            begun.set()
+
+
+def test_long_operations_finish_beside_a_process_that_keeps_appending(manager):
+    some, begun = manager.list(), manager.Event()
+    writer = CLEAN.Process(target=append_forever, args=(some, begun))
+    writer.start()
+    try:
+        assert begun.wait(30)
+        items = some[:]
+        assert items == list(range(len(items)))
+        some.sort(key=lambda number: -number)
+        assert some[0] > some[1]
+    finally:
+        writer.kill()
+        writer.join()
+    assert sorted(some) == list(range(len(some)))
+    some.clear()
+
+
+def test_a_list_that_a_killed_process_had_reserved_accepts_changes(manager):
+    some = manager.list([3, 1, 2])
+
+    def die_when_reserved(number):
+        if some._region[some._number][4]:
+            os.kill(os.getpid(), signal.SIGKILL)
+        some[0] = 3  # the sort has to start again
+        return number
+
+    with Child(lambda say: some.sort(key=die_when_reserved)) as child:
+        assert child.ends() == signal.SIGKILL
+    some.append(4)
+    assert (some[:], some._region[some._number][4]) == ([3, 1, 2, 4], False)
+
+
+def test_a_dict_lists_its_keys_while_a_commit_changes_its_chunks(manager, monkeypatch):
+    monkeypatch.setattr(dicts, "await_commit", await_commit)
+    monkeypatch.setattr(dicts, "CHUNK_MAX", 1)
+    plain = manager.dict(a=1, b=2, c=3)
+    some, number = reopened(plain, PassingRegion), plain._number
+    some._region.old = {(number, 3): ABSENT}  # linked, but not visible yet
+    assert some.keys() == ["a", "b", "c"]
+    some._region.old = {(number, 1): plain._region[number, 1]}  # deleted, but still linked
+    del plain["b"]
+    assert some.keys() == ["a", "c"]
 
 
 KEYS = [0, 1, "a", b"a", (1, "a"), None, 2.5, frozenset({1})]
@@ -116,9 +184,10 @@ DICT_CALLS = [
 
 
 def test_a_dict_is_a_dict_in_its_order(manager, monkeypatch):
-    monkeypatch.setattr(dicts, "CHUNK_LEAST", 2)
+    monkeypatch.setattr(dicts, "CHUNK_MAX", 2)
     seed = random.randrange(1 << 32)
     chance = random.Random(seed)
+    before = len(manager._region)
     ours, plain = manager.dict({0: 1}, a=2), {0: 1, "a": 2}
     for _ in range(300):
         call, key, value = chance.choice(DICT_CALLS), chance.choice(KEYS), chance.randint(0, 9)
@@ -126,9 +195,8 @@ def test_a_dict_is_a_dict_in_its_order(manager, monkeypatch):
         assert told[0] == told[1], seed
         assert list(ours.items()) == list(plain.items()), seed
         assert len(ours) == len(plain), seed
-    region, number = ours._region, ours._number
     ours.clear()
-    assert len([key for key in region if key[0] == number]) == 1
+    assert len(manager._region) == before + 2  # the root and chunk 0
 
 
 def fill(some, pairs, begun, me):
@@ -300,11 +368,12 @@ def test_a_deep_copy_is_not_shared(manager):
 def test_an_interrupt_after_the_commit_leaves_the_list_whole(manager, monkeypatch):
     some = manager.list()
 
-    def interrupted(change, transact=some._transact):
-        transact(change)
+    def interrupted(change, run=some._tree.run):
+        run(change)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(some, "_transact", interrupted)
-    with pytest.raises(KeyboardInterrupt):
-        some.append(LARGE)
+    with monkeypatch.context() as patch:
+        patch.setattr(some._tree, "run", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            some.extend([LARGE])
     assert some[:] == [LARGE]

@@ -1,0 +1,306 @@
+"""The storage of a managed list: a copy-on-write B-tree with a short tail in its root object.
+
+Every object is stored under a number in the managed region:
+
+    root        (top node, height, entries in the tree, tail, reserved), under the list's number
+    inner node  (numbers of the children, entries below each child)
+    leaf        a list of entries
+
+Nodes never change. A writer stores new nodes, commits with one conditional put of the root, and
+then deletes the nodes that it replaced. A kill thus leaves the list as it was before or after the
+change, and at worst some unreferenced nodes. A reader sees the list of one root. If one of its
+nodes is gone, the root has changed, and the reader starts again.
+
+A long operation could lose against a stream of appends forever. After a few attempts, it takes the
+root's key lock and sets `reserved`, which makes other writers wait for that lock. The next commit
+clears the flag. Correctness never depends on the lock, only on the conditional put.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import accumulate, chain
+from typing import Any, TypeVar
+
+from dsm_native.exceptions import (
+    CorruptError,
+    KeyNotFoundError,
+    LockTimeoutError,
+    StoreFullError,
+    UsageError,
+    VersionConflictError,
+)
+from dsm_native.managed.proxy import MISSING, new_number
+from dsm_native.regions.region import DirectRegion
+
+LEAF_MAX = 32  # entries in a leaf, and in the tail
+CHILDREN_MAX = 64
+OPTIMISTIC_ATTEMPTS = 4
+CACHED_NODES_MAX = 512
+
+Root = tuple[int, int, int, list[Any], bool]
+Children = tuple[list[int], list[int]]  # numbers, and entries below each
+Result = TypeVar("Result")
+EMPTY_ROOT: Root = (0, 0, 0, [], False)
+
+
+class StaleSnapshotError(Exception):
+    """An object of the snapshot was deleted, because the list has changed."""
+
+
+class Tree:
+    """One process's access to a list. All methods are thread-safe."""
+
+    def __init__(self, region: DirectRegion, number: int) -> None:
+        self.region, self.number = region, number
+        # Inner nodes as (numbers, counts, running totals). They are immutable, so never stale.
+        self.cache: dict[int, tuple[list[int], list[int], list[int]]] = {}
+
+    def fetch(self, numbers: list[int]) -> list[Any]:
+        """Read objects that a snapshot refers to."""
+        found = self.region.get_many(numbers, MISSING)
+        for value in found:
+            if value is MISSING:
+                raise StaleSnapshotError
+        return found
+
+    def delete(self, numbers: Iterable[int]) -> None:
+        """Delete objects that no root refers to any more."""
+        for number in numbers:
+            self.cache.pop(number, None)
+            try:  # noqa: SIM105 - `suppress` would cost more than the deletion
+                self.region.delete(number)
+            except KeyNotFoundError:
+                pass
+
+    def inner_node(self, number: int) -> tuple[list[int], list[int], list[int]]:
+        """Return the children of an inner node, their counts, and the running totals."""
+        node = self.cache.get(number)
+        if node is None:
+            numbers, counts = self.fetch([number])[0]
+            if len(self.cache) >= CACHED_NODES_MAX:
+                self.cache.clear()
+            node = self.cache[number] = numbers, counts, list(accumulate(counts))
+        return node
+
+    def entry_at(self, top: int, height: int, index: int) -> Any:
+        """Return one entry below the node `top`."""
+        while height:
+            numbers, _, ends = self.cache.get(top) or self.inner_node(top)
+            child = bisect_right(ends, index)
+            if child:
+                index -= ends[child - 1]
+            top = numbers[child]
+            height -= 1
+        leaf = self.region.get(top)
+        if leaf is None:
+            raise StaleSnapshotError
+        return leaf[index]
+
+    def run(self, operation: Callable[[Snapshot], Result], writes: bool = True) -> Result:
+        """Run `operation` on a snapshot and commit its changes, again until that succeeds."""
+        for _ in range(OPTIMISTIC_ATTEMPTS):
+            root, version = self.region.get_versioned(self.number)
+            if writes and root[4]:
+                break
+            result: Result = self._attempt(operation, root, version)
+            if result is not MISSING:
+                return result
+        lock, locked = self.region.lock(self.number), False
+        try:
+            # UsageError: this thread holds the lock, and has called us from a signal handler.
+            with suppress(UsageError, StoreFullError):
+                locked = lock.acquire(timeout=self.region.handle.lock_timeout)
+            return self._run_reserved(operation)
+        finally:
+            if locked:
+                lock.release()
+
+    def _run_reserved(self, operation: Callable[[Snapshot], Result]) -> Result:
+        reserve = False  # not at first, or two busy writers would keep each other in the lock
+        while True:
+            root, version = self.region.get_versioned(self.number)
+            if reserve and not root[4]:
+                try:
+                    version = self.region.put(self.number, (*root[:4], True), if_version=version)
+                except VersionConflictError:
+                    continue
+                except StoreFullError:
+                    pass
+            result: Result = self._attempt(operation, root, version)
+            if result is not MISSING:
+                return result
+            reserve = True
+
+    def _attempt(self, operation: Callable[[Snapshot], Any], root: Root, version: int) -> Any:
+        """Return the operation's result, or MISSING if another writer was faster."""
+        snapshot, committing = Snapshot(self, root), False
+        try:
+            result = operation(snapshot)
+            if snapshot.changed:
+                committing = True
+                self.region.put(self.number, snapshot.root(), if_version=version)
+        except (
+            StaleSnapshotError,
+            VersionConflictError,
+            StoreFullError,
+            LockTimeoutError,
+        ) as error:
+            self.delete(snapshot.created)  # only these errors prove that nothing was committed
+            if committing and isinstance(error, VersionConflictError):
+                return MISSING
+            if not isinstance(error, StaleSnapshotError):
+                raise
+            if self.region.get_versioned(self.number)[1] == version:
+                raise CorruptError(
+                    "cannot read the managed list: a part of it was lost with its last replica; "
+                    "create a new list"
+                ) from None
+            return MISSING
+        self.delete(snapshot.retired)
+        return result
+
+
+class Snapshot:
+    """The list of one root. `splice` prepares a change, which `Tree.run` commits."""
+
+    def __init__(self, tree: Tree, root: Root) -> None:
+        self.tree = tree
+        self.top, self.height, self.size, self.tail, _ = root
+        self.changed = False
+        self.created: list[int] = []
+        self.retired: list[int] = []
+
+    def __len__(self) -> int:
+        return self.size + len(self.tail)
+
+    def root(self) -> Root:
+        """Return the root object of the list as it is now."""
+        return self.top, self.height, self.size, self.tail, False
+
+    def entry_at(self, index: int) -> Any:
+        """Return the entry at a valid, non-negative index."""
+        if index >= self.size:
+            return self.tail[index - self.size]
+        return self.tree.entry_at(self.top, self.height, index)
+
+    def entries(self, start: int, stop: int) -> list[Any]:
+        """Return the entries of a range, reading only the nodes that overlap it."""
+        tail = self.tail[max(start - self.size, 0) : max(stop - self.size, 0)]
+        stop = min(stop, self.size)
+        if start >= stop:
+            return tail
+        numbers = [self.top]
+        for _ in range(self.height):
+            numbers, counts = self._children_of(numbers)
+            first, last, offset = _overlap(counts, start, stop)
+            numbers, start, stop = numbers[first:last], start - offset, stop - offset
+        return [*chain.from_iterable(self.tree.fetch(numbers))][start:stop] + tail
+
+    def splice(self, start: int, stop: int, new: list[Any]) -> list[Any]:
+        """Replace the entries of a range with `new`, and return the old ones."""
+        self.changed = True
+        removed = self.entries(start, stop)
+        if start < self.size:
+            del self.tail[: max(stop - self.size, 0)]
+            self._splice_tree(start, min(stop, self.size), new)
+            return removed
+        self.tail[start - self.size : stop - self.size] = new
+        if len(self.tail) > LEAF_MAX:
+            moved = len(self.tail) - len(self.tail) % LEAF_MAX
+            self._splice_tree(self.size, self.size, self.tail[:moved])
+            del self.tail[:moved]
+        return removed
+
+    def _splice_tree(self, start: int, stop: int, new: list[Any]) -> None:
+        level: Children = ([self.top], [self.size]) if self.size else ([], [])
+        numbers, counts = self._splice_level(self.height, level, start, stop, new)
+        while len(numbers) > 1:
+            numbers, counts = self._store_inner_nodes(numbers, counts)
+            self.height += 1
+        while self.height and len(numbers) == 1:
+            below = self._children_of(numbers)
+            if len(below[0]) > 1:
+                break
+            self.retired += numbers
+            numbers, counts = below
+            self.height -= 1
+        self.top, self.size = (numbers[0], counts[0]) if numbers else (0, 0)
+        self.height = self.height if numbers else 0
+
+    def _splice_level(
+        self, height: int, level: Children, start: int, stop: int, new: list[Any]
+    ) -> Children:
+        """Apply a splice to adjacent nodes of one height, and return the resulting nodes."""
+        numbers, counts = level
+        if height == 0 and start == sum(counts) and len(new) >= LEAF_MAX:
+            first = last = len(numbers)  # the last leaf stays as it is
+            offset = start
+        else:
+            first, last, offset = _overlap(counts, start, stop)
+        start, stop = start - offset, stop - offset
+        if height == 0:
+            entries = [*chain.from_iterable(self.tree.fetch(numbers[first:last]))]
+            entries[start:stop] = new
+            sparse = len(entries) <= LEAF_MAX // 4
+        else:
+            below = self._children_of(numbers[first:last])
+            below = self._splice_level(height - 1, below, start, stop, new)
+            sparse = len(below[0]) <= CHILDREN_MAX // 4
+        # A sparse node absorbs a neighbor, which keeps the tree shallow.
+        before = numbers[first - 1 : first] if sparse and first else []
+        after = numbers[last : last + 1] if sparse and not first else []
+        first, last = first - len(before), last + len(after)
+        if height == 0:
+            leaves = [*self.tree.fetch(before), entries, *self.tree.fetch(after)]
+            stored = self._store_leaves([*chain.from_iterable(leaves)])
+        elif sparse:
+            left, right = self._children_of(before), self._children_of(after)
+            stored = self._store_inner_nodes(*(left[i] + below[i] + right[i] for i in (0, 1)))
+        else:
+            stored = self._store_inner_nodes(*below)
+        self.retired += numbers[first:last]
+        return (
+            numbers[:first] + stored[0] + numbers[last:],
+            counts[:first] + stored[1] + counts[last:],
+        )
+
+    def _children_of(self, parents: list[int]) -> Children:
+        numbers: list[int] = []
+        counts: list[int] = []
+        for parent in parents:
+            node = self.tree.inner_node(parent)
+            numbers += node[0]
+            counts += node[1]
+        return numbers, counts
+
+    def _store(self, node: Any) -> int:
+        number = new_number()
+        self.created.append(number)
+        self.tree.region.put(number, node)
+        return number
+
+    def _store_leaves(self, entries: list[Any]) -> Children:
+        leaves = [entries[part] for part in _split(len(entries), LEAF_MAX)]
+        return [*map(self._store, leaves)], [*map(len, leaves)]
+
+    def _store_inner_nodes(self, numbers: list[int], counts: list[int]) -> Children:
+        nodes = [(numbers[part], counts[part]) for part in _split(len(numbers), CHILDREN_MAX)]
+        return [*map(self._store, nodes)], [sum(node[1]) for node in nodes]
+
+
+def _overlap(counts: list[int], start: int, stop: int) -> tuple[int, int, int]:
+    """Find the nodes `first` up to `last` that a range touches, and the entries before them."""
+    if not counts:
+        return 0, 0, 0
+    ends = list(accumulate(counts))
+    first = min(bisect_right(ends, start), len(ends) - 1)
+    return first, max(first, bisect_left(ends, stop)) + 1, ends[first] - counts[first]
+
+
+def _split(length: int, limit: int) -> list[slice]:
+    """Divide `length` items into the fewest equal parts of at most `limit` items."""
+    parts = -(-length // limit)
+    return [slice(length * part // parts, length * (part + 1) // parts) for part in range(parts)]
