@@ -1,8 +1,8 @@
 """`dsm get`, `put`, `delete` and `keys`: single objects from the command line.
 
-Keys and values are written as in Python, and text needs no quotes: `42` is a number, `acme` and
-`"'42'"` are text, `"('till', 1)"` is a tuple. `keys` prints keys so that the others take them,
-dates and UUIDs too.
+Keys and values use Python syntax, and a string needs no quotes: `42` is a number, `acme` and
+`"'42'"` are strings, and `"('till', 1)"` is a tuple. `keys` prints each key in a form that the
+other commands accept, including dates and UUIDs.
 """
 
 from __future__ import annotations
@@ -10,12 +10,15 @@ from __future__ import annotations
 import argparse
 import ast
 import datetime
+import itertools
 import os
+import re
 import sys
+import unicodedata
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from typing import Any
 from uuid import UUID
 
@@ -31,10 +34,21 @@ _NAMES: dict[str, Any] = {  # as the repr of keys has them
     "datetime.datetime": datetime.datetime,
     "datetime.timedelta": datetime.timedelta,
 }
+# Matches the start of everything that `meant` could take for a value other than a plain string.
+_LITERAL_START = re.compile(
+    r"""[ ]*(?:
+        [(\[{'"] | [bBrRuU]{1,2}['"] | [-+][ ]*\( | (?:UUID|set)[ ]*\( | datetime[ ]*\.
+        | (?:True|False|None|\.\.\.)[ ]*(?:[,\#]|$)
+        | [-+]?[ ]*(?:0[xXoObB][0-9a-fA-F_]+ | (?=\.?\d)[\d_]*\.?[\d_]*(?:[eE][-+]?[\d_]+)?[jJ]?)
+          [ ]*(?:[,\#]|$|[-+].*[jJ])
+    )""",
+    re.VERBOSE,
+)
+_INTEGER = re.compile(r"[1-9][0-9]{0,99}")
 
 
 def meant(text: str) -> Any:
-    """What somebody means who writes that."""
+    """Parse a key or value from the command line. Anything but a literal is a string."""
     try:
         with warnings.catch_warnings(action="ignore"):  # of text that is nearly Python
             return _value(ast.parse(text, mode="eval").body)
@@ -54,14 +68,18 @@ def _value(node: ast.expr) -> Any:
 
 
 def written(key: Any) -> str:
-    """How one writes the key."""
-    plain = isinstance(key, str) and key.isprintable() and isinstance(meant(key), str)
-    return key if plain and meant(key) == key else repr(key)
+    """Format a key so that `meant` returns it. Parsing is slow, so most strings skip it."""
+    if not isinstance(key, str) or not key.isprintable() or _INTEGER.fullmatch(key):
+        return repr(key)
+    if not _LITERAL_START.match(key) and unicodedata.is_normalized("NFKC", key):
+        return key
+    parsed = meant(key)
+    return key if isinstance(parsed, str) and parsed == key else repr(key)
 
 
 @contextmanager
 def _region(arguments: argparse.Namespace) -> Iterator[Any]:
-    """Or cache; one that is there. Keys and values run code of their classes, which may raise."""
+    """Open an existing region or cache, and report errors from unpickling as `DSMError`."""
     sys.path.append(os.getcwd())  # where these classes are looked for last
     with visit(arguments.name) as cluster:
         cache = getattr(arguments, "cache", None)
@@ -74,11 +92,11 @@ def _region(arguments: argparse.Namespace) -> Iterator[Any]:
         except (ImportError, AttributeError) as error:
             raise DSMError(f"a class cannot be imported here: {error}") from None
         except Exception as error:
-            raise DSMError(f"it cannot be shown: {error!r}") from None
+            raise DSMError(f"cannot show the object: {error!r}") from None
 
 
 def get(arguments: argparse.Namespace) -> int:
-    """Prints a value: text as it is, anything else as Python shows it."""
+    """Print a value: a string as it is, and anything else as its `repr`."""
     key = meant(arguments.key)
     with _region(arguments) as region:
         value = region.get(key, _MISSING)
@@ -90,7 +108,7 @@ def get(arguments: argparse.Namespace) -> int:
 
 
 def put(arguments: argparse.Namespace) -> int:
-    """Stores a value; `-` stands for standard input, as text if it is UTF-8, else as bytes."""
+    """Store a value. `-` reads standard input, as a string if it is UTF-8 and else as bytes."""
     value = meant(arguments.value)
     if arguments.value == "-":
         value = sys.stdin.buffer.read()
@@ -103,7 +121,7 @@ def put(arguments: argparse.Namespace) -> int:
 
 
 def delete(arguments: argparse.Namespace) -> int:
-    """Removes keys; 1 if one was not there."""
+    """Remove keys, and return 1 if one of them was absent."""
     gone = []
     with _region(arguments) as region:
         for key in map(meant, arguments.keys):
@@ -117,20 +135,21 @@ def delete(arguments: argparse.Namespace) -> int:
 
 
 def keys(arguments: argparse.Namespace) -> int:
-    """Prints the keys that fit a pattern of the shell."""
+    """Print the keys that match a shell pattern."""
     with _region(arguments) as region:
-        found = (key for key in region if fnmatchcase(written(key), arguments.pattern))
+        matches = re.compile(translate(arguments.pattern)).match
         if arguments.json:
-            tell(arguments, list(found), [])
+            tell(arguments, [key for key in region if matches(written(key))], [])
         else:
-            for key in found:
-                print(written(key))
+            lines = filter(matches, map(written, region))
+            while batch := list(itertools.islice(lines, 1000)):
+                print("\n".join(batch))
             print(end="", flush=True)
     return 0
 
 
 def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
-    """Their parsers."""
+    """Add the parsers of these commands."""
     for run, text in (
         (get, "print the value of a key"),
         (put, "store a value"),
@@ -146,7 +165,7 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
         if run in (get, put):
             parser.add_argument("key", help="as in Python; text needs no quotes")
         if run is put:
-            parser.add_argument("value", help="the same; -: standard input")
+            parser.add_argument("value", help="as for the key; - reads standard input")
         if run is delete:
             parser.add_argument("keys", nargs="+", metavar="key")
         if run is keys:
