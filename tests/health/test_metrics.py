@@ -126,8 +126,8 @@ def test_a_program_means_the_cluster_that_it_has_opened(name):
     """Not those of its managers and pools; of an application in etcd, that of its host."""
     ran = run(PROGRAM, name)
     assert ran.stdout.splitlines() == [
-        'orders_total{country="fr"} 3 1',
-        'orders_total{country="fr"} 1 1',
+        'orders_total{country="fr"} 3.0 1',
+        'orders_total{country="fr"} 1.0 1',
     ], ran.stderr
 
 

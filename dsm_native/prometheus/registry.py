@@ -1,0 +1,131 @@
+"""Selects what a scrape reports. A registry is a view of the values in the cluster."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Protocol
+
+from dsm_native import attached
+from dsm_native.exceptions import LockTimeoutError, StoreFullError
+from dsm_native.health.metrics import exposition
+from dsm_native.prometheus import store
+from dsm_native.prometheus.samples import Metric, format_page, warn
+
+if TYPE_CHECKING:
+    from dsm_native.cluster.cluster import Cluster
+
+defined_here: weakref.WeakSet[Any] = weakref.WeakSet()  # the metrics that this process has defined
+# (cluster, name, label values) -> (gauge, function), for Gauge.set_function
+gauge_functions: dict[tuple[Any, ...], tuple[Any, Any]] = {}
+
+
+class Collector(Protocol):
+    """An object that produces metric families during a scrape."""
+
+    def collect(self) -> Iterable[Any]:
+        """Return `Metric` objects, of this package or of `prometheus_client`."""
+
+
+class CollectorRegistry:
+    """A selection of metrics, plus custom collectors that run in the scraping process.
+
+    A new registry reports only the metrics that name it in `registry=`. `REGISTRY` reports all
+    metrics of the cluster. Metrics with the same name share their values across registries.
+
+    Args:
+        auto_describe: Ignored.
+        cluster: The name of the cluster. Defaults to the cluster of the registered metrics, or to
+            the one that this process has open.
+    """
+
+    def __init__(self, auto_describe: bool = False, *, cluster: str | None = None) -> None:
+        self._cluster = cluster
+        self._reports_all = False
+        self._metrics: dict[str, Any] = {}
+        self._collectors: list[Collector] = []
+
+    def register(self, collector: Collector) -> None:
+        """Add a metric or a custom collector."""
+        definition = getattr(collector, "_definition", None)
+        if isinstance(definition, store.Definition):
+            self._metrics[definition.name] = collector
+        elif collector not in self._collectors:
+            self._collectors.append(collector)
+
+    def unregister(self, collector: Collector) -> None:
+        """Undo `register`. The values of a metric stay in the cluster, and in `REGISTRY`."""
+        self._metrics = {name: one for name, one in self._metrics.items() if one is not collector}
+        self._collectors = [one for one in self._collectors if one is not collector]
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric families of this registry."""
+        return self._collect(self._find_cluster())
+
+    def get_sample_value(self, name: str, labels: Mapping[str, str] | None = None) -> float | None:
+        """Return the value of one sample, or None if it does not exist. Intended for tests."""
+        for metric in self.collect():
+            for sample in metric.samples:
+                if sample.name == name and sample.labels == (labels or {}):
+                    return sample.value
+        return None
+
+    def _find_cluster(self) -> Cluster | None:
+        if not self._metrics and not self._reports_all:
+            return None
+        name = self._cluster or next((one._cluster for one in self._metrics.values()), None)
+        return attached.only(name, "generate_latest()")
+
+    def _collect(self, cluster: Cluster | None) -> Iterator[Metric]:
+        if cluster is not None:
+            publish_local_state(cluster)
+            yield from store.collect(cluster._handle, None if self._reports_all else self._metrics)
+        for collector in self._collectors:
+            try:
+                metrics = list(collector.collect())
+            except Exception as error:
+                warn("cannot report collector %r: it raised %r", collector, error)
+            else:
+                yield from metrics
+
+
+REGISTRY = CollectorRegistry()
+REGISTRY._reports_all = True
+
+
+def publish_local_state(cluster: Cluster) -> None:
+    """Store what only this process knows: unused metrics, and the results of gauge functions."""
+    names = (cluster.name, None) if attached.meant() == [cluster.name] else (cluster.name,)
+    # In a full or blocked store, the existing values are needed most.
+    with suppress(StoreFullError, LockTimeoutError):
+        for metric in list(defined_here):
+            if metric._cluster in names:
+                metric._open_region()
+    for gauge, function in list(gauge_functions.values()):
+        if gauge._cluster in names:
+            try:
+                gauge.set(function())
+            except Exception as error:
+                warn("cannot update gauge %r from its function: %r", gauge.name, error)
+
+
+def generate_latest(
+    cluster: Cluster | Collector | None = None, *, registry: Collector | None = None
+) -> bytes:
+    """Return a scrape in the Prometheus text format. Serve it as `CONTENT_TYPE_LATEST`.
+
+    Args:
+        cluster: The cluster to report, with its own `dsm_*` metrics and those of all its programs.
+            Defaults to the cluster that this process has open. A registry is accepted here too.
+        registry: Report only this registry or collector.
+
+    Raises:
+        UsageError: If no cluster is given, and this process has none or several open.
+    """
+    source: Any = registry or cluster or REGISTRY
+    if source is REGISTRY:
+        source = cluster if registry and cluster else attached.only(None, "generate_latest()")
+    if hasattr(source, "collect"):
+        return format_page(source.collect())
+    return format_page(REGISTRY._collect(source), exposition(source.stats()))
