@@ -1,6 +1,6 @@
 /* A first-in, first-out queue that grows as memory allows, unless it has a bound.
  *
- *   I  A put fills the slots behind the tail and commits by storing the tail. A get copies the slots
+ *   I  A put fills the slots behind the tail and commits by storing the tail. A get copies those
  *      at the head and commits by storing the head. Positions count slots, and only grow.
  *   I  An item occupies one slot, followed by up to 31 continuation slots. Two derived words count
  *      the continuation slots that were put and taken, which turns positions into item counts.

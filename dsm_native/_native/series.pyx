@@ -262,14 +262,8 @@ cdef class SeriesCore:
         self.connect()
         self.apply(SET, value, 0)
 
-    # Published as `observe` by histograms and summaries. A summary has a single bucket.
-    def _observe(self, double amount, exemplar=None):
-        """Record one observation.
-
-        Args:
-            amount: The observed value, such as a duration in seconds.
-            exemplar: Ignored, as in the multiprocess mode of `prometheus_client`.
-        """
+    def _observe(self, double amount, /):
+        """Add to the sum and to one bucket. A summary has a single bucket."""
         self.connect()
         cdef const double *bounds = <const double *><const char *>self.bounds
         cdef Py_ssize_t low = 0, high = len(self.bounds) // sizeof(double), middle

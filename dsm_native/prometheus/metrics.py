@@ -346,15 +346,15 @@ class Gauge(_Metric):
         return Timer(self, "set")
 
 
-@public
-class Summary(_Metric):
-    """The count and the sum of observations. See `Counter` for the arguments."""
+class _Observer(_Metric):
+    def observe(self, amount: float, exemplar: Mapping[str, str] | None = None) -> None:
+        """Record one observation.
 
-    kind = "summary"
-    observe = SeriesCore._observe
-
-    def _reserved_labels(self, name: str, options: dict[str, Any]) -> Labels:
-        return ("quantile",)
+        Args:
+            amount: The observed value, such as a duration in seconds.
+            exemplar: Ignored, as in the multiprocess mode of `prometheus_client`.
+        """
+        self._observe(amount)
 
     def time(self) -> Timer:
         """Observe the duration of a block or of a decorated function, in seconds."""
@@ -362,7 +362,17 @@ class Summary(_Metric):
 
 
 @public
-class Histogram(_Metric):
+class Summary(_Observer):
+    """The count and the sum of observations. See `Counter` for the arguments."""
+
+    kind = "summary"
+
+    def _reserved_labels(self, name: str, options: dict[str, Any]) -> Labels:
+        return ("quantile",)
+
+
+@public
+class Histogram(_Observer):
     """Counts observations in buckets. See `Counter` for the common arguments.
 
     Args:
@@ -370,7 +380,6 @@ class Histogram(_Metric):
     """
 
     kind = "histogram"
-    observe = SeriesCore._observe
     DEFAULT_BUCKETS = (*BUCKETS, math.inf)
 
     def __init__(
@@ -388,10 +397,6 @@ class Histogram(_Metric):
 
     def _reserved_labels(self, name: str, options: dict[str, Any]) -> Labels:
         return ("le",)
-
-    def time(self) -> Timer:
-        """Observe the duration of a block or of a decorated function, in seconds."""
-        return Timer(self, "observe")
 
 
 @public

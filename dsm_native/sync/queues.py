@@ -111,9 +111,10 @@ class Queue(QueueCore, Generic[Item]):
     """
 
     if TYPE_CHECKING:
+        # ruff: noqa: D102 - the native methods have the docstrings
 
-        def put(self, item: Item, block: bool = True, timeout: float | None = None) -> None: ...  # noqa: D102
-        def get(self, block: bool = True, timeout: float | None = None) -> Item: ...  # noqa: D102
+        def put(self, item: Item, block: bool = True, timeout: float | None = None) -> None: ...
+        def get(self, block: bool = True, timeout: float | None = None) -> Item: ...
 
     def _items(self) -> RegionCore:
         return kept_region(self.handle, REGION)

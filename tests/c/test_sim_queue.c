@@ -126,7 +126,7 @@ static void test_leaving_beside_a_stopped_one(void) {
   end();
 }
 
-/* Whichever slot of a long item is corrupted, the item is reported once and the next one follows. */
+/* Whichever slot of a long item is corrupted, it is reported once, and the next item follows. */
 static void test_corrupted_long_item(void) {
   static const sync_story plain = {.name = "plain", .kind = DSM_SYNC_QUEUE, .settings = {2, 0}};
   uint8_t bytes[2 * DSM_SYNC_SLOT_BYTES + 1];

@@ -5,8 +5,8 @@ from hypothesis import example, given, settings, strategies
 from dsm_native.cli.objects import meant, written
 
 TOKENS = [
-    *"019_.eEjx+-,#()[]{}'\" :/abr", "0x", "True", "None", "...", "set", "UUID", "ｓｅｔ",  # noqa: RUF001
-    "datetime", ".date(1,1,1)", ".timezone.utc", "1j", "()",
+    *"019_.eEjx+-,#()[]{}'\" :/abr", "0x", "True", "None", "...", "set", "UUID",
+    "\uff53et", "datetime", ".date(1,1,1)", ".timezone.utc", "1j", "()",
 ]  # fmt: skip
 
 
