@@ -31,6 +31,7 @@ HOT = (
     "queue.pyx",
     "reader.pyx",
     "region.pyx",
+    "series.pyx",
     "ring.pyx",
     "sync.pyx",
     "view.pyx",

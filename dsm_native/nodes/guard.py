@@ -15,7 +15,6 @@ then the command that removes the cluster.
 
 import fcntl
 import os
-import signal
 import struct
 import sys
 import time
@@ -78,5 +77,7 @@ class Guard:
 if __name__ == "__main__":
     os.chdir("/")
     guard = Guard(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]))
+    import signal  # only the guard process needs it
+
     signal.signal(signal.SIGTERM, guard.terminate)
     guard.watch(sys.argv[4:])
