@@ -49,6 +49,12 @@ def segments() -> list[str]:
     return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
 
 
+def _semaphores() -> list[str]:
+    """Return the file names of this user's notifiers (csrc/array/array_notifier.h)."""
+    prefix = "sem." + control_of("")
+    return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
+
+
 def _clusters(found: list[str]) -> list[str]:
     """Names of the clusters whose control segments are among these."""
     names = (segment.removeprefix(control_of("")) for segment in found)
@@ -79,6 +85,7 @@ def _clean(expired: bool) -> list[str]:
         if re.fullmatch(ARRAY, segment) and not kept(segment):
             segment_sweep("/" + segment)
     others = [segment for segment in found if segment not in removed and not _clusters([segment])]
+    others += _semaphores()  # the process that opened a notifier holds its presence lock
     return removed + [one for one in others if not kept(one) and segment_sweep("/" + one)]
 
 

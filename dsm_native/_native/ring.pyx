@@ -107,7 +107,7 @@ cdef class HashRing:
         self.node_weights = {}
         self.points_per_weight = DSM_HASH_RING_VIRTUAL_NODES
 
-    def __init__(self, nodes=(), virtual_nodes=DSM_HASH_RING_VIRTUAL_NODES):
+    def __init__(self, nodes=(), virtual_nodes=160):
         cdef HashRing fresh = HashRing.__new__(HashRing)
         self.check_writable("initialize it again")
         if not is_integer(virtual_nodes) or not 1 <= virtual_nodes <= VIRTUAL_NODES_MAX:

@@ -93,10 +93,10 @@ class Array(ArrayCore):
     """A shared array of fixed-size elements. `Cluster.array` creates or opens one.
 
     `np.asarray(array)`, `memoryview(array)` and DLPack return the writable shared memory without a
-    copy. Such a view stays valid after `delete`, `resize` and `close`. Writes through it are visible
-    to all processes at once and in no particular order. A kill does not undo them, and they reach
-    the backups with the next write block over these bytes. An `Array` can be pickled, and attaches
-    to the cluster when it is unpickled.
+    copy. Such a view stays valid after `delete`, `resize` and `close`. Writes through it are
+    visible to all processes at once and in no particular order. A kill does not undo them, and they
+    reach the backups with the next write block over these bytes. An `Array` can be pickled, and
+    attaches to the cluster when it is unpickled.
     """
 
     # The mapping and the elements are one value: another thread may replace them at any time.
@@ -274,11 +274,11 @@ class Array(ArrayCore):
     def writing(self, index: Any = ..., *, timeout: float | None = None) -> Writing:
         """Return a context manager that locks some rows and yields a writable view of them.
 
-        Entering the block locks the tiles from the first to the last that the index touches. On exit
-        the whole block becomes visible to snapshots and readers at once, its tiles get new versions,
-        and the changed pages are copied to the backups. An exception, Ctrl-C or a kill restores the
-        previous contents. With `undo=False` an exception commits what was written, and a kill leaves
-        the tiles torn. A thread may have one block of an array open at a time.
+        Entering the block locks the tiles from the first to the last that the index touches. On
+        exit the whole block becomes visible to snapshots and readers at once, its tiles get new
+        versions, and the changed pages are copied to the backups. An exception, Ctrl-C or a kill
+        restores the previous contents. With `undo=False` an exception commits what was written, and
+        a kill leaves the tiles torn. A thread may have one block of an array open at a time.
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
@@ -294,8 +294,8 @@ class Array(ArrayCore):
     def reading(self, index: Any = ..., *, timeout: float | None = None) -> Reading:
         """Return a context manager that yields a stable, read-only view without a copy.
 
-        The block waits for writers of its tiles, and later writers wait until it ends. Any number of
-        processes may read at once.
+        The block waits for writers of its tiles, and later writers wait until it ends. Any number
+        of processes may read at once.
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
@@ -310,9 +310,9 @@ class Array(ArrayCore):
     def snapshot(self, index: Any = ..., *, timeout: float | None = None) -> np.ndarray[Any, Any]:
         """Return a private copy of some elements as of one instant, without taking a lock.
 
-        A block that is being written appears with its previous contents. The call waits as `reading`
-        does only if 32 attempts fail because of fast writers, or if a tile without an undo image is
-        being written.
+        A block that is being written appears with its previous contents. The call waits as
+        `reading` does only if 32 attempts fail because of fast writers, or if a tile without an
+        undo image is being written.
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.

@@ -36,7 +36,7 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.members import sizes as made_with
-from dsm_native._native.nodes import node_table, set_pace
+from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, node_table, set_pace
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -91,6 +91,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     processors divided by nodes. recover_from: a checkpoint (a path, or "checkpoint" for the
     checkpoint_path) from which lost objects are refilled as soon as the loss is found; see the
     method `recover_from`. By default they stay lost.
+    virtual_nodes: points on the hash ring per unit of a node's weight, from 1 to 4,096.
 
     Raises ClusterExistsError, StoreFullError, UsageError, NodeLostError. Use it as a context
     manager: leaving the block ends the nodes and removes everything from /dev/shm.
@@ -108,6 +109,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         name: str | None = None,
         *,
         stripes: int = STRIPES,
+        virtual_nodes: int = VIRTUAL_NODES,
         segment_bytes: int = 0,
         lock_timeout: float = 10.0,
         detach: bool = False,
@@ -139,6 +141,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             replication_factor = min(2, nodes)
         check_count("replication_factor", replication_factor, 1, min(5, nodes))
         check_stripes(stripes)
+        check_count("virtual_nodes", virtual_nodes, 1, VIRTUAL_NODES_MAX)
         check_count("segment_bytes", segment_bytes, 0, 1 << 40)
         check_count("rebalance_bytes_per_s", rebalance_bytes_per_s, 0, PACE_MAX)
         lock_timeout = check_lock_timeout(lock_timeout)
@@ -155,7 +158,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         source = _recovery_source(recover_from, checkpoint_path, recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
         stale_segments.clean_expired()
-        handle = Handle.create(name, *sizes, watching, _seed, pace)
+        handle = Handle.create(name, *sizes, watching, _seed, pace, None, virtual_nodes)
         if _fill is not None:
             handle.lock_timeout = lock_timeout
             fill_concealed(handle, _fill)

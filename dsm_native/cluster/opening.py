@@ -34,6 +34,7 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native.handle import FOREVER_MS, Handle
 from dsm_native._native.members import clear, sizes, watching
+from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import (
@@ -170,7 +171,7 @@ def open(  # noqa: A001 - it is for dsm.open(...), as in gzip, shelve and others
     all may leave at once, as web workers do at a reload. If all were killed at once, the next to
     open it finds it with its data. nodes: has that many node processes started now; by default the
     first task has them started, one per processor. settings: stripes, segment_bytes, recovery,
-    detection, faults and scrub_bytes_per_s, as for `Cluster`.
+    virtual_nodes, detection, faults and scrub_bytes_per_s, as for `Cluster`.
     threads_per_node: as for `Cluster`, of nodes that this process starts or restarts.
     checkpoint_interval, checkpoint_path: as for `Cluster`; of all processes that pass them one
     takes the checkpoints, and another when that has gone.
@@ -297,6 +298,7 @@ def _defaults(asked: dict[str, Any]) -> dict[str, Any]:
         "replication_factor": min(2, nodes),
         "linger": 0,
         "stripes": STRIPES,
+        "virtual_nodes": VIRTUAL_NODES,
         "segment_bytes": 0,
         "recovery": "takeover",
         "detection": check_detection("default"),
@@ -316,6 +318,7 @@ def _make(name: str, made: dict[str, Any]) -> Handle:
         packed(made["detection"], made["recovery"], made["faults"]),
         scrub_kib_per_s=made["scrub_bytes_per_s"],
         linger_ms=made["linger"],
+        virtual_nodes=made["virtual_nodes"],
     )
 
 
@@ -336,6 +339,7 @@ def _stored(key: str, value: Any) -> Any:
         "nodes": partial(check_count, key, low=1, high=NODES_MAX),
         "replication_factor": partial(check_count, key, low=1, high=5),
         "stripes": check_stripes,
+        "virtual_nodes": partial(check_count, key, low=1, high=VIRTUAL_NODES_MAX),
         "segment_bytes": lambda size: -(-check_count(key, size, 0, 1 << 40) // PAGE) * PAGE,
         "faults": partial(check_flag, key),
         "scrub_bytes_per_s": scrub_pace,
@@ -350,7 +354,7 @@ def _stored(key: str, value: Any) -> Any:
 
 def _compare(handle: Handle, asked: dict[str, Any], given: dict[str, Any]) -> None:
     """UsageError if the cluster was made with others than the given settings."""
-    made: dict[str, Any] = {**sizes(handle)}
+    made: dict[str, Any] = {**sizes(handle), "virtual_nodes": get_virtual_nodes(handle)}
     if not asked.keys() <= made.keys():
         from dsm_native.health import detection
 

@@ -333,6 +333,13 @@ class EtcdRegion(EtcdReader):
         `EtcdLock`."""
         return EtcdLock(self, key)
 
+    def nodes_for(self, key: Any) -> list[int]:
+        """Raise UsageError, because etcd stores the keys of this region."""
+        raise UsageError(
+            f"cannot list nodes for region {self._label!r}: its keys are stored in etcd, not on "
+            f"the nodes of a cluster"
+        )
+
     def __repr__(self) -> str:
         return f"<Region {self._label!r} of {self._application.url}, {self.consistency}>"
 

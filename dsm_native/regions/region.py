@@ -22,6 +22,7 @@ from collections.abc import (
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
+from dsm_native._native.nodes import locate_key
 from dsm_native._native.region import RegionCore
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -459,6 +460,22 @@ class Region(MutableMapping[Key, Value]):
         from dsm_native.regions.key_lock import KeyLock
 
         return KeyLock(self, key)
+
+    def nodes_for(self, key: Any) -> list[int]:
+        """Return the ids of the nodes that store the key now, primary first.
+
+        The key need not exist. The answer changes when a rebalance moves the key's stripe. A region
+        with a weak consistency level or a protocol has every key on all of its members, and lists
+        its home node first.
+
+        Args:
+            key: Any key.
+
+        Raises:
+            KeyTypeError: If the key's type is not supported.
+            UsageError: If the region is stored in etcd.
+        """
+        return locate_key(self.handle, self.index, key)[1][: self.replication_factor]
 
     def __repr__(self) -> str:
         return f"<Region {self.name!r} of cluster {self.handle.name!r}>"
