@@ -65,9 +65,11 @@ from dsm_native.regions.transaction import Transaction, TransactionRegion
 
 if typing.TYPE_CHECKING:
     from dsm_native import stores
+    from dsm_native._native.ring import HashRing
     from dsm_native._native.vector_clock import VectorClock
     from dsm_native.arrays.array import Array
     from dsm_native.arrays.geometry import Tile
+    from dsm_native.arrays.interop import ArraySegment, Notifier
     from dsm_native.cache.cache import Cache, CacheInfo
     from dsm_native.cache.memoize import memoize
     from dsm_native.cache.news import CacheMessage
@@ -108,6 +110,7 @@ __all__ = [
     "AgreedTransaction",
     "AgreementStatus",
     "Array",
+    "ArraySegment",
     "AtomicArray",
     "Barrier",
     "BrokenBarrierError",
@@ -139,6 +142,7 @@ __all__ = [
     "Failure",
     "FillReport",
     "ForkedError",
+    "HashRing",
     "Holder",
     "InitializerError",
     "KeyLock",
@@ -159,6 +163,7 @@ __all__ = [
     "NodeInfo",
     "NodeLostError",
     "NotOwnerError",
+    "Notifier",
     "OutcomeUnknownError",
     "PassedMessage",
     "Pool",
@@ -202,6 +207,7 @@ __all__ = [
 # These names are imported on first use, so that a short script starts quickly.
 _LATE = {
     "Array": "arrays.array",
+    "ArraySegment": "arrays.interop",
     "AtomicArray": "sync.atomics",
     "Barrier": "sync.barriers",
     "Cache": "cache.cache",
@@ -221,6 +227,7 @@ _LATE = {
     "Event": "sync.locks",
     "Failure": "health.failures",
     "FillReport": "checkpoints.filling",
+    "HashRing": "_native.ring",
     "Holder": "sync.locks",
     "InitializerError": "exceptions",
     "KeyLock": "regions.key_lock",
@@ -229,6 +236,7 @@ _LATE = {
     "Manager": "managed.manager",
     "NodeEvent": "health.failures",
     "NodeInfo": "health.reports",
+    "Notifier": "arrays.interop",
     "Pool": "managed.pool",
     "Queue": "sync.queues",
     "ReplicatedRegion": "regions.replicated",

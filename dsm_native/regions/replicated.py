@@ -76,6 +76,11 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         """The node whose copy is read and changed through this handle."""
         return int(self.nodes()[self.seat])
 
+    def nodes_for(self, key: Any) -> list[int]:
+        """Return the members, which all hold every key. The home node comes first."""
+        super().nodes_for(key)  # validates the key
+        return list(dict.fromkeys((self.home, *self.members)))
+
     def at(self, node: int) -> ReplicatedRegion:
         """The same region, read and changed at the copy that processes of that node call home.
 
