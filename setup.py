@@ -25,8 +25,8 @@ CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
 SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
 # The skins of calls that take less than a microsecond: worth the time of -O3.
 HOT = (
+    "cache.pyx",
     "codec.pyx",
-    "near.pyx",
     "pages.pyx",
     "queue.pyx",
     "reader.pyx",

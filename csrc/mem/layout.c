@@ -75,6 +75,8 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   /* Address space; memory comes with what writers replace while a checkpoint runs. */
   out->saved_bytes = config->node_segment_bytes;
   out->saved = take(&end, out->saved_bytes);
+  out->cache_pool_pages = out->sync_heap_bytes / DSM_PAGE_BYTES;
+  out->cache_pool = take(&end, out->cache_pool_pages * DSM_PAGE_BYTES);
   /* The last area: address space for more senders than there will ever be. */
   out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;

@@ -108,12 +108,14 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 linger;     /* sealed, ms: how long it stays when all have left (lifetime.h) */
   dsm_atomic_u64 ends;       /* sealed, ms since the machine's start; 0: not as far as is known */
   /* What writers of replicated regions touch (replica/). */
-  _Alignas(64) dsm_atomic_u64 clock;  /* the latest stamp (clock.h) */
-  dsm_atomic_u32 followers;           /* nonzero: a follower may sleep (wake.h) */
-  dsm_atomic_u32 linked;              /* 1: some link was set (link.h) */
-  dsm_atomic_u64 sync_block_hint;     /* sealed: where to look for a free block of queues */
-  dsm_atomic_u64 sync_naming;         /* sealed: the record that is being named + 1, or 0 */
-  dsm_atomic_u64 sync_hand;           /* sealed: where to look for a record without a user */
+  _Alignas(64) dsm_atomic_u64 clock; /* the latest stamp (clock.h) */
+  dsm_atomic_u32 followers;          /* nonzero: a follower may sleep (wake.h) */
+  dsm_atomic_u32 linked;             /* 1: some link was set (link.h) */
+  dsm_atomic_u64 sync_block_hint;    /* sealed: where to look for a free block of queues */
+  dsm_atomic_u64 sync_naming;        /* sealed: the record that is being named + 1, or 0 */
+  dsm_atomic_u64 sync_hand;          /* sealed: where to look for a record without a user */
+  dsm_atomic_u64 cache_pages;        /* 0, or sealed: pages taken from the cache pool */
+  dsm_atomic_u64 cache_first; /* 0, or sealed: the newest cache's record (cache_directory.h) */
   _Alignas(64) dsm_lock_shm registry; /* protects participants, regions, making of records */
   dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
 } dsm_control_shm;
@@ -432,6 +434,7 @@ typedef struct dsm_layout {
   uint64_t sync_names, sync_heap_bytes;
   uint64_t sync_blocks, sync_block_data; /* words of the blocks of queues, and the blocks */
   uint64_t links;
+  uint64_t cache_pool, cache_pool_pages;
   uint64_t snapshot, snapshot_stripes, snapshot_pins, saved, saved_bytes, control_bytes;
   uint64_t node_checksums_owed, node_routes, node_regions, node_table_copy, stripe_copies, pages,
       data;

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../mem/cache_directory.h"
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "../repair/repair.h"
@@ -129,7 +130,7 @@ static dsm_status recount(dsm_call *call, const dsm_move *self) {
     bool ok;
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, self->stripe);
     uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
-    if (ok && counted > objects[region])
+    if (ok && counted > objects[region] && !dsm_region_is_disposable(space, region))
       dsm_losses_set(space, self->stripe,
                      dsm_losses_count(space, self->stripe) + counted - objects[region]);
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, objects[region]);

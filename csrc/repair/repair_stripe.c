@@ -10,6 +10,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../mem/cache_directory.h"
 #include "../stripe/stripe.h"
 #include "repair.h"
 #include "../stripe/losses.h"
@@ -51,6 +52,7 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
   for (uint64_t i = 0; i < repair->key_count; i++) {
     dsm_key key = repair->keys[i];
     dsm_found found;
+    if (dsm_region_is_disposable(verify->call->space, key.region)) continue;
     if (dsm_table_find(verify->call, verify->route.nodes[0], verify->stripe, &key, &found) !=
             DSM_OK ||
         found.offset)
@@ -87,8 +89,10 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
     dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
     uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
     if (ok && counted == regions[region].objects) continue;
-    if (ok && counted > regions[region].objects) missing += counted - regions[region].objects;
-    if (!ok && repair->unknown) missing++;
+    if (!dsm_region_is_disposable(space, region)) {
+      if (ok && counted > regions[region].objects) missing += counted - regions[region].objects;
+      if (!ok && repair->unknown) missing++;
+    }
     if (missing) dsm_losses_set(space, verify->stripe, before + missing);
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, regions[region].objects);
     DSM_CRASH_POINT("repair.recounted");

@@ -1,6 +1,6 @@
 # Kills at every instruction of the release build, and damaged segments under the sanitizers.
 #   make put     every instruction of put and delete: part of `make test`
-#   make quick   the same, and a few thousand mutations: part of `make test-all`
+#   make quick   the same, a cache's evicting put, expiry and flush, and a few thousand mutations: part of `make test-all`
 #   make crash   everything, within ten minutes: `make crash` of the project
 # Leaves nothing in /dev/shm and no process.
 
@@ -20,16 +20,18 @@ CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
 .PHONY: all put quick crash clean
-all: $(BUILD)/step $(BUILD)/damage
+all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/damage
 
 put: $(BUILD)/step
 	$(BUILD)/step --quick
 
-quick: put $(BUILD)/damage
+quick: put $(BUILD)/step_cache $(BUILD)/damage
+	$(BUILD)/step_cache --quick
 	$(BUILD)/damage --count 5000
 
 crash: all
 	$(BUILD)/step
+	$(BUILD)/step_cache
 	$(BUILD)/damage --count 100000
 
 $(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
@@ -38,6 +40,9 @@ $(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
 
 $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
 	$(CC) $(RELEASE) $(STEP) $(CORE_RELEASE) -o $@ -lpthread -lm
+
+$(BUILD)/step_cache: step_cache.c trace.c picture.c $(wildcard *.h) $(CORE_RELEASE)
+	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
 
 $(BUILD)/sanitized/%.o: ../../csrc/%.c $(CORE_HEADERS)
 	@mkdir -p $(@D)

@@ -20,6 +20,7 @@ MAY_INCLUDE = {
     "array": {"array", "base", "mem", "os"},
     "transaction": {"transaction", "object", "repair", "stripe", "base", "mem", "os"},
     "checkpoint": {"checkpoint", "object", "array", "repair", "stripe", "base", "mem", "os"},
+    "cache": {"cache", "object", "repair", "stripe", "base", "mem", "os"},
     "proto": {"proto", "base"},
     "replica": {"replica", "object", "stripe", "sync", "base", "mem", "os"},
     "agreement": {

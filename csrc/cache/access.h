@@ -1,0 +1,39 @@
+/* One key of a cache with its stripe's lock held: the steps that write.c and reclaim.c share. */
+#ifndef DSM_CACHE_ACCESS_H
+#define DSM_CACHE_ACCESS_H
+
+#include "../object/stripe_lock.h"
+#include "../repair/repair.h"
+#include "../stripe/put.h"
+#include "entry.h"
+#include "tickets.h"
+
+typedef struct dsm_access {
+  dsm_cache *cache;
+  dsm_putting put;
+  bool is_entry;   /* the key has an object, and it is a well-formed entry */
+  dsm_entry entry; /* borrows the object's bytes */
+  uint32_t ticket; /* of the entry; 0 if it has none that names its key */
+} dsm_access;
+
+/* Takes the stripe of the hash. The caller sets the key before dsm_access_find. */
+dsm_status dsm_access_begin(dsm_access *self, dsm_call *call, dsm_cache *cache, uint64_t hash);
+void dsm_access_end(dsm_access *self);
+/* Finds and verifies the key's entry. After DSM_CORRUPT, call dsm_access_repair and try again. */
+dsm_status dsm_access_find(dsm_access *self);
+/* Repairs the stripe, once per access. Returns false if nothing more can be done. */
+bool dsm_access_repair(dsm_access *self);
+/* Deletes the key's object and then clears its ticket, which the caller still has to free. */
+dsm_status dsm_access_delete(dsm_access *self);
+
+/* The ticket that an entry with this trailer and so many value bytes needs. */
+dsm_placement dsm_access_placement(const dsm_access *self, const dsm_trailer_shm *trailer,
+                                   uint64_t value_bytes);
+/* Sets the time at which sweeps check the ticket of a clean entry. */
+void dsm_access_schedule(const dsm_access *self, uint32_t ticket, const dsm_trailer_shm *trailer);
+
+static inline int64_t dsm_cache_now(const dsm_cache *cache) {
+  return (int64_t)dsm_os_monotonic_ns() - cache->shift;
+}
+
+#endif

@@ -1,0 +1,497 @@
+/* The queues of tickets: allocation, S3-FIFO, and rebuilding after a kill. */
+#include "tickets.h"
+
+#include "../base/crash.h"
+#include "../mem/lock.h"
+#include "../mem/region_record.h"
+#include "../mem/room.h"
+
+#define NUMBER_MASK ((1u << DSM_TICKET_BITS) - 1)
+#define SMALL_SHARE 10u  /* SMALL holds a tenth of the evictable weight */
+#define STEPS_MAX 512u   /* per victim, however many entries were read */
+#define VICTIMS_MAX 256u /* more than these were left by dead or blocked processes */
+#define PAGES_AT_ONCE 8u /* backed together in a large cache */
+
+/* A cache whose lock is held. */
+typedef struct locked {
+  const dsm_space *space;
+  dsm_cache *cache;
+  dsm_cache_shm *record;
+} locked;
+
+static inline dsm_ticket_shm *at(const locked *self, uint32_t number) {
+  return dsm_ticket(self->space, self->cache, number);
+}
+
+static inline uint32_t first_of(const locked *self, dsm_queue queue) {
+  return dsm_load_relaxed_u32(&self->record->queues[queue].first);
+}
+
+static inline uint32_t count_of(const locked *self, dsm_queue queue) {
+  return dsm_load_relaxed_u32(&self->record->queues[queue].count);
+}
+
+static inline uint64_t weight_of(const locked *self, dsm_queue queue) {
+  return dsm_load_relaxed_u64(&self->record->queues[queue].weight);
+}
+
+static inline void account(const locked *self, dsm_queue queue, int count, uint64_t weight) {
+  dsm_store_relaxed_u32(&self->record->queues[queue].count,
+                        count_of(self, queue) + (uint32_t)count);
+  dsm_store_relaxed_u64(&self->record->queues[queue].weight, weight_of(self, queue) + weight);
+}
+
+static inline uint32_t previous_of(const dsm_ticket_shm *ticket) {
+  return dsm_load_relaxed_u32(&ticket->previous) & NUMBER_MASK;
+}
+
+static inline void set_previous(dsm_ticket_shm *ticket, dsm_queue queue, uint32_t number) {
+  dsm_store_relaxed_u32(&ticket->previous, (uint32_t)queue << DSM_TICKET_BITS | number);
+}
+
+static inline void set_reads(dsm_ticket_shm *ticket, uint32_t reads) {
+  dsm_store_relaxed_u32(&ticket->usage, (dsm_load_relaxed_u32(&ticket->usage) & ~0xFFFFu) | reads);
+}
+
+/* Corrupt links or sums are rebuilt by the next process that takes the lock. */
+static void request_rebuild(const locked *self) {
+  dsm_fetch_or_acq_rel_u32(&self->record->lock.pending, DSM_PENDING_REPAIR);
+}
+
+static void append(const locked *self, dsm_queue queue, uint32_t number) {
+  dsm_ticket_shm *ticket = at(self, number);
+  uint32_t first = first_of(self, queue), last = number;
+  if (first) {
+    dsm_ticket_shm *head = at(self, first);
+    last = previous_of(head);
+    dsm_store_relaxed_u32(&at(self, last)->next, number);
+    set_previous(head, dsm_ticket_queue(head), number);
+  } else {
+    dsm_store_relaxed_u32(&self->record->queues[queue].first, first = number);
+  }
+  DSM_CRASH_POINT("ticket.appending");
+  dsm_store_relaxed_u32(&ticket->next, first);
+  set_previous(ticket, queue, last);
+  account(self, queue, 1, dsm_size_unpack(&ticket->weight));
+}
+
+/* The ticket keeps naming its queue until it is appended to another. */
+static void detach(const locked *self, uint32_t number) {
+  dsm_ticket_shm *ticket = at(self, number);
+  dsm_queue queue = dsm_ticket_queue(ticket);
+  uint32_t next = dsm_load_relaxed_u32(&ticket->next), previous = previous_of(ticket);
+  dsm_ticket_shm *before = at(self, previous), *after = at(self, next);
+  if (DSM_UNLIKELY(previous_of(after) != number || dsm_load_relaxed_u32(&before->next) != number))
+    request_rebuild(self);
+  dsm_store_relaxed_u32(&before->next, next);
+  set_previous(after, dsm_ticket_queue(after), previous);
+  DSM_CRASH_POINT("ticket.detaching");
+  if (first_of(self, queue) == number)
+    dsm_store_relaxed_u32(&self->record->queues[queue].first, next == number ? 0 : next);
+  account(self, queue, -1, -dsm_size_unpack(&ticket->weight));
+}
+
+static void move(const locked *self, dsm_queue queue, uint32_t number) {
+  detach(self, number);
+  append(self, queue, number);
+}
+
+/* Derives links and sums from the tickets. The order within each queue is lost. */
+static void rebuild(const locked *self) {
+  dsm_bound bound = dsm_cache_bound(self->space, self->cache);
+  for (unsigned queue = 0; queue < DSM_QUEUE_COUNT; queue++) {
+    dsm_store_relaxed_u32(&self->record->queues[queue].first, 0);
+    dsm_store_relaxed_u32(&self->record->queues[queue].count, 0);
+    dsm_store_relaxed_u64(&self->record->queues[queue].weight, 0);
+  }
+  for (uint32_t high = dsm_tickets_refresh(self->space, self->cache), i = 1; i < high; i++) {
+    dsm_ticket_shm *ticket = at(self, i);
+    dsm_queue queue = dsm_ticket_queue(ticket);
+    if (!dsm_load_acquire_u64(&ticket->hash))
+      queue = DSM_QUEUE_FREE;
+    else if (queue == DSM_QUEUE_FREE || queue == DSM_QUEUE_VICTIMS)
+      queue = DSM_QUEUE_SMALL;
+    bool weighs = queue != DSM_QUEUE_FREE && queue != DSM_QUEUE_LOADING;
+    uint64_t weight = weighs ? dsm_bound_weight(bound, dsm_size_unpack(&ticket->bytes)) : 0;
+    dsm_store_relaxed_u32(&ticket->weight, dsm_size_pack(weight));
+    append(self, queue, i);
+  }
+  dsm_cache_note_due(self->space, self->cache, 0);
+}
+
+static dsm_status lock(dsm_call *call, dsm_cache *cache, locked *self) {
+  bool must_repair;
+  *self = (locked){call->space, cache, dsm_cache_record(call->space, cache)};
+  __builtin_prefetch(&self->record->queues[DSM_QUEUE_SMALL], 1);
+  DSM_TRY(dsm_lock_take_any(call, &self->record->lock, &must_repair));
+  if (DSM_UNLIKELY(must_repair)) {
+    rebuild(self);
+    dsm_lock_repaired(&self->record->lock, DSM_OK);
+  }
+  return DSM_OK;
+}
+
+static dsm_status unlock(const locked *self, dsm_status status) {
+  dsm_lock_drop(&self->record->lock);
+  return status;
+}
+
+/* ---- the record and its chunks ---- */
+
+uint32_t dsm_tickets_refresh(const dsm_space *space, dsm_cache *cache) {
+  const dsm_cache_shm *record = dsm_cache_record(space, cache);
+  uint64_t high = dsm_cache_word(space, &record->high), covered = 0;
+  uint32_t known = dsm_load_acquire_u32(&cache->high);
+  if (high <= known) return known;
+  for (unsigned chunk = 0; chunk < DSM_TICKET_CHUNKS && covered < high; chunk++) {
+    uint64_t page = dsm_cache_word(space, &record->chunks[chunk]), pages = 1ull << chunk;
+    if (!page || page + pages - 1 > space->layout.cache_pool_pages) break;
+    dsm_store_relaxed_u64(&cache->chunks[chunk], dsm_cache_page_offset(space, page));
+    covered += pages * DSM_TICKETS_PER_PAGE;
+  }
+  if (covered < high) high = covered;
+  while (known < high && !dsm_cas_acq_rel_u32(&cache->high, &known, (uint32_t)high)) {
+  }
+  return known < high ? (uint32_t)high : known;
+}
+
+static dsm_status back(dsm_call *call, uint64_t page, uint64_t pages) {
+  uint64_t offset = dsm_cache_page_offset(call->space, page), bytes = pages * DSM_PAGE_BYTES;
+  return dsm_fail_if_full(call, dsm_room_take(call, &call->space->control, offset, bytes),
+                          "no room for the metadata of a cache", -1, bytes);
+}
+
+static dsm_status create(dsm_call *call, uint32_t region, uint32_t traits, uint64_t *page) {
+  const dsm_space *space = call->space;
+  DSM_TRY(dsm_cache_pool_take(call, 2, page));
+  DSM_TRY(back(call, *page, 2));
+  dsm_cache_shm *record = (dsm_cache_shm *)(void *)dsm_cache_link(space, *page);
+  DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->link.traits, traits);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->bound, DSM_BOUND_NONE);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->chunks[0], *page + 1);
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->high, 1);
+  *page = dsm_cache_directory_add(space, region, *page);
+  return DSM_OK;
+}
+
+static bool attach(const dsm_space *space, uint64_t page, uint32_t region, uint32_t replicas,
+                   dsm_cache *out) {
+  *out = (dsm_cache){.page = page, .region = region, .replicas = replicas};
+  return dsm_tickets_refresh(space, out) > 0;
+}
+
+dsm_status dsm_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, uint32_t traits,
+                          dsm_cache *out) {
+  uint64_t page = dsm_cache_directory_find(call->space, region);
+  if (!page) DSM_TRY(create(call, region, traits, &page));
+  if (attach(call->space, page, region, replicas, out)) return DSM_OK;
+  return dsm_fail(call, DSM_CORRUPT, "record of the cache does not verify", -1, -1, page, region);
+}
+
+bool dsm_cache_open_page(const dsm_space *space, uint64_t page, dsm_cache *out) {
+  uint64_t region = dsm_cache_word(space, &dsm_cache_link(space, page)->region) - 1;
+  if (region >= space->layout.region_max) return false;
+  const dsm_region_shm *record = dsm_region_record(space, (uint32_t)region);
+  return record && attach(space, page, (uint32_t)region, record->replicas, out);
+}
+
+void dsm_cache_set_traits(const dsm_space *space, const dsm_cache *cache, uint32_t traits) {
+  dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &dsm_cache_link(space, cache->page)->traits, traits);
+}
+
+dsm_status dsm_cache_set_bound(dsm_call *call, dsm_cache *cache, dsm_bound bound) {
+  locked self;
+  DSM_TRY(lock(call, cache, &self));
+  dsm_bound before = dsm_cache_bound(call->space, cache);
+  uint64_t limit = bound.limit < DSM_BOUND_MAX ? bound.limit : DSM_BOUND_MAX;
+  dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &self.record->bound, limit << 2 | bound.kind);
+  if ((before.kind == DSM_BOUND_BYTES) != (bound.kind == DSM_BOUND_BYTES)) rebuild(&self);
+  return unlock(&self, DSM_OK);
+}
+
+uint64_t dsm_cache_weight(const dsm_space *space, const dsm_cache *cache) {
+  const dsm_cache_shm *record = dsm_cache_record(space, cache);
+  uint64_t weight = 0;
+  for (unsigned queue = DSM_QUEUE_DIRTY; queue < DSM_QUEUE_COUNT; queue++)
+    weight += dsm_load_relaxed_u64(&record->queues[queue].weight);
+  return weight;
+}
+
+static void lower(dsm_atomic_u32 *word, uint32_t value) {
+  uint32_t seen = dsm_load_relaxed_u32(word);
+  while (value < seen && !dsm_cas_acq_rel_u32(word, &seen, value)) {
+  }
+}
+
+void dsm_cache_note_due(const dsm_space *space, const dsm_cache *cache, uint32_t tick) {
+  dsm_cache_shm *record = dsm_cache_record(space, cache);
+  lower(&record->earliest_seen, tick);
+  lower(&record->earliest, tick);
+}
+
+/* Adds one ticket, which is in no queue yet. */
+static dsm_status grow(dsm_call *call, const locked *self, uint32_t *number) {
+  *number = dsm_tickets_refresh(self->space, self->cache);
+  if (*number % DSM_TICKETS_PER_PAGE == 0) {
+    uint32_t shifted = *number / DSM_TICKETS_PER_PAGE + 1;
+    unsigned chunk = 31u - (unsigned)__builtin_clz(shifted);
+    if (chunk >= DSM_TICKET_CHUNKS)
+      return dsm_fail(call, DSM_STORE_FULL, "no room for the metadata of a cache", -1, -1, 0, 0);
+    uint64_t pages = 1ull << chunk, within = shifted - pages;
+    uint64_t page = dsm_cache_word(self->space, &self->record->chunks[chunk]);
+    if (!page) {
+      DSM_TRY(dsm_cache_pool_take(call, pages, &page));
+      dsm_sealed_store(self->space, DSM_CONTROL_SEGMENT, &self->record->chunks[chunk], page);
+    }
+    uint64_t batch = pages < PAGES_AT_ONCE ? pages : PAGES_AT_ONCE;
+    if (within % batch == 0) DSM_TRY(back(call, page + within, batch));
+  }
+  dsm_sealed_store(self->space, DSM_CONTROL_SEGMENT, &self->record->high, *number + 1);
+  return DSM_OK;
+}
+
+/* ---- the ghost table ---- */
+
+static dsm_atomic_u32 *ghost_word(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
+  uint64_t size = dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->ghosts);
+  return &dsm_ticket(space, cache, (uint32_t)((hash & UINT32_MAX) * size >> 32))->usage;
+}
+
+static uint32_t fingerprint(uint64_t hash) {
+  return (uint32_t)(hash >> 36 & 0xFFFF) | 1;
+}
+
+void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
+  dsm_atomic_u32 *word = ghost_word(space, cache, hash);
+  dsm_store_relaxed_u32(word, fingerprint(hash) << 16 | (dsm_load_relaxed_u32(word) & 0xFFFF));
+}
+
+/* The table follows the number of entries loosely, because resizing it forgets every key. */
+static void resize_ghosts(const locked *self) {
+  uint32_t size = dsm_load_relaxed_u32(&self->record->ghosts);
+  uint32_t count = count_of(self, DSM_QUEUE_SMALL) + count_of(self, DSM_QUEUE_MAIN);
+  if (count > size + size / 4 || count < size / 2)
+    dsm_store_relaxed_u32(&self->record->ghosts, count);
+}
+
+/* ---- placing and freeing ---- */
+
+static bool is_dead(const dsm_ticket_shm *ticket) {
+  return !dsm_load_acquire_u64(&ticket->hash) && dsm_ticket_queue(ticket) != DSM_QUEUE_FREE;
+}
+
+static void free_if_dead(const locked *self, uint32_t number) {
+  dsm_ticket_shm *ticket = at(self, number);
+  if (!number || !is_dead(ticket)) return;
+  detach(self, number);
+  dsm_store_relaxed_u32(&ticket->weight, 0);
+  append(self, DSM_QUEUE_FREE, number);
+}
+
+void dsm_ticket_free(dsm_space *space, dsm_cache *cache, uint32_t number) {
+  dsm_call call = dsm_call_make(space, 0);
+  locked self;
+  if (lock(&call, cache, &self) != DSM_OK) {
+    dsm_cache_note_due(space, cache, 0);
+    return;
+  }
+  free_if_dead(&self, number);
+  unlock(&self, DSM_OK);
+}
+
+/* Takes the spare ticket if it is given, else a free or a new one. The result is in no queue. */
+static dsm_status allocate(dsm_call *call, const locked *self, uint32_t spare, uint32_t *number) {
+  *number = spare ? spare : first_of(self, DSM_QUEUE_FREE);
+  if (!*number) return grow(call, self, number);
+  if (DSM_UNLIKELY(at(self, *number) == at(self, 0) ||
+                   dsm_load_relaxed_u64(&at(self, *number)->hash))) {
+    request_rebuild(self);
+    return grow(call, self, number);
+  }
+  detach(self, *number);
+  return DSM_OK;
+}
+
+/* The queue for a ticket that is in `from`. An evictable entry keeps its position. */
+static dsm_queue destination(dsm_queue from, dsm_queue wanted, bool is_ghost) {
+  if (wanted != DSM_QUEUE_SMALL || from == DSM_QUEUE_SMALL) return wanted;
+  return from == DSM_QUEUE_MAIN || from == DSM_QUEUE_VICTIMS || is_ghost ? DSM_QUEUE_MAIN : wanted;
+}
+
+static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement *placement,
+                               bool is_ghost) {
+  dsm_bound bound = dsm_cache_bound(self->space, self->cache);
+  uint32_t number = placement->ticket, spare = placement->spare;
+  uint64_t weight =
+      placement->queue == DSM_QUEUE_LOADING ? 0 : dsm_bound_weight(bound, placement->bytes);
+  if (spare && (number || !is_dead(at(self, spare)))) {
+    free_if_dead(self, spare);
+    placement->spare = spare = 0;
+  }
+  uint64_t before = number | spare ? dsm_size_unpack(&at(self, number | spare)->weight) : 0;
+  bool grows = weight > (number ? before : 0);
+  if (grows && !placement->overdraw &&
+      dsm_cache_weight(self->space, self->cache) - before + weight > bound.limit) {
+    placement->needed = number ? weight - before : weight;
+    return DSM_RETRY;
+  }
+  dsm_queue from = number ? dsm_ticket_queue(at(self, number)) : DSM_QUEUE_FREE;
+  dsm_queue queue = destination(from, placement->queue, is_ghost);
+  if (!number) {
+    DSM_TRY(allocate(call, self, spare, &number));
+    set_reads(at(self, number), 0);
+    placement->spare = 0;
+  } else if (queue != from) {
+    detach(self, number);
+  }
+  dsm_ticket_shm *ticket = at(self, number);
+  dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
+  dsm_store_relaxed_u32(&ticket->weight, dsm_size_pack(weight));
+  if (queue == DSM_QUEUE_RETRY)
+    dsm_store_relaxed_u32(&ticket->due, placement->due_ms);
+  else if (queue != from)
+    dsm_store_relaxed_u32(&ticket->due, queue == DSM_QUEUE_DIRTY ? dsm_cache_ms() : 0);
+  if (queue == from)
+    account(self, queue, 0, dsm_size_unpack(&ticket->weight) - before);
+  else
+    append(self, queue, number);
+  if (queue == DSM_QUEUE_DIRTY && queue != from)
+    placement->backlog_ms = dsm_load_relaxed_u32(&ticket->due) -
+                            dsm_load_relaxed_u32(&at(self, first_of(self, queue))->due);
+  DSM_CRASH_POINT("ticket.placed");
+  dsm_store_release_u64(&ticket->hash, placement->hash);
+  placement->ticket = number;
+  return DSM_OK;
+}
+
+dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *placement) {
+  dsm_queue from = DSM_QUEUE_FREE;
+  if (placement->ticket) { /* most overwrites change neither queue nor weight */
+    dsm_ticket_shm *ticket = dsm_ticket(call->space, cache, placement->ticket);
+    from = dsm_ticket_queue(ticket);
+    uint64_t weight = dsm_bound_weight(dsm_cache_bound(call->space, cache), placement->bytes);
+    if (from == destination(from, placement->queue, false) && from != DSM_QUEUE_RETRY &&
+        dsm_size_unpack(&ticket->weight) == (from == DSM_QUEUE_LOADING ? 0 : weight)) {
+      dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
+      return DSM_OK;
+    }
+  }
+  bool is_ghost = from != DSM_QUEUE_SMALL &&
+                  dsm_load_relaxed_u32(ghost_word(call->space, cache, placement->hash)) >> 16 ==
+                      fingerprint(placement->hash);
+  locked self;
+  DSM_TRY(lock(call, cache, &self));
+  return unlock(&self, place_locked(call, &self, placement, is_ghost));
+}
+
+/* ---- choosing victims ---- */
+
+/* The queue to evict from, or FREE if all are empty. */
+static dsm_queue victim_queue(const locked *self, uint32_t refusals) {
+  uint64_t small = weight_of(self, DSM_QUEUE_SMALL), main = weight_of(self, DSM_QUEUE_MAIN);
+  if (count_of(self, DSM_QUEUE_VICTIMS) > VICTIMS_MAX && first_of(self, DSM_QUEUE_VICTIMS))
+    return DSM_QUEUE_VICTIMS;
+  bool small_first = (small * SMALL_SHARE >= small + main) != (refusals % 3 == 1);
+  dsm_queue order[] = {small_first ? DSM_QUEUE_SMALL : DSM_QUEUE_MAIN,
+                       small_first ? DSM_QUEUE_MAIN : DSM_QUEUE_SMALL, DSM_QUEUE_VICTIMS};
+  if (refusals % 3 == 2 && first_of(self, DSM_QUEUE_VICTIMS)) return DSM_QUEUE_VICTIMS;
+  for (unsigned i = 0; i < 3; i++) {
+    if (first_of(self, order[i])) return order[i];
+    if (weight_of(self, order[i])) request_rebuild(self);
+  }
+  return DSM_QUEUE_FREE;
+}
+
+dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed, uint32_t refusals,
+                              uint32_t *spare, dsm_victim *out) {
+  locked self;
+  DSM_TRY(lock(call, cache, &self));
+  free_if_dead(&self, *spare);
+  *spare = 0;
+  uint64_t limit = dsm_cache_bound(call->space, cache).limit;
+  uint64_t total = dsm_cache_weight(call->space, cache) + needed;
+  *out = (dsm_victim){.fits = needed != DSM_ANY_VICTIM && total <= limit};
+  if (out->fits) return unlock(&self, DSM_OK);
+  resize_ghosts(&self);
+  for (unsigned step = 0;; step++) {
+    dsm_queue queue = victim_queue(&self, refusals);
+    if (queue == DSM_QUEUE_FREE) break;
+    uint32_t number = first_of(&self, queue);
+    dsm_ticket_shm *ticket = at(&self, number);
+    uint32_t reads = dsm_load_relaxed_u32(&ticket->usage) & 0xFFFF;
+    if (DSM_UNLIKELY(dsm_ticket_queue(ticket) != queue)) {
+      rebuild(&self);
+      if (step >= STEPS_MAX) break;
+      step = STEPS_MAX;
+    } else if (reads && queue != DSM_QUEUE_VICTIMS && step < STEPS_MAX) {
+      set_reads(ticket, queue == DSM_QUEUE_SMALL ? 0 : (reads - 1) & DSM_TICKET_READS_MAX);
+      move(&self, DSM_QUEUE_MAIN, number);
+    } else {
+      dsm_store_relaxed_u32(&ticket->due, 0); /* so that a sweep finds it if we are killed */
+      move(&self, DSM_QUEUE_VICTIMS, number);
+      *out = (dsm_victim){.ticket = number,
+                          .hash = dsm_load_acquire_u64(&ticket->hash),
+                          .from_small = queue == DSM_QUEUE_SMALL,
+                          .suffices = total - dsm_size_unpack(&ticket->weight) <= limit};
+      break;
+    }
+  }
+  return unlock(&self, DSM_OK);
+}
+
+/* ---- listing and checking ---- */
+
+dsm_status dsm_tickets_list_dirty(dsm_call *call, dsm_cache *cache, uint32_t delay_ms, bool all,
+                                  uint32_t *numbers, uint32_t capacity, uint32_t *count) {
+  locked self;
+  DSM_TRY(lock(call, cache, &self));
+  uint32_t now = dsm_cache_ms(), high = dsm_tickets_refresh(call->space, cache);
+  *count = 0;
+  for (dsm_queue queue = DSM_QUEUE_DIRTY; queue <= DSM_QUEUE_RETRY; queue++) {
+    uint32_t first = first_of(&self, queue), number = first;
+    for (uint32_t step = 0; number && step < high && *count < capacity; step++) {
+      const dsm_ticket_shm *ticket = at(&self, number);
+      uint32_t age = now - dsm_load_relaxed_u32(&ticket->due);
+      if (all || (queue == DSM_QUEUE_DIRTY ? age >= delay_ms : (int32_t)age >= 0))
+        numbers[(*count)++] = number;
+      else if (queue == DSM_QUEUE_DIRTY)
+        break;
+      number = dsm_load_relaxed_u32(&ticket->next);
+      if (number == first) break;
+    }
+  }
+  return unlock(&self, DSM_OK);
+}
+
+static bool queue_valid(const locked *self, dsm_queue queue, uint32_t high) {
+  uint32_t first = first_of(self, queue), number = first, count = 0;
+  uint64_t weight = 0;
+  while (number) {
+    const dsm_ticket_shm *ticket = at(self, number);
+    uint32_t next = dsm_load_relaxed_u32(&ticket->next);
+    if (number >= high || ++count >= high || !next || dsm_ticket_queue(ticket) != queue ||
+        previous_of(at(self, next)) != number)
+      return false;
+    weight += dsm_size_unpack(&ticket->weight);
+    number = next == first ? 0 : next;
+  }
+  return count == count_of(self, queue) && weight == weight_of(self, queue);
+}
+
+dsm_status dsm_tickets_check(dsm_call *call, dsm_cache *cache, uint32_t *used) {
+  locked self;
+  DSM_TRY(lock(call, cache, &self));
+  uint32_t high = dsm_tickets_refresh(call->space, cache), listed = 0;
+  bool valid = true;
+  for (dsm_queue queue = 0; queue < DSM_QUEUE_COUNT; queue++) {
+    valid &= queue_valid(&self, queue, high);
+    listed += count_of(&self, queue);
+  }
+  *used = 0;
+  for (uint32_t i = 1; i < high; i++) *used += dsm_load_relaxed_u64(&at(&self, i)->hash) != 0;
+  if (valid && listed == high - 1) return unlock(&self, DSM_OK);
+  rebuild(&self);
+  return unlock(&self, dsm_fail(call, DSM_CORRUPT, "queues of the cache were rebuilt", -1, -1,
+                                listed, high - 1));
+}
