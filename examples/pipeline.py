@@ -28,9 +28,9 @@ def consume(cluster):
         with delivery as number:
             if number is None:
                 return
-            if number == ITEMS // 2 and delivery.times == 1:
+            if number == ITEMS // 2 and delivery.delivery_count == 1:
                 os.kill(os.getpid(), signal.SIGKILL)  # it has the item and dies with it
-            again.add(delivery.times - 1)
+            again.add(delivery.delivery_count - 1)
             results[number] = sum(map(int, str(number)))
 
 

@@ -340,7 +340,7 @@ cdef class QueueCore(SyncCore):
         """Take the first item and store it in `delivery`, which requeues it if it is dropped."""
         cdef dsm_sync_item item
         delivery.item = self.get_item(&item, limit_of(block, timeout))
-        delivery.times = item.times
+        delivery.delivery_count = item.times
         delivery._place = item.place
         delivery._receipt = item.receipt
         delivery._key = self.reference_of(&item)

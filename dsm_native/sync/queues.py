@@ -12,9 +12,11 @@ import os
 import struct
 import sys
 import threading
+import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.queue import QueueCore
 from dsm_native._native.region import RegionCore
@@ -44,18 +46,22 @@ _KEY_START = struct.Struct("II")  # queue and pid of ItemKey in _native/queue.py
 _MISSING = object()
 
 
+@with_aliases
 class Delivery(Generic[Item]):
-    """An item that was taken and is to be acknowledged: `item`, `times`, `ack`, `give_back`.
+    """An item that was taken from a queue and must be finished with `ack` or `nack`.
 
-    As a context manager it acknowledges at the end of the block, and gives the item back if the
-    block raises; so it does when nobody refers to it any more. `times` is how often the item was
-    delivered, this time included.
+    As a context manager it calls `ack` at the end of the block, or `nack` if the block raises.
+    A delivery that is dropped unfinished is requeued, with a `ResourceWarning`.
+
+    Attributes:
+        item: The item.
+        delivery_count: How often the item was delivered, including this time.
     """
 
-    __slots__ = ("_key", "_open", "_pid", "_place", "_queue", "_receipt", "item", "times")
+    __slots__ = ("_key", "_open", "_pid", "_place", "_queue", "_receipt", "delivery_count", "item")
 
     item: Item
-    times: int
+    delivery_count: int
     _place: int
     _receipt: int
     _key: bytes | None
@@ -67,7 +73,13 @@ class Delivery(Generic[Item]):
     def __del__(self) -> None:
         if getattr(self, "_open", False) and os.getpid() == self._pid:
             with contextlib.suppress(DSMError):  # the cluster may have stopped
-                self.give_back()
+                self.nack()
+                warnings.warn(
+                    f"a delivery from queue {self._queue.name!r} was dropped without ack() or "
+                    "nack(), so its item was requeued; finish it or use it in a `with` block",
+                    ResourceWarning,
+                    stacklevel=2,
+                )
 
     def ack(self) -> None:
         """The item has been dealt with. NotOwnerError if it is delivered to another by now."""
@@ -75,8 +87,8 @@ class Delivery(Generic[Item]):
         self._queue._acknowledge(self._place, self._receipt, self._key)
         self._open = False
 
-    def give_back(self) -> None:
-        """The item will be the next one to be taken, by whomever."""
+    def nack(self) -> None:
+        """Requeue the item, so that it is the next one that any consumer takes."""
         self._check()
         self._queue.complete(self._place, self._receipt, False)
         self._open = False
@@ -96,7 +108,7 @@ class Delivery(Generic[Item]):
         if self._open and kind is None:
             self.ack()
         elif self._open:
-            self.give_back()
+            self.nack()
 
 
 class Queue(QueueCore, Generic[Item]):

@@ -127,3 +127,16 @@ def node_events(cluster):
 def test_accrual_settings_are_checked(wrong):
     with pytest.raises(dsm.UsageError, match=next(iter(wrong))):
         dsm.Detection(**wrong)
+
+
+def test_a_dropped_delivery_is_requeued_with_a_warning(shared):
+    queue = shared.queue("dropped", acknowledge=True)
+    queue.put("job")
+    with pytest.warns(ResourceWarning, match="queue 'dropped' was dropped without ack"):
+        queue.take()
+    delivery = queue.take(block=False)
+    assert (delivery.item, delivery.times, delivery.delivery_count) == ("job", 2, 2)
+    delivery.give_back()
+    queue.take(block=False).nack()
+    with queue.take(block=False) as item:
+        assert item == "job"
