@@ -8,6 +8,7 @@
 #include "../repair/repair.h"
 #include "array_watch.h"
 #include "background.h"
+#include "driver.h"
 #include "rebuild.h"
 #include "report.h"
 #include "../object/repair.h"
@@ -17,6 +18,7 @@
 #define ROUND_PAUSE_NS 10000000000ull /* between two rounds of scrubbing */
 #define URGENT 16                     /* times as fast is what was just taken over */
 #define URGENT_BYTES_MIN (16u << 20)  /* … at least of that, also where nothing is scrubbed */
+#define STRUCTURE_LOOKS 64u           /* in which the owner verifies the structure of all stripes */
 #define LAG_NS_MAX 200000000u         /* pace that was not used is not saved for long */
 
 struct dsm_integrity_worker {
@@ -31,6 +33,7 @@ struct dsm_integrity_worker {
   uint64_t scrub_at_ns; /* when the pace allows to go on */
   uint64_t segments_ns; /* when to look at the segments again */
   uint64_t report_ns;   /* when to tell of damage again, so that failures are not drowned in it */
+  uint64_t checked[2];  /* regions that are known to have no protocol */
   dsm_array_watch arrays;
 };
 
@@ -80,6 +83,35 @@ static uint64_t rate_of(const dsm_integrity_worker *self) {
   return (rate > URGENT_BYTES_MIN ? rate : URGENT_BYTES_MIN) * URGENT;
 }
 
+/* A node that is stopped with a stripe's lock would block the clients of consensus regions. While
+ * there are such regions, the owner does the part of scrubbing that takes locks. */
+static bool owner_verifies_structure(dsm_integrity_worker *self) {
+  const dsm_space *space = space_of(self);
+  return !self->urgent && space->config.scrub_kib_per_s &&
+         dsm_load_relaxed_u32(&dsm_space_participant(space, 0)->kind) == DSM_PARTICIPANT_OWNER &&
+         (dsm_driver_wanted(space, false, &self->checked[0]) ||
+          dsm_driver_wanted(space, true, &self->checked[1]));
+}
+
+static void verify_structure(dsm_integrity_worker *self, uint64_t now_ns) {
+  dsm_space *space = space_of(self);
+  uint32_t end = self->next + (space->stripe_count + STRUCTURE_LOOKS - 1) / STRUCTURE_LOOKS;
+  for (; self->next < end && self->next < space->stripe_count && !stopped(self); self->next++)
+    for (unsigned node = 0; node < space->node_count; node++) {
+      dsm_call call = dsm_call_make(space, 0);
+      bool damaged = false;
+      if (dsm_space_present(space, node))
+        dsm_scrub_stripe(&call, node, self->next, DSM_SCRUB_STRUCTURE, &damaged);
+      if (damaged)
+        dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->scrubs[node].found, 1);
+    }
+  self->scrub_at_ns = now_ns + LOOK_NS;
+  if (self->next < space->stripe_count) return;
+  self->next = 0;
+  self->deep = true; /* the next check of the segments walks the arenas */
+  self->scrub_at_ns = now_ns + ROUND_PAUSE_NS;
+}
+
 static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   dsm_space *space = space_of(self);
   uint64_t rate = rate_of(self);
@@ -87,8 +119,9 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   if (!dsm_space_present(space, node)) return;
   dsm_call call = dsm_call_make(space, 0);
-  bool damaged;
-  uint64_t bytes = dsm_scrub_stripe(&call, node, self->next, &damaged);
+  bool damaged, values_only = owner_verifies_structure(self);
+  uint64_t bytes = dsm_scrub_stripe(&call, node, self->next,
+                                    values_only ? DSM_SCRUB_VALUES : DSM_SCRUB_ALL, &damaged);
   dsm_fetch_add_relaxed_u64(&record->bytes, bytes);
   if (damaged) dsm_fetch_add_relaxed_u64(&record->found, 1);
   if (self->scrub_at_ns + LAG_NS_MAX < now_ns) self->scrub_at_ns = now_ns;
@@ -101,7 +134,7 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   self->scrub_at_ns = now_ns + ROUND_PAUSE_NS;
   dsm_fetch_add_relaxed_u64(&record->rounds, 1);
   /* The arena belongs to no stripe; the coordinator replaces what is beyond repairing. */
-  if (dsm_loss_look(&call, node, true) == DSM_LOSS_DAMAGED)
+  if (!values_only && dsm_loss_look(&call, node, true) == DSM_LOSS_DAMAGED)
     dsm_fetch_add_relaxed_u32(&dsm_space_repair_counts(space)->asked, 1);
 }
 
@@ -125,6 +158,8 @@ static void attend(dsm_integrity_worker *self, bool scrubs) {
     self->report_ns = now_ns + LOOK_NS;
   }
   if (scrubs && now_ns >= self->scrub_at_ns) scrub(self, now_ns);
+  if (self->node < 0 && now_ns >= self->scrub_at_ns && owner_verifies_structure(self))
+    verify_structure(self, now_ns);
 }
 
 static void run(void *argument) {

@@ -37,19 +37,16 @@ static bool slot_damaged(dsm_call *call, unsigned node, uint32_t stripe,
   return !good && stable;
 }
 
-static bool values_damaged(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *bytes,
-                           uint32_t *slots) {
+static bool values_damaged(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *bytes) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t gen = dsm_load_acquire_u64(&copy->gen), word = dsm_load_acquire_u64(&copy->table);
   dsm_table table;
-  *slots = 0;
   *bytes += sizeof *copy;
   if (!dsm_table_decode(call->space, node, stripe, word, &table)) {
     dsm_fence_acquire();
     return dsm_load_relaxed_u64(&copy->gen) == gen;
   }
   if (!table.slots) return false;
-  *slots = table.capacity;
   *bytes += dsm_table_bytes(table.size);
   for (uint32_t i = 0; i < table.capacity; i++) {
     if (dsm_load_relaxed_u64(&copy->table) != word) return false;
@@ -71,17 +68,21 @@ static bool structure_damaged(dsm_call *call, uint32_t stripe, uint64_t *bytes) 
   return !sound;
 }
 
-uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, bool *damaged) {
+uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_scrub_parts parts,
+                          bool *damaged) {
   dsm_route route;
   uint64_t bytes = 8;
-  uint32_t slots;
+  dsm_table table;
   *damaged = false;
   dsm_nodes_catch_up(call);
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
   if (!dsm_route_unseal(call->space, word, stripe, &route) || !dsm_route_names(&route, node))
     return bytes;
-  *damaged = values_damaged(call, node, stripe, &bytes, &slots);
-  if (!*damaged && route.nodes[0] == node && slots <= DSM_SCRUB_SLOTS)
+  *damaged = parts & DSM_SCRUB_VALUES && values_damaged(call, node, stripe, &bytes);
+  word = dsm_load_acquire_u64(&dsm_space_stripe_copy(call->space, node, stripe)->table);
+  bool large = dsm_table_decode(call->space, node, stripe, word, &table) && table.slots &&
+               table.capacity > DSM_SCRUB_SLOTS;
+  if (!*damaged && parts & DSM_SCRUB_STRUCTURE && route.nodes[0] == node && !large)
     *damaged = structure_damaged(call, stripe, &bytes);
   if (*damaged) {
     DSM_CRASH_POINT("scrub.found");

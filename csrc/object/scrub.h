@@ -12,8 +12,15 @@
 
 #define DSM_SCRUB_SLOTS 16384u
 
+typedef enum dsm_scrub_parts {
+  DSM_SCRUB_VALUES = 1,    /* takes no lock unless it finds corruption */
+  DSM_SCRUB_STRUCTURE = 2, /* only at the stripe's primary */
+  DSM_SCRUB_ALL = 3,
+} dsm_scrub_parts;
+
 /* Returns the bytes looked at; *damaged: something was found, repaired or not. Nothing if the route
  * does not name the node. */
-uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, bool *damaged);
+uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_scrub_parts parts,
+                          bool *damaged);
 
 #endif

@@ -66,7 +66,8 @@ static void changes_arrive(dsm_level level) {
   uint64_t version, later, sum;
   CHECK_EQUAL(replica_put(&feed, 1, 0, 7, 64, &version), DSM_OK);
   CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 7);
-  CHECK_EQUAL(replica_get(&feed, 2, 0).kind, ITEM_ABSENT);
+  /* The writer of a consensus region applies its change to every replica. */
+  CHECK_EQUAL(replica_get(&feed, 2, 0).kind, level ? ITEM_ABSENT : ITEM_VALUE);
   CHECK_EQUAL(replica_put(&feed, 1, 1, 8, 40000, &later), DSM_OK);
   CHECK(later > version);
   CHECK_EQUAL(replica_add(&feed, 0, 2, 5, &sum), DSM_OK);
