@@ -1,8 +1,8 @@
-"""Delivery of a cluster's events to a callback, in order, each exactly once per subscription.
+"""Delivers a cluster's events to a callback, in order and exactly once per subscription.
 
-One daemon thread per subscription sleeps in the core until an event is recorded; it reads from the
-ring in shared memory by its own cursor, so that subscribers neither share nor slow anything. A
-subscription belongs to the process that made it: a forked child has none, and subscribes itself.
+Each subscription has a daemon thread that sleeps in the core until an event is recorded. It reads
+the shared ring with its own cursor, so subscribers do not affect each other. A subscription belongs
+to the process that created it. A forked child must subscribe again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Locks, barriers, queues and their like, which processes share by name."""
+"""Named locks, barriers, queues and other synchronization primitives."""
 
 from dsm_native._base.aliases import forward
 

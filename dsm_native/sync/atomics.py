@@ -1,7 +1,7 @@
-"""Counters and arrays of atomic numbers that processes share by name.
+"""Named counters and arrays of atomic numbers.
 
-They are memory and nothing else: no operation waits for anybody, and there is nothing that a killed
-process could leave half done. Their bytes carry no checksum.
+They are plain shared memory. No operation waits, and a killed process leaves nothing half done.
+Their bytes have no checksum.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ELEMENTS_MAX = 1 << 23
 
 
 class Counter(CounterCore):
-    """A signed 64-bit counter by name: `add` (CounterOverflowError), `get`, `reset`."""
+    """A named, signed 64-bit counter. `add` raises `CounterOverflowError` beyond that range."""
 
     __slots__ = ()
 
@@ -45,7 +45,7 @@ class AtomicArray(AtomicCore):
 def open_atomic(
     handle: Handle, name: str, dtype: Any, shape: int | tuple[int, ...] | None
 ) -> AtomicArray:
-    """Opens or makes the array; UsageError if it exists with another type or shape."""
+    """Open or create an array. Raises UsageError if it exists with another type or shape."""
     import numpy
 
     described = numpy.dtype("int64" if dtype is None else dtype)

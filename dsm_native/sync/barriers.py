@@ -1,6 +1,6 @@
-"""Barriers that processes share by name. A party that dies breaks its barrier: nobody waits for it.
+"""Named barriers with the interface of `threading.Barrier`, plus an `await` form.
 
-The interface is that of `threading.Barrier`, with an `await` form. Made by `Cluster.barrier`.
+A party that dies breaks the barrier, so that no process waits for it.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from dsm_native.sync import waiting
 
 
 class Barrier(BarrierCore):
-    """A barrier by name, as `threading.Barrier`.
+    """A named `threading.Barrier`. Open one with `Cluster.barrier`.
 
-    `action` and `timeout` are this handle's: the action of whoever arrives last is called before
-    the others go on, in its process; if it raises, the barrier breaks.
+    `action` and `timeout` belong to this handle. The last party to arrive runs its own action
+    before the others continue. If the action raises, the barrier breaks.
 
-    It breaks when a party dies: a process that is waiting, or that passed it the last time. (One
-    that dies before its first wait is not known as a party: waits may be given a time-out.)
+    The barrier also breaks when a process dies that is waiting, or that passed it the last time. A
+    process that dies before its first wait is not known as a party, so use a timeout for that case.
     """
 
     __slots__ = ("action", "timeout")
@@ -42,10 +42,17 @@ class Barrier(BarrierCore):
         self.action, self.timeout = action, timeout
 
     def wait(self, timeout: float | None = None) -> int:
-        """Waits for all parties; returns how many had arrived before this one.
+        """Wait until all parties have arrived.
 
-        BrokenBarrierError if it is broken, reset, or `timeout` seconds pass (default: the
-        barrier's), which breaks it.
+        Args:
+            timeout: Seconds to wait. Defaults to the barrier's `timeout`.
+
+        Returns:
+            The number of parties that arrived before this one.
+
+        Raises:
+            BrokenBarrierError: If the barrier is broken or reset, or if the timeout expires, which
+                breaks it.
         """
         end = self._end(timeout)
         while True:
@@ -60,7 +67,10 @@ class Barrier(BarrierCore):
                 return int(index)
 
     async def wait_async(self, timeout: float | None = None) -> int:
-        """As `wait`, in an event loop. A task that is cancelled in it breaks the barrier."""
+        """Wait for all parties without blocking the event loop. See `wait`.
+
+        Cancelling the waiting task breaks the barrier.
+        """
         end = self._end(timeout)
         while True:
             index, generation, last = self.arrive(self.action is not None)
@@ -104,13 +114,13 @@ class Barrier(BarrierCore):
 
     @property
     def n_waiting(self) -> int:
-        """How many wait now."""
+        """The number of parties that are waiting."""
         waiting_now, broken = self.state()
         return 0 if broken else int(waiting_now)
 
     @property
     def broken(self) -> bool:
-        """Whether it is broken."""
+        """Whether the barrier is broken."""
         return bool(self.state()[1])
 
     def __repr__(self) -> str:

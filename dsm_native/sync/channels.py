@@ -1,12 +1,11 @@
-"""Broadcast by name: what one process puts, every reader gets, in the same order.
+"""Named broadcast channels: every reader gets every message, in the same order.
 
-    (name,)             how many messages there were
-    (name, "history")   how many are kept
-    (name, place)       number and message; the next round of the ring puts another in its place
+    (name,)             the number of messages so far
+    (name, "history")   the number of messages that are retained
+    (name, place)       a message and its number; the next round of the ring overwrites it
 
-A put is one transaction, so a writer that is killed leaves no gap. Readers have a position of their
-own and leave nothing in shared memory: one that is slow, stopped or killed holds nobody up, and who
-has fallen behind by more than the history is told how many messages he has lost.
+A put is one transaction, so a killed writer leaves no gap. Each reader has a private position and
+stores nothing in shared memory. A slow, stopped or killed reader therefore delays no other process.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ HISTORY, HISTORY_MAX = 1024, 1 << 30  # messages that are kept by default, and a
 
 
 class Channel:
-    """A broadcast by name, and this reader's place in it. Made by `Cluster.channel`.
+    """One reader of a named broadcast channel. Open one with `Cluster.channel`.
 
-    Each call of `Cluster.channel` makes a reader, who gets what is put from then on. Where a
-    pickled one arrives, or in a forked child, it is another reader, who goes on from the same
-    place. `for message in channel` waits for ever; threads that share a reader share the messages.
+    Each call of `Cluster.channel` creates a reader, which gets the messages that are put from then
+    on. Unpickling or forking creates a separate reader at the same position. Threads that share a
+    reader divide its messages among themselves. `for message in channel` never ends.
     """
 
     def __init__(self, region: DirectRegion, name: str, history: int, read: int) -> None:
@@ -48,7 +47,7 @@ class Channel:
         self.name, self.history = name, history
 
     def put(self, message: Any) -> int:
-        """Sends a message to all readers; its number, from 1 on. Waits for no reader."""
+        """Send a message without waiting for any reader, and return its number (from 1)."""
         message = handed(self._region.handle, message)
 
         def change(transaction: Transaction) -> int:
@@ -59,10 +58,16 @@ class Channel:
         return transact(self._region, change, 1 << 30, None)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """The next message. QueueEmptyError (a queue.Empty) if there is none in time.
+        """Return the next message. A message that cannot be unpickled raises once and is skipped.
 
-        MessagesLostError if it is no longer kept; `lost` says how many are gone. The next call goes
-        on with the oldest that is. A message that cannot be unpickled raises once, and is passed.
+        Args:
+            block: Whether to wait for a message.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueEmptyError: If no message arrived in time. This is a `queue.Empty`.
+            MessagesLostError: If the reader fell behind by more than the history. `lost` is the
+                number of missed messages, and the next call returns the oldest retained one.
         """
         end = None if timeout is None else time.monotonic() + timeout
         while not isinstance(found := self._next(), tuple):
@@ -74,7 +79,7 @@ class Channel:
         return found[0]
 
     async def get_async(self, timeout: float | None = None) -> Any:
-        """As `get`, in an event loop."""
+        """Return the next message without blocking the event loop. See `get`."""
         end = None if timeout is None else time.monotonic() + timeout
         while not isinstance(found := self._next(), tuple):
             left = None if end is None else max(0.0, end - time.monotonic())
@@ -85,7 +90,7 @@ class Channel:
         return found[0]
 
     def _next(self) -> tuple[Any] | int:
-        """The next message; or, if there is none, the version of their count."""
+        """Return the next message in a tuple, or the version of the count if there is none."""
         while True:
             read = self._read
             count, version = versioned(self._region, (self.name,), 0)
@@ -114,7 +119,7 @@ class Channel:
         )
 
     def _entry(self, number: int) -> Any:
-        """Number and message in the place of one that is counted: its own, or later ones."""
+        """Return the number and message in the place of `number`, which may be a later message."""
         place = self.name, number % self.history
         entry = self._region.get(place, (0, None))
         if entry[0] >= number:
@@ -130,7 +135,7 @@ class Channel:
         return False
 
     def _advance(self, read: int, to: int) -> bool:
-        """False if another thread was faster. Without a call in it, no thread comes between."""
+        """Return False if another thread was faster. It makes no call, so it is not interrupted."""
         if self._read != read:
             return False
         self._read = to
@@ -160,7 +165,7 @@ class Channel:
 
 
 def open_channel(handle: Handle, name: str, history: int | None, read: int | None) -> Channel:
-    """Opens or makes the channel; UsageError if it exists with another history."""
+    """Open or create a channel. Raises UsageError if it exists with another history."""
     asked = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
     check_object_name(name)
     region = DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))

@@ -1,9 +1,8 @@
-"""Locks, semaphores, events and conditions that processes share by name.
+"""Named locks, semaphores, events and conditions, with the interfaces of `threading`.
 
-Their interfaces are those of `threading`, with an `await` form of each wait. What a process holds
-is taken from it when it dies: the next one gets the lock and can see why, and permits return. An
-owner is a thread of a process. Made by `Cluster.lock` and its neighbours; each pickles, and
-attaches where it is unpickled.
+Each wait also has an `await` form. An owner is one thread of one process. When a process dies, its
+locks and permits are released, and the next owner of a lock can see why. Open these objects with
+`Cluster.lock` and the related methods. A pickled object attaches to its cluster when unpickled.
 """
 
 from __future__ import annotations
@@ -26,8 +25,11 @@ EVERYONE = (1 << 32) - 1
 
 @public
 class Holder(NamedTuple):
-    """Who holds a lock: process, thread (a number of that process) and the kernel's letter for
-    the state of the process (R, S, D; T: stopped)."""
+    """The holder of a lock.
+
+    `thread` is a number within the process `pid`. `state` is the kernel's letter for the state of
+    that process, such as R (running), S or D (sleeping), or T (stopped).
+    """
 
     pid: int
     thread: int
@@ -35,31 +37,41 @@ class Holder(NamedTuple):
 
 
 class Lock(LockCore):
-    """A lock by name, as `threading.Lock`, or as `threading.RLock` if it is re-entrant.
+    """A named `threading.Lock`, or a `threading.RLock` if it is reentrant.
 
-    `acquire`, `release`, `locked` and `with` block as those of threading do; `await
-    lock.acquire_async()` and `async with lock` let other tasks run. Killing the holder frees it:
-    the next owner is granted it within about a millisecond and finds `previous_owner_died` true.
-    Only the thread that took it may give it back. A thread that ends while it holds the lock, in
-    a process that lives on, leaves it taken.
+    `acquire` and `with` block the thread. `acquire_async` and `async with` let other tasks run.
+    Only the acquiring thread can release the lock.
+
+    If the holder is killed, the next waiter gets the lock within about a millisecond and finds
+    `previous_owner_died` set. If only the holding thread exits, the lock stays held.
     """
 
     __slots__ = ()
 
     @property
     def holder(self) -> Holder | None:
-        """Who holds it, as of about now."""
+        """The current holder, or None. Another process can change it at any time."""
         fields = self.holder_fields()
         return None if fields is None else Holder(*fields)
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
-        """As `acquire`, in an event loop; whether it was taken in time (None: no limit).
+        """Acquire the lock without blocking the event loop. The loop's thread becomes the owner.
 
-        The loop's thread becomes the owner. Re-entrant locks refuse it (UsageError): the tasks of a
-        loop share their thread, so each would enter where another is.
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the lock was acquired, False if the timeout expired.
+
+        Raises:
+            UsageError: If the lock is reentrant. All tasks of a loop share one thread, so such a
+                lock would not exclude them from each other.
         """
         if self.reentrant:
-            raise UsageError(f"lock {self.name!r} is re-entrant: tasks of one thread cannot share")
+            raise UsageError(
+                f"cannot await lock {self.name!r}: it is re-entrant, so it would not exclude the "
+                f"tasks of one thread; use a lock with reentrant=False"
+            )
         if self.acquire(False):
             return True
         return await waiting.until(self, 0, lambda: self.acquire(False), timeout)
@@ -80,18 +92,25 @@ class Lock(LockCore):
 
 
 class Semaphore(SemaphoreCore):
-    """Permits by name, as `threading.Semaphore`, or `BoundedSemaphore` if it is bounded.
+    """A named `threading.Semaphore`, or a `BoundedSemaphore` if it is bounded.
 
-    A permit belongs to the process that took it, and returns when that process dies or leaves.
-    `release` returns the process's own permits first; beyond these it adds new ones. So a semaphore
-    that one process takes and another one releases grows when the taker ends: to signal, use an
-    event, a condition or a queue.
+    A permit belongs to the process that acquired it, and is released when that process dies or
+    leaves the cluster. `release` returns the process's own permits first, and adds new ones beyond
+    those. If one process acquires and another releases, the value thus grows when the first one
+    exits. To signal between processes, use an event, a condition or a queue.
     """
 
     __slots__ = ()
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
-        """As `acquire`, in an event loop."""
+        """Acquire a permit without blocking the event loop.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if a permit was acquired, False if the timeout expired.
+        """
         if self.acquire(False):
             return True
         taken = await waiting.until(self, 0, lambda: self.acquire(False), timeout)
@@ -114,12 +133,19 @@ class Semaphore(SemaphoreCore):
 
 
 class Event(EventCore):
-    """A flag by name, as `threading.Event`."""
+    """A named flag with the interface of `threading.Event`."""
 
     __slots__ = ()
 
     async def wait_async(self, timeout: float | None = None) -> bool:
-        """As `wait`, in an event loop."""
+        """Wait until the flag is set, without blocking the event loop.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the flag was set, False if the timeout expired.
+        """
         before = self.begin()
         return await waiting.until(self, 0, lambda: self.set_since(before), timeout)
 
@@ -131,10 +157,11 @@ class Event(EventCore):
 
 
 class Condition(Guarded):
-    """A condition by name, as `threading.Condition`: a lock, and a list of those who wait.
+    """A named condition variable with the interface of `threading.Condition`.
 
-    Whoever waits is notified in the order of waiting. The notification of a process that dies
-    before it goes on passes to the next. At most 1,024 threads wait at once (LimitError).
+    Waiters are notified in the order in which they started waiting. If a notified process dies
+    before it continues, its notification passes to the next waiter. At most 1,024 threads can wait
+    at once.
     """
 
     __slots__ = ("__weakref__", "_list")
@@ -149,15 +176,15 @@ class Condition(Guarded):
 
     @property
     def name(self) -> str:
-        """The name that it was opened by."""
+        """The name of the condition."""
         return self._list.name
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Takes the condition's lock."""
+        """Acquire the condition's lock. See `Lock.acquire`."""
         return self.lock.acquire(blocking, timeout)
 
     def release(self) -> None:
-        """Gives the condition's lock back."""
+        """Release the condition's lock."""
         self.lock.release()
 
     async def __aenter__(self) -> None:
@@ -167,9 +194,17 @@ class Condition(Guarded):
         self.lock.release()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Gives the lock up, waits to be notified, takes it again; False after the time-out.
+        """Release the lock, wait for a notification, and acquire the lock again.
 
-        NotOwnerError (a RuntimeError) if the lock is not held.
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the thread was notified, False if the timeout expired.
+
+        Raises:
+            NotOwnerError: If the thread does not hold the lock. This is a `RuntimeError`.
+            LimitError: If 1,024 threads are waiting already.
         """
         self._owned("wait")
         entry = self._list.enlist()
@@ -185,7 +220,7 @@ class Condition(Guarded):
         return bool(notified)
 
     def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
-        """Waits until the predicate is true; its last value."""
+        """Wait at most `timeout` seconds until `predicate()` is true; return its last result."""
         end = None if timeout is None else time.monotonic() + timeout
         result = predicate()
         while not result:
@@ -197,9 +232,9 @@ class Condition(Guarded):
         return result
 
     async def wait_async(self, timeout: float | None = None) -> bool:
-        """As `wait`, in an event loop; the condition's lock must not be re-entrant.
+        """Wait for a notification without blocking the event loop. See `wait`.
 
-        The lock is taken again in any case, also when the task is cancelled meanwhile.
+        The lock must not be reentrant. It is acquired again even if the task is cancelled.
         """
         self._owned("wait")
         entry = self._list.enlist()
@@ -216,7 +251,7 @@ class Condition(Guarded):
     async def _take_again(self) -> None:
         import asyncio
 
-        # Whoever leaves the wait without the lock would give back what another task holds.
+        # A task that left the wait without the lock would release another task's lock.
         cancelled: BaseException | None = None
         while True:
             try:
@@ -231,7 +266,7 @@ class Condition(Guarded):
     async def wait_for_async(
         self, predicate: Callable[[], Any], timeout: float | None = None
     ) -> Any:
-        """As `wait_for`, in an event loop."""
+        """Wait until `predicate()` is true, without blocking the event loop. See `wait_for`."""
         end = None if timeout is None else time.monotonic() + timeout
         result = predicate()
         while not result:
@@ -243,16 +278,20 @@ class Condition(Guarded):
         return result
 
     def delete(self) -> None:
-        """Gives the condition's name back, as `Lock.delete` does; the lock keeps its own."""
+        """Release the condition's name, as `Lock.delete` does. The lock keeps its own name."""
         self._list.delete()
 
     def notify(self, n: int = 1) -> None:
-        """Notifies those n who have waited longest. NotOwnerError if the lock is not held."""
+        """Notify the `n` threads that have waited longest.
+
+        Raises:
+            NotOwnerError: If the thread does not hold the lock.
+        """
         self._owned("notify")
         self._list.wake(min(max(n, 0), EVERYONE))
 
     def notify_all(self) -> None:
-        """Notifies all who wait."""
+        """Notify all waiting threads. The caller must hold the lock."""
         self._owned("notify")
         self._list.wake(EVERYONE)
 
@@ -271,7 +310,7 @@ class Condition(Guarded):
 
 
 def agree(kind: str, name: str, **settings: tuple[Any, Any]) -> None:
-    """Raises UsageError if a setting that was asked for (not None) is not what the object has."""
+    """Raise UsageError if a requested setting is not None and differs from the existing one."""
     for label, (asked, has) in settings.items():
         if asked is not None and asked != has:
             raise UsageError(f"{kind} {name!r} exists with {label}={has!r}, not {asked!r}")

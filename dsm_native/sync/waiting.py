@@ -1,9 +1,9 @@
-"""Waiting in an event loop for what changes in shared memory, without a thread per waiter.
+"""Waits in an event loop for a change in shared memory, without a thread per waiter.
 
-Whoever awaits tries, and if it is not yet its turn waits for the object's word to change. That
-sleep is done by a few threads (regions/shared_wait.py), in slices; all tasks that wait for the same
-change through one handle share one sleep. The trying is done in the loop's own thread, so that what
-a cancelled task was waiting for is never taken in its name.
+A task tries its operation, and on failure waits for the object's word to change. A few threads
+(regions/shared_wait.py) do that sleeping, in slices. All tasks that wait for the same change
+through one handle share one sleep. The attempts run in the loop's thread, so a cancelled task never
+acquires anything.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Futu
 async def until(
     core: SyncCore, which: int, attempt: Callable[[], bool], timeout: float | None
 ) -> bool:
-    """Tries until `attempt` succeeds; False after `timeout` seconds (None: never)."""
+    """Repeat `attempt` until it succeeds. Return False if `timeout` seconds pass first."""
     import asyncio  # here: a node that starts again has no time for what few tasks need
 
     deadline = None if timeout is None else time.monotonic() + timeout
