@@ -1,7 +1,8 @@
 """The `list` interface of a managed list. `tree.py` stores the entries and makes changes atomic.
 
-An entry is a small value itself, or `(number,)` for a value that is stored as its own object. That
-object is stored before the list refers to it, and deleted after the list has dropped it.
+An entry is a small value itself, or the number of the object that holds the value. An `int` in the
+range of those numbers does not count as small. The object is stored before the list refers to it,
+and deleted after the list has dropped it.
 """
 
 from __future__ import annotations
@@ -14,19 +15,25 @@ from typing import Any
 
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
 from dsm_native.managed import tree
-from dsm_native.managed.proxy import MISSING, Proxy, new_number
+from dsm_native.managed.proxy import MISSING, NUMBER_MIN, Proxy, new_number
 from dsm_native.managed.tree import Snapshot, StaleSnapshotError, Tree
 from dsm_native.regions.region import DirectRegion
 
 SMALL = 64  # characters or bytes
-_SCALARS = frozenset({int, float, bool, type(None)})
+_SCALARS = frozenset({float, bool, type(None)})
 # These prove that a change was not committed. An interrupt can also arrive after the commit.
 _REFUSALS = (IndexError, TypeError, ValueError, StoreFullError, LockTimeoutError)
 
 
 def _is_small(value: Any) -> bool:
     kind = type(value)
+    if kind is int:
+        return bool(value < NUMBER_MIN)
     return kind in _SCALARS or ((kind is str or kind is bytes) and len(value) <= SMALL)
+
+
+def _is_reference(entry: Any) -> bool:
+    return type(entry) is int and entry >= NUMBER_MIN
 
 
 class ListProxy(Proxy, MutableSequence[Any]):
@@ -54,11 +61,11 @@ class ListProxy(Proxy, MutableSequence[Any]):
     # ---- reading ---------------------------------------------------------------------------------
 
     def _values(self, entries: list[Any]) -> list[Any]:
-        numbers = [entry[0] for entry in entries if type(entry) is tuple]
+        numbers = [entry for entry in entries if type(entry) is int and entry >= NUMBER_MIN]
         if not numbers:
             return entries
         stored = iter(self._tree.fetch(numbers))
-        return [next(stored) if type(entry) is tuple else entry for entry in entries]
+        return [next(stored) if _is_reference(entry) else entry for entry in entries]
 
     def _read(self, selection: slice) -> list[Any]:
         def read(snapshot: Snapshot) -> list[Any]:
@@ -121,7 +128,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
                     entry = self._tree.entry_at(top, height, position)
                 else:
                     entry = tail[position - size]
-                value = self._region.get(entry[0], MISSING) if type(entry) is tuple else entry
+                value = self._region.get(entry, MISSING) if _is_reference(entry) else entry
                 if value is not MISSING:
                     return value
             except StaleSnapshotError:
@@ -135,7 +142,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
     # ---- changing --------------------------------------------------------------------------------
 
     def _release(self, entries: Iterable[Any]) -> None:
-        self._tree.delete([entry[0] for entry in entries if type(entry) is tuple])
+        self._tree.delete(filter(_is_reference, entries))
 
     @contextmanager
     def _entries_for(self, values: Iterable[Any]) -> Iterator[list[Any]]:
@@ -146,7 +153,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
                 entries.append(value)
             else:
                 objects.append((new_number(), value))
-                entries.append(objects[-1][:1])
+                entries.append(objects[-1][0])
         try:
             self._region.put_many(objects)
         except BaseException:
@@ -169,9 +176,9 @@ class ListProxy(Proxy, MutableSequence[Any]):
     def append(self, value: Any) -> None:
         """Add an item at the end."""
         region, entry = self._region, value
-        if type(value) not in _SCALARS and not _is_small(value):
-            entry = (new_number(),)
-            region.put(entry[0], value)
+        if not _is_small(value):
+            entry = new_number()
+            region.put(entry, value)
         try:
             root, version = region.get_versioned(self._number)
             if len(root[3]) < tree.LEAF_MAX and not root[4]:
@@ -219,7 +226,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
         """
         removed = self._tree.run(lambda now: _replace_one(now, index, [], "pop"))
         try:
-            return self._region[removed[0][0]] if type(removed[0]) is tuple else removed[0]
+            return self._region[removed[0]] if _is_reference(removed[0]) else removed[0]
         finally:
             self._release(removed)
 

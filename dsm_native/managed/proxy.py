@@ -22,15 +22,16 @@ if TYPE_CHECKING:
     from dsm_native._native.handle import Handle
 
 REGION = OWN_REGIONS + "managed"
+NUMBER_MIN = 1 << 62
 MISSING: Any = object()
 
 Result = TypeVar("Result")
 
 
 def _restart_numbers() -> None:
-    """Each process counts from a random 62-bit number, so two ranges practically never overlap."""
+    """Each process starts at one of 2**62 numbers, so two ranges practically never overlap."""
     global _numbers
-    _numbers = itertools.count((int.from_bytes(os.urandom(8)) >> 2) + 1)
+    _numbers = itertools.count(NUMBER_MIN + (int.from_bytes(os.urandom(8)) >> 2))
 
 
 _numbers: itertools.count[int]
@@ -39,7 +40,7 @@ os.register_at_fork(after_in_child=_restart_numbers)
 
 
 def new_number() -> int:
-    """Return a positive number that no other object has."""
+    """Return a number, at least NUMBER_MIN, that no other object has."""
     return next(_numbers)
 
 

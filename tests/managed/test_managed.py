@@ -41,7 +41,7 @@ def outcome(call, *arguments):
 LARGE = "x" * (lists.SMALL + 1)
 LIST_CALLS = [
     lambda some, a, b: some.append((a, b)),
-    lambda some, a, b: some.extend([a, LARGE, b]),
+    lambda some, a, b: some.extend([a, LARGE, b, (1 << 62) + a, 1 << 70]),
     lambda some, a, b: some.insert(a, b),
     lambda some, a, b: some.pop(a),
     lambda some, a, b: some.pop(),
