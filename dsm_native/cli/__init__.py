@@ -102,7 +102,7 @@ def _metrics(arguments: argparse.Namespace) -> int:
     from dsm_native.prometheus import generate_latest
 
     with visit(arguments.name) as cluster:
-        lines = generate_latest(cluster).decode().splitlines()
+        lines = generate_latest(cluster).decode().split("\n")[:-1]  # a label may contain "\r"
     samples = [line.rpartition(" ") for line in lines if not line.startswith("#")]
     tell(arguments, {name: float(value) for name, _, value in samples}, lines)
     return 0
