@@ -127,7 +127,9 @@ def scripts(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
         return time.perf_counter_ns() - started
 
     ours = f"import dsm_native; dsm_native.open({cluster.name!r})['settings']"
-    peer = f"import diskcache; diskcache.Cache({folder!r})['settings']"
+    # diskcache also imports Django if that is installed, which would flatter the ratio.
+    peer = "import sys; sys.modules['django'] = None; "
+    peer += f"import diskcache; diskcache.Cache({folder!r})['settings']"
     return timed_once(lambda: run(ours)), timed_once(lambda: run(peer))
 
 

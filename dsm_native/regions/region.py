@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     Value = typing_extensions.TypeVar("Value", default=Any)
 else:
     Key, Value = TypeVar("Key"), TypeVar("Value")
-    from dsm_native.regions.key_lock import KeyLock
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()
