@@ -73,51 +73,54 @@ cdef extern from "proto/logged_commit.h" nogil:
         uint32_t state
         dsm_logged_outcome outcome
 
-    dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint64_t transaction,
-                                    uint32_t node, uint64_t participants,
-                                    const dsm_logged_options *options) noexcept
-    dsm_status dsm_logged_coordinator_begin(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                                     dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator,
-                                     dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
-                                       const dsm_logged_message *message, uint64_t now_us,
-                                       dsm_logged_outputs *outputs) noexcept
-    void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t now_us,
-                              dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator, dsm_logged_outcome held,
-                                       uint64_t now_us, dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
-                                       const dsm_logged_record *record) noexcept
-    bint dsm_logged_coordinator_presume(const dsm_logged_message *message, dsm_logged_outcome held,
-                                 dsm_logged_message *answer) noexcept
+    dsm_status dsm_logged_coordinator_init(
+        dsm_logged_coordinator *coordinator, uint64_t transaction, uint32_t node,
+        uint64_t participants, const dsm_logged_options *options) noexcept
+    dsm_status dsm_logged_coordinator_begin(
+        dsm_logged_coordinator *coordinator, uint64_t now_us, dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_coordinator_abort(
+        dsm_logged_coordinator *coordinator, dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_coordinator_receive(
+        dsm_logged_coordinator *coordinator, const dsm_logged_message *message, uint64_t now_us,
+        dsm_logged_outputs *outputs) noexcept
+    void dsm_logged_coordinator_tick(
+        dsm_logged_coordinator *coordinator, uint64_t now_us, dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_coordinator_decided(
+        dsm_logged_coordinator *coordinator, dsm_logged_outcome held, uint64_t now_us,
+        dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_coordinator_recover(
+        dsm_logged_coordinator *coordinator, const dsm_logged_record *record) noexcept
+    bint dsm_logged_coordinator_presume(
+        const dsm_logged_message *message, dsm_logged_outcome held,
+        dsm_logged_message *answer) noexcept
 
     ctypedef struct dsm_logged_participant:
         uint32_t coordinator
         uint32_t state
 
-    dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction,
-                                    uint32_t node, uint32_t coordinator,
-                                    const dsm_logged_options *options,
-                                    uint64_t now_us) noexcept
-    dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
-                                       const dsm_logged_message *message, uint64_t now_us,
-                                       dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_logged_vote vote,
-                                    uint64_t now_us, dsm_logged_outputs *outputs) noexcept
-    void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t now_us,
-                              dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant, dsm_logged_outcome held,
-                                       dsm_logged_outputs *outputs) noexcept
-    dsm_status dsm_logged_participant_recover(dsm_logged_participant *participant,
-                                       const dsm_logged_record *record) noexcept
+    dsm_status dsm_logged_participant_init(
+        dsm_logged_participant *participant, uint64_t transaction, uint32_t node,
+        uint32_t coordinator, const dsm_logged_options *options, uint64_t now_us) noexcept
+    dsm_status dsm_logged_participant_receive(
+        dsm_logged_participant *participant, const dsm_logged_message *message, uint64_t now_us,
+        dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_participant_vote(
+        dsm_logged_participant *participant, dsm_logged_vote vote, uint64_t now_us,
+        dsm_logged_outputs *outputs) noexcept
+    void dsm_logged_participant_tick(
+        dsm_logged_participant *participant, uint64_t now_us, dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_participant_decided(
+        dsm_logged_participant *participant, dsm_logged_outcome held,
+        dsm_logged_outputs *outputs) noexcept
+    dsm_status dsm_logged_participant_recover(
+        dsm_logged_participant *participant, const dsm_logged_record *record) noexcept
     void dsm_logged_outputs_clear(dsm_logged_outputs *outputs) noexcept
 
 
 cdef extern from "proto/logged_decision.h" nogil:
     uint64_t DSM_DECISION_TRANSACTION_MAX
     void dsm_logged_decision_open(dsm_atomic_u64 *word, uint64_t transaction) noexcept
-    dsm_logged_outcome dsm_logged_decision_read(const dsm_atomic_u64 *word,
-                                            uint64_t transaction) noexcept
-    dsm_logged_outcome dsm_logged_decision_decide(dsm_atomic_u64 *word, uint64_t transaction,
-                                              dsm_logged_outcome wanted) noexcept
+    dsm_logged_outcome dsm_logged_decision_read(
+        const dsm_atomic_u64 *word, uint64_t transaction) noexcept
+    dsm_logged_outcome dsm_logged_decision_decide(
+        dsm_atomic_u64 *word, uint64_t transaction, dsm_logged_outcome wanted) noexcept

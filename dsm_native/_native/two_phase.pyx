@@ -132,7 +132,8 @@ cdef class DecisionWord:
         """Swap once; return what the word then holds, which need not be `wanted`."""
         if wanted not in ("committed", "aborted"):
             raise UsageError(f"{wanted!r} is neither 'committed' nor 'aborted'")
-        return OUTCOMES[dsm_logged_decision_decide(&self.word, _worded(transaction), _outcome(wanted))]
+        held = dsm_logged_decision_decide(&self.word, _worded(transaction), _outcome(wanted))
+        return OUTCOMES[held]
 
 
 cdef _record(str role, const dsm_logged_record *raw):
@@ -188,8 +189,9 @@ cdef class Coordinator(_Side):
         self.role = "coordinator"
         self.transaction = transaction
         dsm_logged_outputs_clear(&self.outputs)
-        _check(dsm_logged_coordinator_init(&self.core, number(transaction, "a transaction", U64_MAX),
-                                    _node(node), _set_of(participants), &options.raw))
+        _check(dsm_logged_coordinator_init(
+            &self.core, number(transaction, "a transaction", U64_MAX), _node(node),
+            _set_of(participants), &options.raw))
 
     @property
     def state(self):
@@ -239,8 +241,9 @@ cdef class Participant(_Side):
         self.role = "participant"
         self.transaction = transaction
         dsm_logged_outputs_clear(&self.outputs)
-        _check(dsm_logged_participant_init(&self.core, number(transaction, "a transaction", U64_MAX),
-                                    _node(node), _node(coordinator), &options.raw, now_of(now)))
+        _check(dsm_logged_participant_init(
+            &self.core, number(transaction, "a transaction", U64_MAX), _node(node),
+            _node(coordinator), &options.raw, now_of(now)))
 
     @property
     def state(self):
@@ -253,8 +256,8 @@ cdef class Participant(_Side):
 
     def vote(self, str vote, now):
         cdef int place = named(VOTES, vote, "a vote")
-        _check(dsm_logged_participant_vote(&self.core, <dsm_logged_vote>place, now_of(now),
-                                    &self.outputs))
+        _check(dsm_logged_participant_vote(
+            &self.core, <dsm_logged_vote>place, now_of(now), &self.outputs))
         return self._outputs()
 
     def tick(self, now):
