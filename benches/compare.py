@@ -32,6 +32,7 @@ from peers import OURS, PeerAbsentError, open_peer
 from ratios import absolute, gets, large_puts, puts, views
 from rebalance import rebalances
 from rebuild import recoveries
+from records import records
 from recovery import PutLoopHolder, kills
 from replicas import replicas
 from rounds import Findings
@@ -54,6 +55,7 @@ PARTS = (
         "rebuild",
         "rebalance",
         "checkpoint",
+        "records",
         "memory",
         "latency",
     ),
@@ -218,6 +220,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "rebuild": lambda effort: recoveries(*effort.rebuild),
         "rebalance": lambda effort: rebalances(*effort.rebalance),
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
+        "records": lambda effort: records(effort.keys, effort.rounds, effort.objects),
         "memory": a_million_objects,
         "arrays": shared_arrays,
         "frames": lambda effort: frames(*effort.frames),

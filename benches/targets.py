@@ -46,7 +46,7 @@ def number(value: float) -> str:
 
 
 TARGETS = (
-    Target("get_dict", "get, 64 B, 2 replicas / dict.get", 2.5, 1.7),
+    Target("get_dict", "get, 64 B, 2 replicas / dict.get", 1.6, 1.2),
     Target("get_lmdb", "get, 64 B, 2 replicas / py-lmdb, one transaction per read", 0.28, None),
     Target("get_lmdb_long", "get, 64 B, 2 replicas / py-lmdb, one long transaction", None, 0.5),
     Target("put_1_lmdb", "put, 64 B, 1 replica / py-lmdb, one transaction per put", 0.30, 0.20),
@@ -55,6 +55,11 @@ TARGETS = (
     Target("put_many_1", "put_many of 1,000, 1 replica, per item / put", 0.6, 0.35),
     Target("put_many_2", "put_many of 1,000, 2 replicas, per item / put", 0.6, 0.35),
     Target("put_large", "put, 1 MiB, 1 replica / np.copyto", 1.3, 1.1),
+    Target("record_put_lmdb", "put of a 300 B record / py-lmdb with pickle", 1.0, 0.6),
+    Target("record_get_lmdb", "get of a 300 B record / py-lmdb with pickle", 0.6, 0.4),
+    Target("put_new_lmdb", "put_many of 1,000,000 new keys / py-lmdb putmulti", 1.2, 0.8),
+    Target("items_lmdb", "items() over 1,000,000 keys / py-lmdb cursor", 1.5, 1.0),
+    Target("memory_redis", "memory per 1,100 B value, 1 replica / Redis", 1.1, 0.95),
     Target("view_bytes", "view 1 MiB memoryview / py-lmdb buffers=True", 0.5, 0.25),
     Target("view_array", "view 1 MiB ndarray / py-lmdb buffers=True", 0.7, 0.5),
     Target("scale_read", "2 processes, reads: scaling / two dict loops", 0.93, 0.98, at_least=True),

@@ -40,7 +40,7 @@
 #define DSM_SYNC_BLOCKS_MAX ((1u << 24) - 2) /* 256 GiB */
 #define DSM_SNAPSHOT_PINS_MAX 16384u         /* large values replaced while a checkpoint waits */
 #define DSM_LOCK_SLICE_MS 50u                /* longest wait without a re-check (I-4) */
-#define DSM_SMALL_BYTES_MAX 992u /* what an arena page holds beside its header; above, a run */
+#define DSM_SMALL_BYTES_MAX 992u             /* the largest table that is an extent; above, a run */
 #define DSM_VALUE_BYTES_MAX (1ull << 40)
 
 #endif

@@ -11,6 +11,7 @@
 #define ROOM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* 256 KiB asked of the kernel at a time while small … */
 #define CHUNK_PAGES_MAX 8192u /* … growing to 8 MiB; longer runs are backed unlocked */
+#define CHUNK_FRACTION 32u    /* of the backed pages; bounds what is backed but unused */
 #define LIMBO_STEPS 64        /* runs looked at in one reclaim, */
 #define LIMBO_PINS 262144u    /* and pins: fewer runs, where there are many */
 
@@ -68,7 +69,7 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_arena_usage usage;
   DSM_TRY(dsm_arena_usage_read(call, node, &usage));
-  uint64_t found = 0, chunk = (usage.total_pages - usage.unbacked_pages) / 8;
+  uint64_t found = 0, chunk = (usage.total_pages - usage.unbacked_pages) / CHUNK_FRACTION;
   uint64_t page = find_unbacked(&log, node, pages, &found);
   if (log.status != DSM_OK) return log.status;
   if (page == 0) return full(call, node, pages);

@@ -24,7 +24,7 @@ typedef enum dsm_run_kind {
   DSM_RUN_NONE = 0,
   DSM_RUN_FREE = 1,
   DSM_RUN_UNBACKED = 2,
-  DSM_RUN_SLAB = 3,  /* one page of small extents */
+  DSM_RUN_SLAB = 3,  /* the extents of objects and tables (stripe/slab.h) */
   DSM_RUN_VALUE = 4, /* one object larger than a slab's extents; the only kind that is pinned */
   DSM_RUN_TABLE = 5, /* slots of a large table */
   DSM_RUN_COLD = 6,  /* a value or table run whose memory is being asked for */

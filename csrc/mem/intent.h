@@ -20,6 +20,16 @@
 
 #include "space.h"
 
+/* A private copy of a slab's header (stripe/slab.h). */
+typedef struct dsm_slab {
+  uint64_t page, bits;
+  uint16_t unit;  /* in bytes */
+  uint16_t taken; /* bytes of the extent that this change allocates in it, or 0 */
+  uint8_t pages, units;
+  uint8_t fit; /* the list that it is in */
+  bool wide;
+} dsm_slab;
+
 typedef struct dsm_log {
   dsm_call *call;
   dsm_intent_shm *intent;
@@ -27,10 +37,8 @@ typedef struct dsm_log {
   unsigned count; /* entries listed */
   unsigned first; /* entries before this one cannot be of interest to reads (another node's) */
   dsm_status status;
-  struct {
-    uint64_t page, bits;
-    unsigned fit;
-  } touched[4]; /* slabs taken from or given to, not yet listed (stripe/slab.h) */
+  bool crowded;        /* the intent has no space for optional moves of slabs between lists */
+  dsm_slab touched[2]; /* slabs taken from or given to, not yet listed (stripe/slab.h) */
   unsigned touched_count;
 } dsm_log;
 

@@ -27,7 +27,7 @@
 #define DSM_LAYOUT_VERSION 10u
 #define DSM_BIN_COUNT 112u  /* free-run size bins: four per power of two of pages */
 #define DSM_INLINE_SLOTS 6u /* what fits the copy's first line beside table and generation */
-#define DSM_FIT_COUNT 6u    /* lists of slabs: free runs of 1, 2, 4, 8, 16, 32 units or more */
+#define DSM_FIT_COUNT 10u   /* lists of slabs, by their longest free run (stripe/slab_geometry.h) */
 #define DSM_RETIRE_MAX 3u   /* page runs that one operation can let go */
 
 /* How a cluster watches its nodes, and what follows; the same in every process
@@ -267,14 +267,13 @@ typedef struct dsm_stripe_copy_shm {
   dsm_atomic_u64 gen;   /* grows with every change; the version given to the latest write */
   dsm_atomic_u64 used;  /* live slots << 22 | slots that are not empty */
   dsm_atomic_u64 spare; /* an empty slab kept for the next in need; 0: none */
-  dsm_atomic_u64 partial[DSM_FIT_COUNT]; /* first slab with a free run of 2^n units; 0: none */
+  dsm_atomic_u64 partial[DSM_FIT_COUNT]; /* first slab of each list; 0: none */
   dsm_atomic_u64 reserved;               /* page run from the arena, not yet published; 0: none */
   dsm_atomic_u64 retire[DSM_RETIRE_MAX]; /* page runs to go back to the arena */
-  dsm_atomic_u64 reserved_words[4];
 } dsm_stripe_copy_shm;
 _Static_assert(sizeof(dsm_stripe_copy_shm) == 192, "three cache lines; the first serves readers");
 _Static_assert(offsetof(dsm_stripe_copy_shm, gen) == 56, "a reader needs one line");
-_Static_assert(offsetof(dsm_stripe_copy_shm, reserved) == 128, "a small change needs two");
+_Static_assert(offsetof(dsm_stripe_copy_shm, partial) == 80, "a small change needs two");
 
 /* A page of a node's arena. Kept for a run's first page, and `run` also for its last page. */
 typedef struct dsm_page_shm {

@@ -46,6 +46,7 @@ static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing
   if (!dsm_table_decode(space, node, stripe, word, &table)) return false;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     uint64_t slot = dsm_load_acquire_u64(&table.slots[i]);
+    dsm_prefetch_ahead(space, node, &table, i);
     if (slot < DSM_SLOT_TOMBSTONE && slot != DSM_SLOT_EMPTY) return false;
     if (slot > DSM_SLOT_TOMBSTONE && !append(space, node, slot, self)) return false;
   }

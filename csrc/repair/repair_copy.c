@@ -132,13 +132,16 @@ static bool remember_key(dsm_repair *repair, unsigned node, uint64_t slot) {
 
 /* True if the memory of the object is known to be the stripe's. */
 static bool placed(dsm_verify *verify, unsigned node, uint64_t slot, const dsm_header *header) {
-  uint64_t offset = dsm_slot_offset(slot), page = offset / DSM_ARENA_PAGE_BYTES;
-  uint64_t bytes = header->value_offset + header->value_bytes;
+  uint64_t offset = dsm_slot_offset(slot), bytes = header->value_offset + header->value_bytes;
   bool aligned = header->flags & DSM_OBJECT_ALIGNED;
+  uint64_t page = aligned ? offset / DSM_ARENA_PAGE_BYTES
+                          : dsm_slab_page_of(verify->call->space, node, offset, bytes);
+  uint64_t inside = offset - page * DSM_ARENA_PAGE_BYTES;
   dsm_run run;
   return dsm_run_read(verify->call, node, page, &run) == DSM_OK && run.stripe == verify->stripe &&
-         (aligned ? run.kind == DSM_RUN_VALUE && offset % DSM_ARENA_PAGE_BYTES == 0
-                  : run.kind == DSM_RUN_SLAB && dsm_slab_mask(offset, bytes) != 0);
+         (aligned ? run.kind == DSM_RUN_VALUE && inside == 0
+                  : run.kind == DSM_RUN_SLAB && inside >= sizeof(dsm_slab_shm) &&
+                        inside + bytes <= run.pages * DSM_ARENA_PAGE_BYTES);
 }
 
 /* True if another replica has the object of that key, valid and not older. */
@@ -172,7 +175,7 @@ static bool slot_holds(dsm_verify *verify, unsigned node, const dsm_atomic_u64 *
 }
 
 static void remember_slab(dsm_repair *repair, unsigned node, uint64_t slot) {
-  uint64_t page = dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES;
+  uint64_t page = dsm_slab_covering(repair->verify->call->space, node, dsm_slot_offset(slot));
   dsm_run run;
   for (uint32_t i = 0; i < repair->page_count; i++)
     if (repair->pages[i] == page) return;
@@ -190,9 +193,11 @@ static void give_empty_slabs(dsm_repair *repair, unsigned node) {
   uint64_t spare = dsm_sealed_load(space, node + 1,
                                    &dsm_space_stripe_copy(space, node, verify->stripe)->spare, &ok);
   for (uint32_t i = 0; i < repair->page_count; i++) {
+    dsm_run run;
+    if (dsm_run_read(verify->call, node, repair->pages[i], &run) != DSM_OK) continue;
     bool used = repair->pages[i] == spare;
     for (uint64_t at = 0; at < verify->extent_count; at++)
-      used |= verify->extents[at].offset / DSM_ARENA_PAGE_BYTES == repair->pages[i];
+      used |= verify->extents[at].offset / DSM_ARENA_PAGE_BYTES - repair->pages[i] < run.pages;
     if (!used) dsm_repair_leak(verify, node, repair->pages[i]);
   }
 }
@@ -240,6 +245,20 @@ static bool recount(dsm_verify *verify, unsigned node) {
   return repaired;
 }
 
+/* Derives a slab's unit and bitmap from its extents alone, since its header may be the corrupted
+ * part. Any unit that keeps the extents apart will do, and the original one does. */
+static bool derive_slab(const dsm_verify *verify, const dsm_verify_group *group, dsm_slab *slab) {
+  bool wide = dsm_slab_is_wide(verify->extents[group->first].bytes);
+  unsigned largest = wide ? DSM_SLAB_BYTES_MAX : DSM_ALLOC_UNIT_BYTES;
+  for (unsigned unit = group->pages * DSM_ALLOC_UNIT_BYTES; unit <= largest;
+       unit += DSM_ALLOC_UNIT_BYTES) {
+    *slab = dsm_slab_make(group->page, group->pages, unit, wide);
+    slab->bits = dsm_verify_slab_bits(verify, group, slab);
+    if (slab->bits) return true;
+  }
+  return false;
+}
+
 /* Rebuilds bits and lists of the copy's slabs from the extents that are referred to, or will be.
  * Slabs without any become unclaimed runs, which the walk over the arena gives back. */
 static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_orphan *orphans,
@@ -251,21 +270,20 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   dsm_verify_unhush(verify, &voice);
   if (sound && orphan_count == 0) return false;
   for (uint64_t i = 0; i < orphan_count; i++)
-    if (orphans[i].bytes <= DSM_SMALL_BYTES_MAX)
-      dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);
+    if (!orphans[i].aligned) dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);
   if (verify->starved) return false; /* what is not remembered would be given away */
   dsm_verify_sort(verify);
   uint64_t heads[DSM_FIT_COUNT] = {0};
   dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   for (uint64_t first = 0; first < verify->extent_count;) {
-    uint64_t page = verify->extents[first].offset / DSM_ARENA_PAGE_BYTES;
-    bool apart;
-    uint64_t bits = dsm_verify_slab_bits(verify, &first, &apart);
+    dsm_verify_group group = dsm_verify_group_at(verify, node, first);
+    dsm_slab slab;
     dsm_run run;
-    if (!apart || dsm_run_read(verify->call, node, page, &run) != DSM_OK ||
-        run.kind != DSM_RUN_SLAB || run.stripe != verify->stripe)
+    first = group.end;
+    if (dsm_run_read(verify->call, node, group.page, &run) != DSM_OK || run.kind != DSM_RUN_SLAB ||
+        run.stripe != verify->stripe || !derive_slab(verify, &group, &slab))
       continue;
-    dsm_slab_rebuild(&log, node, verify->stripe, page, bits, heads);
+    dsm_slab_rebuild(&log, node, verify->stripe, &slab, heads);
     DSM_CRASH_POINT("repair.slab");
   }
   for (unsigned list = 0; list < DSM_FIT_COUNT; list++)

@@ -58,7 +58,8 @@ static void keep(finds *self, uint64_t offset, uint64_t room) {
   self->orphans =
       dsm_verify_grow(verify, self->orphans, self->count, &self->room, sizeof *self->orphans);
   if (self->count < self->room)
-    self->orphans[self->count++] = (dsm_repair_orphan){offset, bytes, header.version, key};
+    self->orphans[self->count++] =
+        (dsm_repair_orphan){offset, bytes, header.version, key, header.flags & DSM_OBJECT_ALIGNED};
 }
 
 uint64_t dsm_repair_orphans(dsm_verify *verify, unsigned node, dsm_repair_orphan **found) {
@@ -72,12 +73,13 @@ uint64_t dsm_repair_orphans(dsm_verify *verify, unsigned node, dsm_repair_orphan
   }
   for (uint64_t i = 0; i < self.run_count; i++) {
     uint64_t start = self.runs[i].page * DSM_ARENA_PAGE_BYTES;
+    uint64_t bytes = self.runs[i].run.pages * DSM_ARENA_PAGE_BYTES;
     if (self.runs[i].run.kind == DSM_RUN_VALUE) {
-      keep(&self, start, self.runs[i].run.pages * DSM_ARENA_PAGE_BYTES);
+      keep(&self, start, bytes);
       continue;
     }
-    for (uint64_t at = sizeof(dsm_slab_shm); at < DSM_ARENA_PAGE_BYTES; at += DSM_ALLOC_UNIT_BYTES)
-      keep(&self, start + at, DSM_ARENA_PAGE_BYTES - at);
+    for (uint64_t at = sizeof(dsm_slab_shm); at < bytes; at += DSM_ALLOC_UNIT_BYTES)
+      keep(&self, start + at, bytes - at);
   }
   free(self.runs);
   *found = self.orphans;

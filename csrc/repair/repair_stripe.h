@@ -10,6 +10,7 @@
 typedef struct dsm_repair_orphan {
   uint64_t offset, bytes, version;
   dsm_key key;
+  bool aligned; /* it has a run of its own */
 } dsm_repair_orphan;
 
 #define DSM_REPAIR_PAGES 64u /* more of them are left to the walk over the arena */

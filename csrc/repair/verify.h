@@ -76,9 +76,17 @@ bool dsm_verify_copy(dsm_verify *verify, unsigned node);
  * themselves, where the leftovers say so, and nothing anywhere else. */
 bool dsm_verify_leftovers(dsm_verify *verify);
 
-/* Bits of the extents in the slab of extents[*first]; *first moves past them. *apart: no overlap.
- */
-uint64_t dsm_verify_slab_bits(const dsm_verify *verify, uint64_t *first, bool *apart);
+/* The extents from `first` to before `end`, which the page map places in one slab. */
+typedef struct dsm_verify_group {
+  uint64_t page, first, end;
+  unsigned pages;
+} dsm_verify_group;
+
+/* The group that starts with extents[first]. If no slab contains it, the group is its page. */
+dsm_verify_group dsm_verify_group_at(const dsm_verify *verify, unsigned node, uint64_t first);
+/* The bitmap of the group's extents; 0 if they overlap or do not fit the slab's units. */
+uint64_t dsm_verify_slab_bits(const dsm_verify *verify, const dsm_verify_group *group,
+                              const dsm_slab *slab);
 
 /* Compares the backups with the primary, and the region counters with the primary. */
 bool dsm_verify_replicas(dsm_verify *verify);

@@ -139,38 +139,52 @@ void dsm_verify_sort(dsm_verify *verify) {
     qsort(verify->extents, verify->extent_count, sizeof *verify->extents, by_offset);
 }
 
-uint64_t dsm_verify_slab_bits(const dsm_verify *verify, uint64_t *first, bool *apart) {
-  uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES, bits = 0;
-  *apart = true;
-  for (; *first < verify->extent_count; ++*first) {
-    const dsm_verify_extent *extent = &verify->extents[*first];
-    if (extent->offset / DSM_ARENA_PAGE_BYTES != page) break;
-    uint64_t mask = dsm_slab_mask(extent->offset, extent->bytes);
-    *apart &= mask != 0 && (bits & mask) == 0;
+dsm_verify_group dsm_verify_group_at(const dsm_verify *verify, unsigned node, uint64_t first) {
+  dsm_call call = *verify->call; /* the caller reports a failure */
+  dsm_verify_group group = {dsm_slab_covering(call.space, node, verify->extents[first].offset),
+                            first, first + 1, 1};
+  dsm_run run;
+  if (dsm_run_read(&call, node, group.page, &run) == DSM_OK && run.kind == DSM_RUN_SLAB &&
+      run.pages <= DSM_SLAB_PAGES_MAX)
+    group.pages = (unsigned)run.pages;
+  while (group.end < verify->extent_count &&
+         verify->extents[group.end].offset / DSM_ARENA_PAGE_BYTES < group.page + group.pages)
+    group.end++;
+  return group;
+}
+
+uint64_t dsm_verify_slab_bits(const dsm_verify *verify, const dsm_verify_group *group,
+                              const dsm_slab *slab) {
+  uint64_t bits = 0;
+  for (uint64_t i = group->first; i < group->end; i++) {
+    uint64_t mask = dsm_slab_mask(slab, verify->extents[i].offset, verify->extents[i].bytes);
+    if (mask == 0 || (bits & mask) != 0) return 0;
     bits |= mask;
   }
   return bits;
 }
 
-/* One slab: its bits are those of the extents referred to, and it hangs where it belongs. */
-static bool verify_slab(dsm_verify *verify, unsigned node, uint64_t *first, bool *hangs) {
-  uint64_t page = verify->extents[*first].offset / DSM_ARENA_PAGE_BYTES;
-  bool apart;
-  uint64_t wanted = dsm_verify_slab_bits(verify, first, &apart);
-  if (!mark_run(verify, node, page, DSM_RUN_SLAB, 1)) return false;
-  if (!apart) return dsm_verify_problem(verify, "extents overlap", node, page, wanted);
+/* The slab's bitmap matches the extents that the copy refers to, and the slab is in a valid list.
+ */
+static bool verify_slab(dsm_verify *verify, unsigned node, const dsm_verify_group *group,
+                        bool *hangs) {
+  if (!mark_run(verify, node, group->page, DSM_RUN_SLAB, group->pages)) return false;
   dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
-  unsigned fit;
-  const dsm_slab_shm *slab = dsm_slab_at(&log, node, verify->stripe, page, &fit);
-  uint64_t bits = slab ? dsm_slab_bits(&log, node, slab) : 0;
-  if (log.status != DSM_OK) return dsm_verify_fault(verify);
-  if (bits != wanted)
-    return dsm_verify_problem(verify, "bits of the slab differ from its extents", node, bits,
+  dsm_slab slab;
+  if (!dsm_slab_read(&log, node, verify->stripe, group->page, &slab))
+    return dsm_verify_fault(verify);
+  if (slab.pages != group->pages)
+    return dsm_verify_problem(verify, "run has another length", node, group->pages, slab.pages);
+  uint64_t wanted = dsm_verify_slab_bits(verify, group, &slab);
+  if (wanted == 0) return dsm_verify_problem(verify, "extents overlap", node, group->page, 0);
+  if (slab.bits != wanted)
+    return dsm_verify_problem(verify, "bits of the slab differ from its extents", node, slab.bits,
                               wanted);
-  *hangs = fit < DSM_FIT_COUNT;
-  unsigned best = dsm_slab_fit(bits);
-  return fit == best || (fit < best && best < DSM_FIT_COUNT) ||
-         dsm_verify_problem(verify, "slab hangs in the wrong list", node, fit, best);
+  *hangs = slab.fit != DSM_FIT_NONE;
+  unsigned best = dsm_slab_fit(&slab), lowest = dsm_fit_first(slab.wide);
+  bool valid = *hangs ? best != DSM_FIT_NONE && lowest <= slab.fit && slab.fit <= best
+                      : best == DSM_FIT_NONE || best == lowest;
+  return valid || dsm_verify_problem(verify, "slab hangs in the wrong list", node, slab.fit, best);
 }
 
 /* The lists of slabs with room: as many entries as slabs that say they hang in one. */
@@ -184,16 +198,11 @@ static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
     for (; page && log.status == DSM_OK; listed++) {
       if (listed > hanging)
         return dsm_verify_problem(verify, "lists of slabs are too long", node, listed, hanging);
-      unsigned fit;
-      const dsm_slab_shm *slab = dsm_slab_at(&log, node, verify->stripe, page, &fit);
-      if (!slab) break;
-      if (fit != list)
-        return dsm_verify_problem(verify, "slab hangs in another list", node, fit, list);
-      bool ok;
-      page = dsm_link_unseal(dsm_load_relaxed_u64(&slab->link),
-                             dsm_space_locator(verify->call->space, node + 1, &slab->link), &ok) >>
-             28;
-      if (!ok) return dsm_verify_problem(verify, "slab link does not verify", node, page, 0);
+      dsm_slab slab;
+      if (!dsm_slab_read(&log, node, verify->stripe, page, &slab)) break;
+      if (slab.fit != list)
+        return dsm_verify_problem(verify, "slab hangs in another list", node, slab.fit, list);
+      page = dsm_slab_next(&log, node, page);
     }
   }
   if (log.status != DSM_OK) return dsm_verify_fault(verify);
@@ -207,7 +216,9 @@ static bool verify_slabs(dsm_verify *verify, unsigned node) {
   dsm_verify_sort(verify);
   for (uint64_t first = 0; first < verify->extent_count;) {
     bool hangs = false;
-    sound &= verify_slab(verify, node, &first, &hangs);
+    dsm_verify_group group = dsm_verify_group_at(verify, node, first);
+    sound &= verify_slab(verify, node, &group, &hangs);
+    first = group.end;
     hanging += hangs;
   }
   return sound && verify_lists(verify, node, hanging);

@@ -12,7 +12,7 @@ dsm_status dsm_new_object_make(dsm_call *call, const dsm_key *key, const dsm_val
     return dsm_fail(call, DSM_STORE_FULL, "value is larger than a node's segment", -1, -1,
                     value->length, room);
   *out = (dsm_new_object){.flags = value->length >= DSM_LAZY_BYTES_MIN ? DSM_OBJECT_LAZY : 0};
-  if (dsm_header_bytes(out->flags) + key->length + value->length > DSM_SMALL_BYTES_MAX)
+  if (out->flags || sizeof(dsm_object_shm) + key->length + value->length > DSM_SLAB_BYTES_MAX)
     out->flags |= DSM_OBJECT_ALIGNED;
   out->shape = value->length | (uint64_t)value->codec << 40 | (uint64_t)out->flags << 48 |
                (uint64_t)key->kind << 56;

@@ -5,9 +5,11 @@
 #include "../mem/decision.h"
 #include "table.h"
 
-#define RUN_BIT (1ull << 42)
-#define UNIT_BITS 36
+#define RUN_BIT (1ull << 43)
+#define UNIT_BITS 34 /* a segment has at most 2^38 bytes */
 #define UNIT_MASK ((1ull << UNIT_BITS) - 1)
+_Static_assert((uint64_t)DSM_SLAB_BYTES_MAX / DSM_ALLOC_UNIT_BYTES << UNIT_BITS < RUN_BIT,
+               "the length of an extent fits below the flag");
 
 static dsm_locator locator_of(const dsm_space *space, const dsm_atomic_u64 *word) {
   return dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);

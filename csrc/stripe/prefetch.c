@@ -1,4 +1,4 @@
-/* Asking for cache lines before they are needed. */
+/* The steps of prefetching for a change. */
 #include "prefetch.h"
 
 #define INTENT_LINES 2u /* what an overwrite lists per replica, beside the first line */
@@ -29,6 +29,7 @@ void dsm_ahead_slots(dsm_ahead *ahead, const dsm_space *space) {
     if (!dsm_table_decode(space, ahead->nodes[i], ahead->stripe, dsm_load_relaxed_u64(&copy->table),
                           table))
       table->slots = NULL;
+    __builtin_prefetch(&copy->used, 1);
     if (table->slots)
       __builtin_prefetch(&table->slots[dsm_slot_home(ahead->hash, table->capacity)], 1);
   }
@@ -38,4 +39,26 @@ void dsm_ahead_objects(const dsm_ahead *ahead, const dsm_space *space) {
   for (uint32_t i = 0; i < ahead->count; i++)
     if (ahead->tables[i].slots)
       dsm_prefetch_home(space, ahead->nodes[i], &ahead->tables[i], ahead->hash);
+}
+
+/* The first slab that dsm_slab_find tries; unverified. */
+static uint64_t guess_slab(const dsm_space *space, unsigned node, uint32_t stripe, uint64_t bytes) {
+  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
+  bool wide = dsm_slab_is_wide(bytes);
+  for (unsigned fit = dsm_fit_of(wide, (unsigned)bytes); fit < dsm_fit_end(wide); fit++) {
+    uint64_t page = dsm_load_relaxed_u64(&copy->partial[fit]) & DSM_SEAL_VALUE_MASK;
+    if (page >= space->layout.data_page && page < space->layout.page_count) return page;
+  }
+  return 0;
+}
+
+void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t bytes) {
+  for (uint32_t i = 0; i < ahead->count; i++) {
+    unsigned node = ahead->nodes[i];
+    if (!ahead->tables[i].slots || dsm_prefetch_home(space, node, &ahead->tables[i], ahead->hash) ||
+        bytes > DSM_SLAB_BYTES_MAX)
+      continue;
+    uint64_t page = guess_slab(space, node, ahead->stripe, bytes);
+    if (page) __builtin_prefetch(space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES, 1);
+  }
 }

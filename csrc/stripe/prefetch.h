@@ -1,11 +1,10 @@
-/* Asking for the cache lines of a change before they are needed. Hints only: nothing that is found
- * here is trusted later, and nothing is decided by it.
+/* Prefetches the cache lines of a change. These are hints: nothing read here is trusted later.
  *
- * With some ten thousand keys the time of a call is mostly that of its misses, each of them also in
- * the TLB. What a call will touch follows from the key's hash in steps, each of which needs what
- * the step before has asked for: the heads (lock, intent, copies), then the tables' slots, then the
- * old object and its slab. Between the steps the caller does other work: it hashes the value, takes
- * the lock, or takes the same step for the other keys of a batch.
+ * With tens of thousands of keys, most of a call's time goes to cache and TLB misses. The lines
+ * follow from the key's hash in steps, each of which reads the lines of the step before: the heads
+ * (lock, intent, copies), the table slots, and the old object or the slab for a new one. Between
+ * the steps the caller hashes the value, takes the lock, or takes the same step for the other keys
+ * of a batch.
  */
 #ifndef DSM_STRIPE_PREFETCH_H
 #define DSM_STRIPE_PREFETCH_H
@@ -20,21 +19,30 @@ typedef struct dsm_ahead {
   dsm_table tables[DSM_REPLICAS_MAX];
 } dsm_ahead;
 
-/* The object that the key's home slot names, and the head of its slab. Mostly the key sits at home;
- * a wrong guess costs a line, nothing more. */
-static inline void dsm_prefetch_home(const dsm_space *space, unsigned node, const dsm_table *table,
-                                     uint64_t hash) {
-  uint64_t slot = dsm_load_relaxed_u64(&table->slots[dsm_slot_home(hash, table->capacity)]);
-  uint64_t offset = dsm_slot_offset(slot);
-  if (slot <= DSM_SLOT_TOMBSTONE || !dsm_offset_fits(space, offset)) return;
-  const uint8_t *object = space->nodes[node].base + offset;
-  __builtin_prefetch(object);
-  __builtin_prefetch(object + DSM_LINE_BYTES);
-  __builtin_prefetch(space->nodes[node].base + (offset & ~(uint64_t)(DSM_ARENA_PAGE_BYTES - 1)), 1);
+/* Prefetches the object whose slot has the key's tag, and the header of its slab if that is narrow.
+ * Returns the object's offset, or 0 if the key seems to be new. */
+static inline uint64_t dsm_prefetch_home(const dsm_space *space, unsigned node,
+                                         const dsm_table *table, uint64_t hash) {
+  uint32_t at = dsm_slot_home(hash, table->capacity);
+  for (unsigned step = 0; step < DSM_LINE_BYTES / sizeof *table->slots; step++) {
+    uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]), offset = dsm_slot_offset(slot);
+    if (slot == DSM_SLOT_EMPTY) break;
+    if (dsm_slot_tagged(slot, hash) && dsm_offset_fits(space, offset)) {
+      const uint8_t *base = space->nodes[node].base;
+      __builtin_prefetch(base + offset);
+      __builtin_prefetch(base + offset + DSM_LINE_BYTES);
+      __builtin_prefetch(base + (offset & ~(uint64_t)(DSM_ARENA_PAGE_BYTES - 1)), 1);
+      return offset;
+    }
+    if (++at == table->capacity) at = 0;
+  }
+  return 0;
 }
 
 void dsm_ahead_heads(dsm_ahead *ahead, const dsm_space *space, uint64_t hash);
 void dsm_ahead_slots(dsm_ahead *ahead, const dsm_space *space);
 void dsm_ahead_objects(const dsm_ahead *ahead, const dsm_space *space);
+/* Replaces dsm_ahead_objects for the put of an object of about so many bytes. */
+void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t bytes);
 
 #endif

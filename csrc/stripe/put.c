@@ -7,13 +7,13 @@
 /* True if the new object fits beside the old one, so that nothing need be reserved. */
 static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
   const dsm_found *found = &self->change.found[replica];
-  self->places[replica].overwrite.page = 0;
+  self->places[replica].overwrite.offset = 0;
   if (!found->offset || (found->header.flags | self->wanted.flags) & DSM_OBJECT_ALIGNED)
     return false;
-  self->places[replica].overwrite = dsm_slab_overwrite_find(
-      log, self->change.route.nodes[replica], self->change.stripe, found->offset,
-      found->header.value_offset + found->header.value_bytes, self->wanted.bytes);
-  return self->places[replica].overwrite.page != 0;
+  dsm_slab_overwrite_find(log, self->change.route.nodes[replica], self->change.stripe,
+                          found->offset, found->header.value_offset + found->header.value_bytes,
+                          self->wanted.bytes, &self->places[replica].overwrite);
+  return self->places[replica].overwrite.offset != 0;
 }
 
 static dsm_status reserve(dsm_putting *self) {
@@ -45,7 +45,7 @@ static dsm_status reserve(dsm_putting *self) {
 static uint64_t take_extent(const dsm_putting *self, dsm_log *log, uint32_t replica) {
   const dsm_put_place *place = &self->places[replica];
   unsigned node = self->change.route.nodes[replica];
-  if (DSM_LIKELY(place->overwrite.page)) return place->overwrite.offset;
+  if (DSM_LIKELY(place->overwrite.offset)) return place->overwrite.offset;
   if (self->wanted.flags & DSM_OBJECT_ALIGNED)
     return dsm_stripe_take_run(log, node, self->change.stripe);
   return dsm_slab_take(log, node, self->change.stripe, self->wanted.bytes, place->slab);
@@ -56,7 +56,7 @@ static void list_old(dsm_putting *self, dsm_log *log, uint32_t replica) {
   dsm_change *change = &self->change;
   unsigned node = change->route.nodes[replica];
   const dsm_slab_overwrite *overwrite = &self->places[replica].overwrite;
-  if (DSM_LIKELY(overwrite->page)) {
+  if (DSM_LIKELY(overwrite->offset)) {
     dsm_slab_overwrite_list(log, node, change->stripe, overwrite, change->found[replica].offset);
     return;
   }
@@ -71,7 +71,7 @@ static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, change->stripe);
   const dsm_found *found = &change->found[replica];
   log->first = log->count;
-  if (self->places[replica].overwrite.page && log->status == DSM_OK)
+  if (self->places[replica].overwrite.offset && log->status == DSM_OK)
     log->status = dsm_change_verify_length(change, replica);
   uint64_t offset = take_extent(self, log, replica);
   if (DSM_UNLIKELY(log->status != DSM_OK)) return;
@@ -103,6 +103,7 @@ dsm_status dsm_put_locked(dsm_putting *self) {
   DSM_TRY(reserve(self));
   DSM_TRY(dsm_change_next(change));
   dsm_log log = dsm_stripe_log(change->call, change->stripe);
+  log.crowded = change->replicas == DSM_REPLICAS_MAX;
   for (uint32_t i = change->replicas; i-- > 0;) list_put(self, &log, i);
   if (!change->copies) count_change(self, &log);
   DSM_TRY(dsm_log_commit(&log));

@@ -1,23 +1,12 @@
-/* Slabs: units, lists, bits. */
+/* Reads and changes the headers and lists of slabs. */
 #include "slab.h"
 
 #include "../base/copy.h"
 #include "../base/crash.h"
 
 #define PAGE_MASK ((1ull << 28) - 1)
-#define SHAPE_UNHUNG 255u
-#define FIT_STEPS 4 /* slabs looked at in the one list where not all fit */
-
-unsigned dsm_slab_fit(uint64_t bits) {
-  uint64_t runs = ~bits & DSM_SLAB_ALL;
-  if (runs == 0 || runs == DSM_SLAB_ALL) return DSM_FIT_COUNT;
-  unsigned fit = 0;
-  for (unsigned length = 1; fit + 1 < DSM_FIT_COUNT; length *= 2, fit++) {
-    runs &= runs >> length;
-    if (runs == 0) break;
-  }
-  return fit;
-}
+#define SHAPE_UNLISTED 255u
+#define FIT_STEPS 4 /* slabs tried in the one list where some may be too full */
 
 static dsm_slab_shm *slab_of(const dsm_call *call, unsigned node, uint64_t page) {
   return (dsm_slab_shm *)(void *)(call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES);
@@ -27,27 +16,28 @@ static bool page_fits(const dsm_call *call, uint64_t page) {
   return page >= call->space->layout.data_page && page < call->space->layout.page_count;
 }
 
-dsm_slab_shm *dsm_slab_at(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page,
-                          unsigned *fit) {
-  if (log->status != DSM_OK) return NULL;
-  if (!page_fits(log->call, page)) {
-    dsm_log_corrupt(log, "slab outside the segment", node + 1, page, 0);
-    return NULL;
+/* The arena leaves no stale head of a slab in the page map, so the nearest head is the one. */
+uint64_t dsm_slab_covering(const dsm_space *space, unsigned node, uint64_t offset) {
+  uint64_t page = offset / DSM_ARENA_PAGE_BYTES;
+  if (page >= space->layout.page_count) return page;
+  for (uint64_t back = 0; back < DSM_SLAB_PAGES_MAX && back + space->layout.data_page <= page;
+       back++) {
+    const dsm_atomic_u64 *word = &dsm_space_page(space, node, page - back)->run;
+    if ((dsm_load_relaxed_u64(word) & DSM_SEAL_VALUE_MASK) >> 28 != DSM_RUN_SLAB) continue;
+    bool ok;
+    uint64_t run = dsm_sealed_load(space, node + 1, word, &ok);
+    if (ok) return back < (run & PAGE_MASK) ? page - back : page;
   }
-  dsm_slab_shm *slab = slab_of(log->call, node, page);
-  uint64_t shape = dsm_log_read_sealed(log, node + 1, &slab->shape);
-  unsigned list = (unsigned)(shape & 255);
-  *fit = list == SHAPE_UNHUNG ? DSM_FIT_COUNT : list - 1;
-  if (log->status == DSM_OK && (shape >> 8 != stripe || *fit > DSM_FIT_COUNT))
-    dsm_log_corrupt(log, "slab is another stripe's", node + 1, shape, stripe);
-  return log->status == DSM_OK ? slab : NULL;
+  return page;
 }
 
-static uint64_t shape_word(const dsm_log *log, unsigned node, uint32_t stripe,
-                           const dsm_slab_shm *slab, unsigned fit) {
-  uint64_t list = fit == DSM_FIT_COUNT ? SHAPE_UNHUNG : fit + 1;
-  return dsm_seal((uint64_t)stripe << 8 | list,
-                  dsm_space_locator(log->call->space, node + 1, &slab->shape));
+static uint64_t shape_word(const dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab,
+                           unsigned fit) {
+  uint64_t shape = (uint64_t)(slab->unit / DSM_ALLOC_UNIT_BYTES) << 32 |
+                   (uint64_t)slab->wide << 31 | (uint64_t)slab->pages << 24 |
+                   (uint64_t)stripe << 8 | (fit == DSM_FIT_NONE ? SHAPE_UNLISTED : fit + 1);
+  const dsm_atomic_u64 *word = &slab_of(log->call, node, slab->page)->shape;
+  return dsm_seal(shape, dsm_space_locator(log->call->space, node + 1, word));
 }
 
 static uint64_t link_get(dsm_log *log, unsigned node, uint64_t page) {
@@ -71,7 +61,7 @@ static void link_set(dsm_log *log, unsigned node, uint64_t page, uint64_t next, 
       dsm_link_seal(next << 28 | previous, dsm_space_locator(log->call->space, node + 1, word)));
 }
 
-/* Eight bits of check do not make a link true: neighbours must name each other. */
+/* A link has only eight check bits, so neighbors must also name each other. */
 static void expect(dsm_log *log, unsigned node, uint64_t found, uint64_t expected) {
   if (found != expected)
     dsm_log_corrupt(log, "neighbours in a slab list disagree", node + 1, found, expected);
@@ -115,144 +105,151 @@ static uint64_t bits_check(const dsm_log *log, unsigned node, const dsm_slab_shm
   return (mixed ^ mixed >> 32) * DSM_SEAL_FACTOR | 1;
 }
 
-uint64_t dsm_slab_bits(dsm_log *log, unsigned node, const dsm_slab_shm *slab) {
-  uint64_t bits = dsm_load_relaxed_u64(&slab->bits), check = dsm_load_relaxed_u64(&slab->check);
-  if (DSM_UNLIKELY(bits_check(log, node, slab, bits) != check || bits > DSM_SLAB_ALL))
-    dsm_log_corrupt(log, "bits of the slab do not verify", node + 1, bits, check);
-  return bits;
+bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, dsm_slab *out) {
+  if (DSM_UNLIKELY(!page_fits(log->call, page)))
+    dsm_log_corrupt(log, "slab outside the segment", node + 1, page, 0);
+  if (DSM_UNLIKELY(log->status != DSM_OK)) return false;
+  const dsm_slab_shm *header = slab_of(log->call, node, page);
+  uint64_t shape = dsm_log_read_sealed(log, node + 1, &header->shape);
+  unsigned list = shape & 255, fit = list == SHAPE_UNLISTED ? DSM_FIT_NONE : list - 1;
+  unsigned pages = shape >> 24 & 127, unit = (unsigned)(shape >> 32) * DSM_ALLOC_UNIT_BYTES;
+  if (DSM_UNLIKELY((shape >> 8 & 0xFFFF) != stripe || fit > DSM_FIT_NONE || unit == 0 ||
+                   pages - 1 >= DSM_SLAB_PAGES_MAX || !page_fits(log->call, page + pages - 1))) {
+    dsm_log_corrupt(log, "slab is another stripe's", node + 1, shape, stripe);
+    return false;
+  }
+  *out = dsm_slab_make(page, pages, unit, shape >> 31 & 1);
+  out->fit = (uint8_t)fit;
+  out->bits = dsm_load_relaxed_u64(&header->bits);
+  uint64_t check = dsm_load_relaxed_u64(&header->check);
+  if (DSM_UNLIKELY(bits_check(log, node, header, out->bits) != check || out->bits >> out->units))
+    dsm_log_corrupt(log, "bits of the slab do not verify", node + 1, out->bits, check);
+  return log->status == DSM_OK;
 }
 
-/* The entry of a slab in the log, loaded and verified at first use; -1 and a failed log on damage.
- */
-static int touch(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page) {
+uint64_t dsm_slab_next(dsm_log *log, unsigned node, uint64_t page) {
+  return link_get(log, node, page) >> 28;
+}
+
+/* The log's copy of a slab, read at first use. Corruption gives NULL and a failed log. */
+static dsm_slab *touch(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page) {
   for (unsigned i = 0; i < log->touched_count; i++)
-    if (log->touched[i].page == page) return (int)i;
-  unsigned fit;
-  const dsm_slab_shm *slab = dsm_slab_at(log, node, stripe, page, &fit);
-  if (!slab) return -1;
-  uint64_t bits = dsm_slab_bits(log, node, slab);
-  if (log->status != DSM_OK) return -1;
+    if (log->touched[i].page == page) return &log->touched[i];
   DSM_ASSERT(log->touched_count < sizeof log->touched / sizeof *log->touched);
-  unsigned at = log->touched_count++;
-  log->touched[at].page = page;
-  log->touched[at].bits = bits;
-  log->touched[at].fit = fit;
-  return (int)at;
+  if (!dsm_slab_read(log, node, stripe, page, &log->touched[log->touched_count])) return NULL;
+  return &log->touched[log->touched_count++];
 }
 
-/* A slab with a free run of so many units, or 0. Lists nothing. */
-static uint64_t find(dsm_log *log, unsigned node, uint32_t stripe, unsigned units) {
+uint64_t dsm_slab_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t bytes) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  unsigned own = 31 - (unsigned)__builtin_clz(units), sure = own + ((units & (units - 1)) != 0);
-  for (unsigned fit = own; fit < DSM_FIT_COUNT; fit++) {
+  bool wide = dsm_slab_is_wide(bytes);
+  unsigned own = dsm_fit_of(wide, (unsigned)bytes);
+  for (unsigned fit = own == DSM_FIT_NONE ? dsm_fit_first(wide) : own; fit < dsm_fit_end(wide);
+       fit++) {
     uint64_t page = dsm_log_read_sealed(log, node + 1, &copy->partial[fit]);
-    if (fit >= sure && page) return page;
+    if (page && dsm_fit_bytes(fit) >= bytes) return page;
     for (int step = 0; page && step < FIT_STEPS; step++) {
-      unsigned list;
-      const dsm_slab_shm *slab = dsm_slab_at(log, node, stripe, page, &list);
-      if (!slab) return 0;
-      uint64_t bits = dsm_slab_bits(log, node, slab);
-      if (log->status != DSM_OK) return 0;
-      if (dsm_slab_free_runs(bits, units)) return page;
-      page = link_get(log, node, page) >> 28;
+      dsm_slab slab;
+      if (!dsm_slab_read(log, node, stripe, page, &slab)) return 0;
+      if (dsm_slab_free_runs(&slab, dsm_slab_units(&slab, bytes))) return page;
+      page = dsm_slab_next(log, node, page);
     }
   }
   return 0;
 }
 
-bool dsm_slab_needs_page(dsm_log *log, unsigned node, uint32_t stripe, uint64_t bytes,
-                         uint64_t *page) {
-  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  *page = find(log, node, stripe, dsm_slab_units(bytes));
-  return *page == 0 && log->status == DSM_OK &&
-         dsm_log_read_sealed(log, node + 1, &copy->spare) == 0;
-}
-
-/* Turns the spare page into an empty slab that hangs in no list yet. */
-static uint64_t prepare_spare(dsm_log *log, unsigned node, uint32_t stripe) {
+/* Turns the spare page, or the run reserved for a wide extent, into an empty, unlisted slab. */
+static uint64_t create_slab(dsm_log *log, unsigned node, uint32_t stripe, uint64_t bytes) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->spare);
+  bool wide = dsm_slab_is_wide(bytes);
+  dsm_atomic_u64 *source = wide ? &copy->reserved : &copy->spare;
+  uint64_t page = dsm_log_get_sealed(log, node + 1, source);
   if (log->status != DSM_OK) return 0;
   dsm_run run;
   log->status = dsm_run_read(log->call, node, page, &run);
-  if (log->status == DSM_OK && (run.kind != DSM_RUN_SLAB || run.stripe != stripe))
+  if (log->status == DSM_OK && (run.kind != DSM_RUN_SLAB || run.stripe != stripe ||
+                                run.pages > (wide ? DSM_SLAB_PAGES_MAX : 1)))
     dsm_log_corrupt(log, "spare page is not this stripe's", node + 1, page, run.stripe);
   if (log->status != DSM_OK) return 0;
+  unsigned pages = (unsigned)run.pages;
+  dsm_slab slab = dsm_slab_make(
+      page, pages, wide ? dsm_slab_choose_unit(bytes, pages) : DSM_ALLOC_UNIT_BYTES, wide);
   static const uint8_t zeros[DSM_ARENA_PAGE_BYTES];
-  dsm_slab_shm *slab = slab_of(log->call, node, page);
-  dsm_fence_release(); /* as in a put: the page may have held what readers still look at */
-  dsm_copy_in(slab, zeros, DSM_ARENA_PAGE_BYTES);
+  dsm_slab_shm *header = slab_of(log->call, node, page);
+  dsm_fence_release(); /* as in a put: readers may still be looking at the former contents */
+  for (unsigned i = 0; i < pages; i++)
+    dsm_copy_in(slab_of(log->call, node, page + i), zeros, DSM_ARENA_PAGE_BYTES);
   DSM_CRASH_POINT("slab.prepared");
-  dsm_store_relaxed_u64(&slab->shape, shape_word(log, node, stripe, slab, DSM_FIT_COUNT));
-  dsm_store_relaxed_u64(&slab->check, bits_check(log, node, slab, 0));
+  dsm_store_relaxed_u64(&header->shape, shape_word(log, node, stripe, &slab, DSM_FIT_NONE));
+  dsm_store_relaxed_u64(&header->check, bits_check(log, node, header, 0));
   link_set(log, node, page, 0, 0);
-  dsm_log_set_sealed(log, node + 1, &copy->spare, 0);
+  dsm_log_set_sealed(log, node + 1, source, 0);
   return page;
 }
 
 uint64_t dsm_slab_take(dsm_log *log, unsigned node, uint32_t stripe, uint64_t bytes,
                        uint64_t page) {
-  if (page == 0) page = prepare_spare(log, node, stripe);
-  int at = touch(log, node, stripe, page);
-  if (at < 0) return 0;
-  uint64_t bits = log->touched[at].bits, starts = dsm_slab_free_runs(bits, dsm_slab_units(bytes));
-  if (starts == 0) {
-    dsm_log_corrupt(log, "slab has no room", node + 1, page, bits);
-    return 0;
-  }
-  uint64_t offset = dsm_slab_first(page, starts);
-  log->touched[at].bits = bits | dsm_slab_mask(offset, bytes);
+  if (page == 0) page = create_slab(log, node, stripe, bytes);
+  dsm_slab *slab = touch(log, node, stripe, page);
+  if (!slab) return 0;
+  uint64_t offset = slab->wide == dsm_slab_is_wide(bytes) ? dsm_slab_allocate(slab, bytes) : 0;
+  if (offset == 0) dsm_log_corrupt(log, "slab has no room", node + 1, page, slab->bits);
+  slab->taken = (uint16_t)bytes;
   return offset;
 }
 
 void dsm_slab_give(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset, uint64_t bytes) {
-  uint64_t mask = dsm_slab_mask(offset, bytes);
-  int at = touch(log, node, stripe, offset / DSM_ARENA_PAGE_BYTES);
-  if (at < 0) return;
-  if (mask == 0 || (log->touched[at].bits & mask) != mask) {
-    dsm_log_corrupt(log, "extent to free is not taken", node + 1, offset, log->touched[at].bits);
+  const dsm_space *space = log->call->space;
+  dsm_slab *slab = touch(log, node, stripe, dsm_slab_page_of(space, node, offset, bytes));
+  if (!slab) return;
+  uint64_t mask = dsm_slab_mask(slab, offset, bytes);
+  if (mask == 0 || (slab->bits & mask) != mask) {
+    dsm_log_corrupt(log, "extent to free is not taken", node + 1, offset, slab->bits);
     return;
   }
-  const uint8_t *extent = log->call->space->nodes[node].base + offset;
+  const uint8_t *extent = space->nodes[node].base + offset;
   dsm_log_once(log, node + 1, (const dsm_atomic_u64 *)(const void *)extent, 0);
-  log->touched[at].bits &= ~mask;
+  slab->bits &= ~mask;
 }
 
-/* An empty slab: the copy keeps one as a spare, a second one goes back. */
-static void set_aside(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, unsigned fit) {
+/* An empty slab becomes the copy's spare if it is narrow and there is none. Otherwise it goes. */
+static void set_aside(dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  if (fit < DSM_FIT_COUNT) list_remove(log, node, copy, fit, page);
-  dsm_log_set(log, node + 1, &slab_of(log->call, node, page)->shape, 0);
-  if (dsm_log_get_sealed(log, node + 1, &copy->spare) == 0)
-    dsm_log_set_sealed(log, node + 1, &copy->spare, page);
+  if (slab->fit != DSM_FIT_NONE) list_remove(log, node, copy, slab->fit, slab->page);
+  dsm_log_set(log, node + 1, &slab_of(log->call, node, slab->page)->shape, 0);
+  if (!slab->wide && dsm_log_get_sealed(log, node + 1, &copy->spare) == 0)
+    dsm_log_set_sealed(log, node + 1, &copy->spare, slab->page);
   else
-    dsm_slab_retire(log, node, stripe, page);
+    dsm_slab_retire(log, node, stripe, slab->page);
 }
 
-void dsm_slab_list_bits(dsm_log *log, unsigned node, uint64_t page, uint64_t bits) {
-  const dsm_slab_shm *slab = slab_of(log->call, node, page);
-  dsm_log_once(log, node + 1, &slab->bits, bits);
-  dsm_log_once(log, node + 1, &slab->check, bits_check(log, node, slab, bits));
-}
-
-void dsm_slab_rehang(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, unsigned fit,
+void dsm_slab_update(dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab,
                      unsigned wanted) {
+  const dsm_slab_shm *header = slab_of(log->call, node, slab->page);
+  dsm_log_once(log, node + 1, &header->bits, slab->bits);
+  dsm_log_once(log, node + 1, &header->check, bits_check(log, node, header, slab->bits));
+  if (DSM_LIKELY(wanted == slab->fit)) return;
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
-  const dsm_slab_shm *slab = slab_of(log->call, node, page);
-  if (fit < DSM_FIT_COUNT) list_remove(log, node, copy, fit, page);
-  if (wanted < DSM_FIT_COUNT) list_push(log, node, copy, wanted, page);
-  dsm_log_set(log, node + 1, &slab->shape, shape_word(log, node, stripe, slab, wanted));
+  if (slab->fit != DSM_FIT_NONE) list_remove(log, node, copy, slab->fit, slab->page);
+  if (wanted != DSM_FIT_NONE) list_push(log, node, copy, wanted, slab->page);
+  dsm_log_set(log, node + 1, &header->shape, shape_word(log, node, stripe, slab, wanted));
+}
+
+static unsigned choose_list(const dsm_log *log, const dsm_slab *slab) {
+  unsigned longest = dsm_slab_longest_run(slab), best = dsm_fit_of(slab->wide, longest);
+  if (best == DSM_FIT_NONE) return best;
+  /* A slab that has no space for another extent of the same size goes below the list where such
+   * extents search first. They would otherwise visit it in vain, and miss the slabs behind it. */
+  if (longest < slab->taken && best == dsm_fit_of(slab->wide, slab->taken))
+    return best == dsm_fit_first(slab->wide) ? DSM_FIT_NONE : best - 1;
+  return log->crowded && best > slab->fit ? slab->fit : best;
 }
 
 void dsm_slab_finish(dsm_log *log, unsigned node, uint32_t stripe) {
   for (unsigned i = 0; i < log->touched_count && log->status == DSM_OK; i++) {
-    uint64_t page = log->touched[i].page, bits = log->touched[i].bits;
-    unsigned fit = log->touched[i].fit, wanted = dsm_slab_fit(bits);
-    dsm_slab_list_bits(log, node, page, bits);
-    if (bits == 0)
-      set_aside(log, node, stripe, page, fit);
-    else if (wanted != fit)
-      dsm_slab_rehang(log, node, stripe, page, fit, wanted);
+    const dsm_slab *slab = &log->touched[i];
+    dsm_slab_update(log, node, stripe, slab, slab->bits ? choose_list(log, slab) : slab->fit);
+    if (slab->bits == 0) set_aside(log, node, stripe, slab);
   }
   log->touched_count = 0;
 }
@@ -277,17 +274,18 @@ void dsm_slab_give_spare(dsm_log *log, unsigned node, uint32_t stripe) {
   dsm_slab_retire(log, node, stripe, page);
 }
 
-void dsm_slab_rebuild(const dsm_log *log, unsigned node, uint32_t stripe, uint64_t page,
-                      uint64_t bits, uint64_t heads[DSM_FIT_COUNT]) {
+void dsm_slab_rebuild(const dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab,
+                      uint64_t heads[DSM_FIT_COUNT]) {
   const dsm_space *space = log->call->space;
-  dsm_slab_shm *slab = slab_of(log->call, node, page);
-  unsigned fit = dsm_slab_fit(bits);
+  uint64_t page = slab->page;
+  dsm_slab_shm *header = slab_of(log->call, node, page);
+  unsigned fit = dsm_slab_fit(slab);
   uint64_t next = fit < DSM_FIT_COUNT ? heads[fit] : 0;
-  dsm_store_relaxed_u64(&slab->bits, bits);
-  dsm_store_relaxed_u64(&slab->check, bits_check(log, node, slab, bits));
-  dsm_store_relaxed_u64(&slab->shape, shape_word(log, node, stripe, slab, fit));
-  dsm_store_relaxed_u64(&slab->link,
-                        dsm_link_seal(next << 28, dsm_space_locator(space, node + 1, &slab->link)));
+  dsm_store_relaxed_u64(&header->bits, slab->bits);
+  dsm_store_relaxed_u64(&header->check, bits_check(log, node, header, slab->bits));
+  dsm_store_relaxed_u64(&header->shape, shape_word(log, node, stripe, slab, fit));
+  dsm_store_relaxed_u64(
+      &header->link, dsm_link_seal(next << 28, dsm_space_locator(space, node + 1, &header->link)));
   if (next) {
     dsm_slab_shm *after = slab_of(log->call, node, next);
     bool ok;

@@ -2,6 +2,7 @@
 #include "stripe.h"
 
 #include "../base/crash.h"
+#include "table.h"
 
 void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
@@ -25,10 +26,20 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab) {
   dsm_log log = dsm_stripe_log(call, stripe);
-  bool needed = dsm_slab_needs_page(&log, node, stripe, bytes, slab);
-  if (log.status != DSM_OK || !needed) return log.status;
-  return dsm_arena_take(call, node, stripe, DSM_RUN_SLAB, 1,
-                        &dsm_space_stripe_copy(call->space, node, stripe)->spare);
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
+  *slab = dsm_slab_find(&log, node, stripe, bytes);
+  if (log.status != DSM_OK || *slab) return log.status;
+  if (!dsm_slab_is_wide(bytes)) {
+    if (dsm_log_read_sealed(&log, node + 1, &copy->spare) || log.status != DSM_OK)
+      return log.status;
+    return dsm_arena_take(call, node, stripe, DSM_RUN_SLAB, 1, &copy->spare);
+  }
+  uint64_t live = dsm_log_read_sealed(&log, node + 1, &copy->used) / DSM_LIVE_ONE;
+  if (log.status != DSM_OK) return log.status;
+  unsigned pages = dsm_slab_choose_pages(bytes, live), least = dsm_slab_least_pages(bytes);
+  dsm_status status = dsm_stripe_reserve_run(call, node, stripe, DSM_RUN_SLAB, pages);
+  if (status != DSM_STORE_FULL || pages == least) return status;
+  return dsm_stripe_reserve_run(call, node, stripe, DSM_RUN_SLAB, least);
 }
 
 dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,

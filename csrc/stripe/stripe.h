@@ -12,7 +12,7 @@
 #include "slab.h"
 
 /* Makes sure that the copy can take an extent of that size without asking the arena; *slab is what
- * dsm_slab_take wants to know. */
+ * dsm_slab_take wants to know. A new wide slab is held in copy->reserved. */
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab);
 /* Makes sure that copy->reserved names a run of exactly `pages`. */

@@ -154,6 +154,7 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t stripe, const dsm
   for (uint32_t i = 0; i < capacity; i++) dsm_store_relaxed_u64(&slots[i], DSM_SLOT_EMPTY);
   for (uint32_t i = 0; old->slots && i < old->capacity; i++) {
     uint64_t slot = dsm_load_relaxed_u64(&old->slots[i]);
+    dsm_prefetch_ahead(call->space, node, old, i);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     dsm_header header;
     dsm_key key;

@@ -3,14 +3,16 @@
 # A change first tries with the GIL held, which succeeds unless another writer holds the stripe.
 # It then waits without the GIL, in slices, so that it honors Ctrl-C and the timeout. No Python
 # code runs while a stripe is locked.
+from cpython.list cimport PyList_GET_ITEM
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from cpython.ref cimport PyObject
 from dsm_native._native.codec cimport (
     CODEC_PICKLE, Encoded, encode_ascii_key, encode_key, encode_object, encode_plain,
     encode_sought_key,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
-    dsm_ahead_objects, dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key,
+    dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key,
     dsm_key_stripe, dsm_os_pause, dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status,
     dsm_value, uint32_t, uint64_t, uint8_t,
 )
@@ -22,7 +24,21 @@ from dsm_native._native.waiting cimport Patience
 
 from dsm_native.exceptions import UsageError, ValueTypeError
 
+
+cdef extern from "stripe/prefetch.h":
+    void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
+
+cdef extern from "Python.h":
+    bint PyTuple_CheckExact(PyObject *value)
+    Py_ssize_t PyTuple_GET_SIZE(PyObject *pair)
+    PyObject *PyTuple_GET_ITEM(PyObject *pair, Py_ssize_t index)
+
+cdef extern from *:
+    void prefetch "__builtin_prefetch"(const void *address)
+
 cdef enum:
+    USUAL_RECORD_BYTES = 300
+    HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
@@ -63,6 +79,29 @@ cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
             parts[i].bytes = &window[0]
         length[0] += parts[i].length
     return windows
+
+
+cdef uint64_t estimate_length(object value) noexcept:
+    # A guess at the encoded length, for prefetching. Runs no Python code.
+    if type(value) is bytes:
+        return len(<bytes>value)
+    if type(value) is str:
+        return len(<str>value)
+    return USUAL_RECORD_BYTES if type(value) is dict else 8
+
+
+cdef inline void prefetch_pairs(list pairs, Py_ssize_t first) noexcept:
+    # The objects of a long list are rarely in the cache. Prefetches the keys and values of the
+    # batch at `first`, and the pairs of the batch after it.
+    cdef Py_ssize_t i
+    cdef PyObject *pair
+    for i in range(first, min(first + <Py_ssize_t>BATCH, len(pairs))):
+        pair = PyList_GET_ITEM(pairs, i)
+        if PyTuple_CheckExact(pair) and PyTuple_GET_SIZE(pair) == 2:
+            prefetch(PyTuple_GET_ITEM(pair, 0))
+            prefetch(PyTuple_GET_ITEM(pair, 1))
+        if i + BATCH < len(pairs):
+            prefetch(PyList_GET_ITEM(pairs, i + BATCH))
 
 
 cdef class RegionCore(RegionReader):
@@ -201,7 +240,8 @@ cdef class RegionCore(RegionReader):
         for i in range(count):
             dsm_ahead_slots(&encoded[i].ahead, space)
         for i in range(count):
-            dsm_ahead_objects(&encoded[i].ahead, space)
+            dsm_ahead_slabs(&encoded[i].ahead, space, HEADER_BYTES + encoded[i].key.length
+                            + estimate_length(values[first + i]))
         for i in range(count):
             handle_ready(self.handle)
             self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
@@ -230,7 +270,11 @@ cdef class RegionCore(RegionReader):
             return
         pairs = iter(items.items() if hasattr(items, "items") else items)
         failure = None
+        first = 0
         while failure is None:
+            first += BATCH
+            if type(items) is list:
+                prefetch_pairs(items, first)
             keys = []
             values = []
             try:

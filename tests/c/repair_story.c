@@ -15,7 +15,7 @@
 #define KEYS 24u
 
 static uint64_t bytes_of(uint64_t key) {
-  return key % 6 == 5 ? 3000 : 20 + key * 13 % 300;
+  return key % 12 == 11 ? 5000 : key % 6 == 5 ? 3000 : 20 + key * 13 % 300;
 }
 
 static dsm_atomic_u64 *words_of(const fixture *by, uint32_t stripe) {

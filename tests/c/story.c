@@ -61,7 +61,7 @@ const story stories[] = {
     {"small to large", OLD(64), NEW(9000), 3, 64, 0, 1, NULL, false},
     {"large to large", OLD(9000), NEW(20000), 2, 5000, 0, 1, NULL, false},
     {"large to small", OLD(9000), NEW(64), 3, 64, 0, 1, NULL, false},
-    {"one page, aligned, not lazy", OLD(3000), NEW(4000), 2, 3000, 0, 1, NULL, false},
+    {"wide to wide", OLD(3000), NEW(4000), 2, 3000, 0, 1, NULL, false},
     {"delete", OLD(64), ABSENT, 3, 64, 0, 1, NULL, false},
     {"delete large", OLD(9000), ABSENT, 2, 9000, 0, 1, NULL, false},
     {"last delete", OLD(64), ABSENT, 0, 0, 0, 1, NULL, false},

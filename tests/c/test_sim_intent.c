@@ -16,7 +16,7 @@ enum { WORDS = 5, NODE = 1, SEGMENT = NODE + 1, SALT = 0 };
 static fixture self;
 
 static dsm_atomic_u64 *word(unsigned index) {
-  return &dsm_space_stripe_copy(self.call.space, NODE, 0)->reserved_words[index];
+  return &dsm_space_stripe_copy(self.call.space, NODE, 0)->partial[index];
 }
 
 static dsm_log make_log(void) {

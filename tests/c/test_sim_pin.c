@@ -115,17 +115,17 @@ static void test_many_in_limbo(void) {
   begin();
   dsm_read reads[MANY];
   for (uint64_t key = 0; key < MANY; key++) {
-    CHECK_EQUAL(fixture_put(&owner, key, key, 3000), DSM_OK);
+    CHECK_EQUAL(fixture_put(&owner, key, key, 5000), DSM_OK);
     reads[key] = pin(&other, key);
     CHECK_EQUAL(fixture_delete(&owner, key), DSM_OK);
   }
-  CHECK_EQUAL(fixture_limbo_pages(&owner), MANY * pages_of(3000));
+  CHECK_EQUAL(fixture_limbo_pages(&owner), MANY * pages_of(5000));
   for (uint64_t key = 0; key < MANY; key++) {
     CHECK_EQUAL(seed_of(&other, &reads[key]), key);
     if (key % 2) dsm_read_unpin(other.call.space, &reads[key]);
   }
   for (int look = 0; look < 4; look++) fixture_limbo_pages(&owner);
-  CHECK_EQUAL(fixture_limbo_pages(&owner), MANY / 2 * pages_of(3000));
+  CHECK_EQUAL(fixture_limbo_pages(&owner), MANY / 2 * pages_of(5000));
   for (uint64_t key = 0; key < MANY; key += 2) dsm_read_unpin(other.call.space, &reads[key]);
   for (int look = 0; look < 4; look++) fixture_limbo_pages(&owner);
   end(true);

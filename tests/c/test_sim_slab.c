@@ -18,29 +18,32 @@ static uint64_t out[OUT_MAX];
 static uint64_t bytes_of_out[OUT_MAX];
 static unsigned out_count;
 
-/* The list of a slab and the mask of an extent against counting unit by unit. */
+/* The longest free run and the mask of an extent, against counting unit by unit. */
 static void test_bits(uint64_t random, unsigned rounds) {
+  dsm_slab slab = dsm_slab_make(0, 1, DSM_ALLOC_UNIT_BYTES, false);
   for (unsigned round = 0; round < rounds; round++) {
-    uint64_t bits = random_below(&random, 1ull << 62);
-    if (round % 2) bits &= random_below(&random, 1ull << 62);
+    slab.bits = random_below(&random, 1ull << 62);
+    if (round % 2) slab.bits &= random_below(&random, 1ull << 62);
     unsigned longest = 0, run = 0, fit = 0;
     for (unsigned unit = 0; unit < DSM_SLAB_UNITS; unit++) {
-      run = bits >> unit & 1 ? 0 : run + 1;
+      run = slab.bits >> unit & 1 ? 0 : run + 1;
       if (run > longest) longest = run;
     }
-    while (fit + 1 < DSM_FIT_COUNT && 2u << fit <= longest) fit++;
-    bool listed = longest > 0 && longest < DSM_SLAB_UNITS;
-    CHECK_EQUAL(dsm_slab_fit(bits), listed ? fit : DSM_FIT_COUNT);
+    while (fit + 1 < DSM_FIT_WIDE && 4u << fit <= longest) fit++;
+    CHECK_EQUAL(dsm_slab_fit(&slab), longest > 1 ? fit : DSM_FIT_NONE);
+    CHECK(longest == 0 || dsm_slab_free_runs(&slab, longest) != 0);
+    CHECK_EQUAL(dsm_slab_free_runs(&slab, longest + 1), 0);
   }
-  for (uint64_t bytes = 1; bytes <= DSM_SMALL_BYTES_MAX; bytes++) {
+  for (uint64_t bytes = 1; bytes <= DSM_NARROW_BYTES_MAX; bytes++) {
     uint64_t count = (bytes + DSM_ALLOC_UNIT_BYTES - 1) / DSM_ALLOC_UNIT_BYTES;
     uint64_t first = DSM_SLAB_UNITS - count;
-    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + first * DSM_ALLOC_UNIT_BYTES, bytes),
-                ((1ull << count) - 1) << first);
-    CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + (first + 1) * DSM_ALLOC_UNIT_BYTES, bytes), 0);
+    uint64_t offset = sizeof(dsm_slab_shm) + first * DSM_ALLOC_UNIT_BYTES;
+    CHECK_EQUAL(dsm_slab_mask(&slab, offset, bytes), ((1ull << count) - 1) << first);
+    CHECK_EQUAL(dsm_slab_mask(&slab, offset + DSM_ALLOC_UNIT_BYTES, bytes), 0);
   }
-  CHECK_EQUAL(dsm_slab_mask(sizeof(dsm_slab_shm) + 8, 16), 0);
-  CHECK_EQUAL(dsm_slab_mask(0, 16), 0);
+  CHECK_EQUAL(dsm_slab_mask(&slab, sizeof(dsm_slab_shm), DSM_NARROW_BYTES_MAX + 1), 0);
+  CHECK_EQUAL(dsm_slab_mask(&slab, sizeof(dsm_slab_shm) + 8, 16), 0);
+  CHECK_EQUAL(dsm_slab_mask(&slab, 0, 16), 0);
 }
 
 static dsm_log make_log(void) {
@@ -52,11 +55,10 @@ static uint8_t *extent_at(uint64_t offset) {
 }
 
 static void take(uint64_t bytes) {
-  uint64_t slab, again;
+  uint64_t slab;
   CHECK_EQUAL(dsm_stripe_reserve_extent(&self.call, NODE, STRIPE, bytes, &slab), DSM_OK);
   dsm_log log = make_log();
-  CHECK(!dsm_slab_needs_page(&log, NODE, STRIPE, bytes, &again));
-  CHECK_EQUAL(slab, again);
+  CHECK_EQUAL(dsm_slab_find(&log, NODE, STRIPE, bytes), slab);
   uint64_t offset = dsm_slab_take(&log, NODE, STRIPE, bytes, slab);
   dsm_slab_finish(&log, NODE, STRIPE);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_OK);
@@ -129,7 +131,7 @@ int main(int argc, char **argv) {
   dsm_sim_start(seed);
   self = fixture_create(&shape);
   CHECK_EQUAL(dsm_stripe_take(&self.call, STRIPE, &route), DSM_OK);
-  test_random(seed + 1, 6000, DSM_SMALL_BYTES_MAX, 500);
+  test_random(seed + 1, 6000, DSM_SLAB_BYTES_MAX, 500);
   test_random(seed + 2, 4000, 32, 700);
   test_random(seed + 3, 3000, 200, 20);
   test_damage_is_refused();

@@ -81,8 +81,8 @@ BUGS = (
         "an overwritten object's memory stays taken",
         "engine",
         "stripe/slab_overwrite.c",
-        "  overwrite.bits = (bits | dsm_slab_mask(overwrite.offset, bytes)) & ~old;",
-        "  overwrite.bits = bits | dsm_slab_mask(overwrite.offset, bytes);",
+        "  slab->bits &= ~old;\n",
+        "",
     ),
     Bug(
         "an intent is armed after its effects",
