@@ -51,6 +51,10 @@ class _Items(ItemsView):  # type: ignore[type-arg]
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         region = self._mapping
+        return region._iter_items() if isinstance(region, DirectRegion) else self._read_batches()
+
+    def _read_batches(self) -> Iterator[tuple[Any, Any]]:
+        region = self._mapping
         left = iter(region)
         while keys := list(itertools.islice(left, BATCH)):
             for key, value in zip(keys, region.get_many(keys, _MISSING), strict=True):
