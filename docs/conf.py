@@ -1,4 +1,4 @@
-"""How `make docs` builds the pages of this folder: Markdown, and the docstrings of the package."""
+"""Sphinx configuration for `make docs`: the Markdown pages and the package's docstrings."""
 
 import inspect
 import re
@@ -24,13 +24,20 @@ PARAMETERS_LISTED_MIN = 3
 
 
 def setup(app):
-    """Docstrings are written to be read as they are, by `help()`; here they get their marks."""
+    """Add markup to the docstrings, which are written as plain text for `help()`."""
+    app.connect("autodoc-process-docstring", protect_summary, priority=400)  # before napoleon
     app.connect("autodoc-process-docstring", mark)
     app.connect("autodoc-process-signature", shorten)
 
 
+def protect_summary(app, what, name, thing, options, lines):
+    """Give attributes an empty type, or napoleon takes the text before a colon for their type."""
+    if what in ("attribute", "data", "property") and lines and lines[0].strip():
+        lines[0] = f": {lines[0]}"
+
+
 def mark(app, what, name, thing, options, lines):
-    """Indented paragraphs are code, errors are links, and parameters stand out."""
+    """Mark indented paragraphs as code, link exception names, and list inline parameters."""
     known = parameters(thing)
     paragraphs = "\n".join(lines).split("\n\n")
     for place, text in enumerate(paragraphs):
@@ -39,7 +46,7 @@ def mark(app, what, name, thing, options, lines):
             paragraphs[place] = text if after_code else f"::\n\n{text}"
         elif not text.startswith("="):
             text = re.sub(r"(?<![`\w.])([A-Z]\w+Error)\b(?![`(])", r"`\1`", text)
-            paragraphs[place] = told(text, known)
+            paragraphs[place] = list_parameters(text, known)
     lines[:] = "\n\n".join(paragraphs).split("\n")
 
 
@@ -50,8 +57,8 @@ def parameters(thing):
         return set()
 
 
-def told(text, known):
-    """A paragraph in which `name: what it is` begins a sentence, as a list if there are many."""
+def list_parameters(text, known):
+    """Turn a paragraph with several `name: description` sentences into a list."""
     start = re.compile(r"(?:^|(?<=[.;)] )|(?<=\.\n))(\w+(?:,\s\w+)*):\s")
     starts = [one for one in start.finditer(text) if set(re.findall(r"\w+", one[1])) <= known]
     if len(starts) < PARAMETERS_LISTED_MIN:
@@ -65,7 +72,7 @@ def told(text, known):
 
 
 def shorten(app, what, name, thing, options, signature, returned):
-    """Signatures as callers see them: without `self`, C types and what is the package's own."""
+    """Remove `self`, C types and private parameters from a signature."""
     if signature is None:
         return None
     if signature.startswith("(handle"):  # made by the package: see Cluster

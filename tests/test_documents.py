@@ -112,7 +112,8 @@ def test_links_lead_somewhere():
 def test_files_that_the_documents_name_exist():
     for page, path in PAGES.items():
         for named in re.findall(
-            r"`((?:csrc|dsm_native|tests|benches|examples|docs)/[\w./-]+\.\w+)", path.read_text()
+            r"`((?:csrc|dsm_native|tests|benches|examples|docs)/[\w./-]+\.[a-z]\w*)",
+            path.read_text(),
         ):
             assert (ROOT / named).exists() or "results/" in named, f"{page}: {named}"
 
@@ -134,7 +135,8 @@ def test_names_that_the_documents_use_exist():
             assert re.search(rf"\b{name}\b", core), f"{page}: {name}"
         for owner, name in re.findall(r"\b(\w+)\.([a-z]\w+)\b(?!\.)", spans):
             if owner in known and name != "py":
-                assert hasattr(known[owner], name), f"{page}: {owner}.{name}"
+                fields = getattr(known[owner], "__dataclass_fields__", ())
+                assert name in fields or hasattr(known[owner], name), f"{page}: {owner}.{name}"
         for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
             assert any(hasattr(place, name) for place in (dsm, builtins, testing)), (
                 f"{page}: {name}"
