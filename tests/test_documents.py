@@ -19,12 +19,13 @@ from etcd_members import etcd
 from processes import ROOT, environment, gone
 
 import dsm_native as dsm
-from dsm_native import cli, testing
+from dsm_native import cli, prometheus, testing
 from dsm_native._base.aliases import CLASSES
 from dsm_native.regions.region import DirectRegion
 
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
+METRIC = ("docs/metrics.md", "Counter")  # there it is the metric, not the named counter
 README_LINES_MAX = 200
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
@@ -135,8 +136,9 @@ def test_names_that_the_documents_use_exist():
             assert re.search(rf"\b{name}\b", core), f"{page}: {name}"
         for owner, name in re.findall(r"\b(\w+)\.([a-z]\w+)\b(?!\.)", spans):
             if owner in known and name != "py":
-                fields = getattr(known[owner], "__dataclass_fields__", ())
-                assert name in fields or hasattr(known[owner], name), f"{page}: {owner}.{name}"
+                found = getattr(prometheus, owner) if (page, owner) == METRIC else known[owner]
+                fields = getattr(found, "__dataclass_fields__", ())
+                assert name in fields or hasattr(found, name), f"{page}: {owner}.{name}"
         for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
             assert any(hasattr(place, name) for place in (dsm, builtins, testing)), (
                 f"{page}: {name}"
