@@ -5,10 +5,10 @@ BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 
-.PHONY: help build demo test test-all others bench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross release-fixtures clean
+.PHONY: help build demo test test-all others bench microbench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross release-fixtures clean
 
 help:
-	@echo "make demo | test | test-all | others | bench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
+	@echo "make demo | test | test-all | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
 	@echo "make memcheck | levels | mutations | litmus | release-fixtures | clean"
 
 $(BIN)/python:
@@ -73,6 +73,10 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 bench: build $(VENV)/bench
 	$(BIN)/python benches/compare.py
 	$(BIN)/python benches/readme_table.py
+
+# Options go to pytest: make microbench ARGS="-k ring --benchmark-save=before"
+microbench: build $(VENV)/bench
+	$(BIN)/python -m pytest benches/ $(ARGS)
 
 # For all supported Pythons, in the containers of cibuildwheel: needs Docker or Podman.
 wheels: $(BIN)/python

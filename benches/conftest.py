@@ -1,13 +1,12 @@
-"""What the benchmark modules share: opened stores, fresh keys, and the list of who is absent.
+"""Fixtures of the pytest-benchmark modules: opened stores, fresh keys, and absent peers.
 
-`pytest benches/` works as pytest-benchmark's users know it (`--benchmark-compare` and so
-on). One round is one pass over many new keys; the figures shown are per operation. Ratios
-and verdicts are the business of `compare.py`.
+`make microbench` runs these modules. Samples are the seconds that pytest-benchmark measured, so
+`--benchmark-save` and `--benchmark-compare` work as usual. A row that times a pass over many keys
+states their number in its group. `compare.py` computes the ratios and verdicts.
 """
 
 import importlib.util
 import shutil
-from collections.abc import Callable
 
 import pytest
 from peers import OPENERS, open_peer
@@ -20,9 +19,8 @@ PACKAGES = {
     "diskcache": "diskcache",
     "Ray object store": "ray",
 }
-SLOW = ("Redis, unix socket", "Manager().dict()", "UltraDict", "diskcache", "Ray object store")
 ROUNDS = 30
-SLOW_KEYS = 200
+KEYS_PER_ROUND = 500  # the same for every store, so that their rows can be compared
 
 
 def absent_stores() -> dict[str, str]:
@@ -59,7 +57,7 @@ def store(request, population, value):
     """Each store in turn, holding the whole population."""
     with open_peer(request.param) as opened:
         opened.load(population.fresh(population.shuffled(), opened.key_kind), value)
-        opened.keys_per_round = SLOW_KEYS if request.param in SLOW else len(population.texts)
+        opened.keys_per_round = KEYS_PER_ROUND
         yield opened
 
 
@@ -72,30 +70,14 @@ def ours(request, population, value):
 
 
 @pytest.fixture
-def reported(benchmark):
-    """Replaces the seconds of whole rounds by those of one operation.
-
-    The division that pytest-benchmark knows needs `iterations`, which it refuses together with a
-    set-up per round.
-    """
-
-    def replace(convert: Callable[[list[float]], list[float]]) -> None:
-        if not benchmark.disabled:
-            seconds = benchmark.stats.stats.data
-            seconds[:] = convert(seconds)
-
-    return replace
-
-
-@pytest.fixture
-def passes(benchmark, reported):
-    """Runs a loop over newly prepared arguments in every round; reports seconds per operation."""
+def passes(benchmark):
+    """Time a loop over newly prepared arguments. Only rows of equal length share a group."""
 
     def run(prepare, loop, operations: int, rounds: int = ROUNDS) -> None:
+        benchmark.group = f"{benchmark.group}: {operations:,} operations per round"
         benchmark.extra_info["operations_per_round"] = operations
         benchmark.pedantic(
             loop, setup=lambda: (prepare(), {}), rounds=rounds, iterations=1, warmup_rounds=1
         )
-        reported(lambda seconds: [second / operations for second in seconds])
 
     return run
