@@ -17,6 +17,13 @@ README = (Path(ROOT) / "README.md").read_text()
 
 # Lines that must be printed, as patterns: what differs from run to run is left open.
 PROOFS = {
+    "hash_ring": [
+        r"a fourth server takes 2\d% of the keys",
+        r"every moved key went to: {'d'}",
+        r"user:7 left the removed node: True",
+    ],
+    "posix_interop": [r"Python reader: the sum is 10000", r"C reader: the sum is 20000"],
+    "kill_recovery": [r"2 passed in .*"],
     "custom_protocol": [
         r"30 simulated runs: \d+ numbers agreed on, \d+ looks, no two differ",
         r"between processes, one of them killed: {.*'colour': 'blue'.*}",
@@ -116,7 +123,8 @@ PROOFS = {
 def output_of(name: str) -> str:
     ran = subprocess.run(
         [sys.executable, str(EXAMPLES / f"{name}.py")],
-        env=environment(),
+        # Loads the pytest plugin from the source tree, whether or not it is installed.
+        env=environment(PYTEST_ADDOPTS="-p no:dsm_native -p dsm_native_pytest"),
         capture_output=True,
         text=True,
         timeout=60,
@@ -128,7 +136,7 @@ def output_of(name: str) -> str:
 
 
 def test_every_example_has_its_proof() -> None:
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(PROOFS)
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == {*PROOFS, "posix_reader"}
     page = (ROOT / "docs/examples.md").read_text()
     assert set(re.findall(r"^\| \[(\w+)\.py\]", page, re.M)) == set(PROOFS)
 
