@@ -6,7 +6,6 @@
 
 #include "../base/crash.h"
 #include "../mem/nodes.h"
-#include "array_directory.h"
 
 static dsm_atomic_u64 *bits_of(const dsm_space *space, uint32_t entry) {
   return &dsm_space_arrays(space)->entries[entry].notifiers;
@@ -32,34 +31,24 @@ static void sweep_locked(const dsm_space *space, uint32_t entry) {
   }
 }
 
-static dsm_status open_locked(dsm_call *call, const dsm_array *array, dsm_array_notifier *out) {
+dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_notifier *out) {
   const dsm_space *space = call->space;
   /* A stopping cluster removes its names under this lock, and would miss a later one. */
   if (dsm_load_acquire_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_CLOSED, "the cluster is stopping", -1, -1, 0, 0);
-  if (array->entry >= DSM_ARRAYS_MAX || !dsm_array_meant(space, array)) return DSM_RETRY;
-  sweep_locked(space, array->entry);
-  uint64_t unused = ~dsm_load_acquire_u64(bits_of(space, array->entry));
+  sweep_locked(space, entry);
+  uint64_t unused = ~dsm_load_acquire_u64(bits_of(space, entry));
   if (!unused)
     return dsm_fail(call, DSM_TOO_MANY, "notifiers of an array", -1, -1, DSM_ARRAY_NOTIFIERS_MAX,
                     0);
-  out->entry = array->entry;
-  format_name(out->file_name, space, array->entry, unused);
-  dsm_fetch_or_acq_rel_u64(bits_of(space, array->entry), unused & -unused);
+  out->entry = entry;
+  format_name(out->file_name, space, entry, unused);
+  dsm_fetch_or_acq_rel_u64(bits_of(space, entry), unused & -unused);
   dsm_fence_seq_cst();
   DSM_CRASH_POINT("notifier.reserved");
   dsm_os_segment_unlink(out->file_name); /* exists only if its bit was corrupted */
   return dsm_fail_if_full(call, dsm_os_named_semaphore_create(out->file_name, &out->file),
                           "no room for a notifier", -1, DSM_PAGE_BYTES);
-}
-
-dsm_status dsm_array_notifier_open(dsm_call *call, const dsm_array *array,
-                                   dsm_array_notifier *out) {
-  *out = (dsm_array_notifier){.file.handle = -1};
-  DSM_TRY(dsm_registry_take(call));
-  dsm_status status = open_locked(call, array, out);
-  dsm_registry_drop(call);
-  return status;
 }
 
 void dsm_array_notifier_close(dsm_call *call, dsm_array_notifier *notifier) {

@@ -1,8 +1,10 @@
 /* Mapping an array, whatever is left of it: by its names, then at processes that still have it. */
 #include <string.h>
 
+#include "../mem/nodes.h"
 #include "array.h"
 #include "array_directory.h"
+#include "array_notifier.h"
 
 static dsm_status unopened(dsm_call *call, dsm_status status, const dsm_array *array,
                            uint32_t copy) {
@@ -112,4 +114,14 @@ dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t number, dsm_a
   uint32_t copy = (uint32_t)__builtin_ctz(out->lost);
   dsm_array_close(out);
   return dsm_fail(call, DSM_CORRUPT, "copy of an array is lost", -1, -1, copy, number);
+}
+
+dsm_status dsm_array_notifier_open(dsm_call *call, const dsm_array *array,
+                                   dsm_array_notifier *out) {
+  *out = (dsm_array_notifier){.file.handle = -1};
+  DSM_TRY(dsm_registry_take(call));
+  bool current = array->entry < DSM_ARRAYS_MAX && dsm_array_meant(call->space, array);
+  dsm_status status = current ? dsm_array_notifier_create(call, array->entry, out) : DSM_RETRY;
+  dsm_registry_drop(call);
+  return status;
 }

@@ -56,8 +56,8 @@ static inline uint64_t dsm_hash_ring_points(uint64_t weight, uint32_t virtual_no
 
 /* The memory that a ring needs. The result is a multiple of 8. */
 size_t dsm_hash_ring_bytes(uint32_t points);
-/* Builds the ring in linear time. The members must have 1 to DSM_HASH_RING_POINTS_MAX points in total,
- * and `memory` must be aligned to 8 bytes. */
+/* Builds the ring in linear time. The members must have 1 to DSM_HASH_RING_POINTS_MAX points in
+ * total, and `memory` must be aligned to 8 bytes. */
 void dsm_hash_ring_build(dsm_hash_ring *ring, const dsm_hash_ring_member *members, uint32_t count,
                          void *memory);
 

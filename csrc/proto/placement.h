@@ -1,7 +1,7 @@
 /* Stripe placement by consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam
  * 2016).
  *
- * A stripe has the ring position of its number (hash_ring.h). Its order is the list of distinct nodes
+ * A stripe has the ring position of its number (hash_ring.h). Its order lists the distinct nodes
  * clockwise from there. A replica stays on its node unless that node is above its share or is no
  * longer usable. So a new node receives its share and nothing else moves, and removing a node moves
  * only that node's replicas. Each place of the preference lists is balanced separately, which makes

@@ -1,6 +1,6 @@
 # Page copy: updates one buffer from another, and writes only the pages that differ.
 #
-# Array.copy_from and Array.resize call this binding. A write block calls the same routine
+# Array.copy_from calls this binding. A write block calls the same routine
 # (csrc/array/page_diff.h) to update its backups and its undo image.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.stdint cimport uint64_t

@@ -462,7 +462,7 @@ class Array(ArrayCore):
 
             def fill(made: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
                 shared = tuple(slice(min(pair)) for pair in zip(sizes, old.shape, strict=True))
-                _assign(_elements_of(made)[*shared, ...], old[*shared, ...])
+                _elements_of(made)[shared] = old[shared]
 
             made = replace_array(mapping, asked, fill, timeout)
             if made is not False:
