@@ -7,7 +7,6 @@ submodules from the installed copy. This module must not import anything from th
 
 from __future__ import annotations
 
-import filecmp
 import os
 import sys
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -21,6 +20,8 @@ def find_built_package(folder: str) -> str:
     """
     if _is_built(folder):
         return folder
+    import filecmp
+
     problem = "dsm_native is not installed for this Python"
     for entry in sys.path:
         installed = os.path.join(os.path.abspath(entry), "dsm_native")

@@ -5,7 +5,6 @@ Each check raises UsageError, which names the setting, its range and what was gi
 
 from __future__ import annotations
 
-import numbers
 import os
 import re
 import threading
@@ -25,7 +24,6 @@ QUOTA = "/sys/fs/cgroup/cpu.max"  # in a container: "microseconds of-so-many", o
 OWN_REGIONS = "\0"  # regions whose name begins so are the package's own
 SAVED_REGIONS = OWN_REGIONS + "+"  # those of them that checkpoints hold
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
-_SECONDS: tuple[Any, ...] = (int, float, numbers.Real)  # numpy's, too
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days: what fits the core's milliseconds
 
 
@@ -68,14 +66,14 @@ def scrub_pace(bytes_per_s: Any) -> int:
 
 def check_lock_timeout(seconds: Any, name: str = "lock_timeout") -> float:
     """The seconds as a float that fits the core."""
-    if isinstance(seconds, bool) or not isinstance(seconds, _SECONDS) or not seconds >= 0:
+    if isinstance(seconds, bool) or not _is_real(seconds) or not seconds >= 0:
         raise UsageError(f"{name} must be a number of seconds from 0 on, not {seconds!r}")
     return float(min(seconds, LOCK_TIMEOUT_MAX_S))
 
 
 def check_seconds(name: str, seconds: Any) -> float:
     """The seconds as a float, if they are above zero."""
-    if isinstance(seconds, bool) or not isinstance(seconds, _SECONDS) or not seconds > 0:
+    if isinstance(seconds, bool) or not _is_real(seconds) or not seconds > 0:
         raise UsageError(f"{name} must be a number of seconds above 0, not {seconds!r}")
     return float(seconds)
 
@@ -135,3 +133,11 @@ def check_name(name: Any) -> str:
             f"letter or digit, so not {name!r}"
         )
     return name
+
+
+def _is_real(number: object) -> bool:
+    if isinstance(number, (int, float)):
+        return True
+    import numbers  # for the scalars of numpy
+
+    return isinstance(number, numbers.Real)

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import zlib
 from collections.abc import Callable
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -54,6 +53,8 @@ def _place() -> str:
     file = frame.f_code.co_filename
     with contextlib.suppress(FileNotFoundError):  # the working directory was removed
         file = os.path.realpath(file)  # a script's is as it was called
+    import zlib
+
     return f"{zlib.crc32(os.fsencode(f'{file}:{frame.f_lineno}')):08x}"
 
 

@@ -8,8 +8,7 @@ and start method, and which cluster is meant where none is named.
 A node is no child of `multiprocessing`, so its tasks may start processes and pools.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here: NamedTuple would compile each one, which slows the import.
 import os
 import sys
 from typing import Any, NamedTuple

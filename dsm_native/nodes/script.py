@@ -1,7 +1,6 @@
 """Whose `__main__` this is: on a node, that of the process that has asked for the task."""
 
-from __future__ import annotations
-
+# Annotations are not postponed here: NamedTuple would compile each one, which slows the import.
 import os
 import sys
 from collections.abc import Callable

@@ -10,7 +10,7 @@ import dsm_native as dsm
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
-    "ast", "datetime", "random", "subprocess", "uuid",
+    "ast", "datetime", "random", "subprocess", "uuid", "zlib",
     "dsm_native.arrays.array", "dsm_native.cache.cache",
     "dsm_native.regions.replicated", "dsm_native.sync.queues", "dsm_native.tasks",
 }  # fmt: skip
