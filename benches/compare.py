@@ -35,6 +35,7 @@ from rebuild import recoveries
 from records import records
 from recovery import PutLoopHolder, kills
 from replicas import replicas
+from ring import rings
 from rounds import Findings
 from scale_out import scale_out
 from scaling import scaling
@@ -54,6 +55,7 @@ PARTS = (
         "membership",
         "rebuild",
         "rebalance",
+        "ring",
         "checkpoint",
         "records",
         "memory",
@@ -219,6 +221,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "caches": cached_values,
         "rebuild": lambda effort: recoveries(*effort.rebuild),
         "rebalance": lambda effort: rebalances(*effort.rebalance),
+        "ring": lambda effort: rings(effort.keys, effort.rounds),
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
         "records": lambda effort: records(effort.keys, effort.rounds, effort.objects),
         "memory": a_million_objects,

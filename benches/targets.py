@@ -128,6 +128,8 @@ TARGETS = (
     Target(
         "rebalance_share", "data moved by a rebalance / the ideal share, worst case", 1.15, None
     ),
+    Target("ring_lookup", "uhashring get_node / HashRing.node_for", 30.0, None, at_least=True),
+    Target("ring_planning", "planning 65,536 stripes on 60 nodes", None, None, "ms"),
     Target("rebalance_put_p99", "put p99 during a rebalance / without", 3.0, None),
     Target("rebalance_put_max", "slowest put during a rebalance", None, None, "µs"),
     Target("node_add", "add_node until the node runs tasks", None, None, "ms"),

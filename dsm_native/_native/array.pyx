@@ -344,7 +344,7 @@ cdef class ArrayBlock:
     def undermined(self):
         return CorruptError(
             f"cannot commit the block: the primary of array {self.map.name!r} was damaged while "
-            f"the block was open; nothing was published, so write the block again")
+            f"the block was open; nothing of the block was published, so write it again")
 
     def cancel(self):
         """Releases without a change: for reading, and for holding others off."""
