@@ -1,14 +1,20 @@
-"""Caches: hits beside a plain `get` and other libraries, a killed loader, the hit ratio.
+"""Cache benchmarks: hits, evictions, misses, counters, write-back, scaling and the hit ratio.
 
-What a miss costs is mostly the user's own function. All take turns in one run, with the same 64
-bytes under the same 1,000 keys, and functions of one int. DSM_TRACE names a file of requests for
-the hit ratio: big-endian 32-bit keys, packed by xz, as Caffeine's simulator has those of cache2k.
+Contenders take turns in one run. The hit rows read the same 64 bytes under 1,000 keys, and the
+other rows store a record that pickles to about 300 bytes. DSM_TRACE names an xz file of big-endian
+32-bit keys for the hit ratio, such as a cache2k trace from Caffeine's simulator.
+
+Run this file to measure only the rows that write.
 """
 
 import functools
+import glob
+import itertools
 import lzma
 import multiprocessing
 import os
+import pickle
+import random
 import signal
 import struct
 import tempfile
@@ -26,6 +32,12 @@ VALUE = b"v" * 64
 LARGE = list(range(10_000))
 ENTRIES = 1024
 RIVAL_KEYS = 100  # they take a hundred times as long
+RECORD = {"id": 7, "name": "Ada Lovelace", "tags": ["a", "b", "c"], "score": 1.5, "text": "x" * 200}
+CAPACITY = 5000
+TTL_S = 300
+OPERATIONS = 5000  # of one pass
+ZIPF_KEYS, ZIPF_EXPONENT = 25_000, 1.1  # about 90 % hits
+SCALING_S = 0.1  # of one round
 
 
 def compute(number: int) -> bytes:
@@ -99,6 +111,160 @@ def call_each(function, keys) -> None:
         function(key)
 
 
+def record_of(_key) -> dict:
+    return RECORD
+
+
+def put_each(put, keys, value) -> None:
+    for key in keys:
+        put(key, value)
+
+
+def set_each(put, keys, value) -> None:
+    for key in keys:
+        put(value, key)
+
+
+def new_keys():
+    """Return a function that returns a pass of keys that were never used before."""
+    numbers = itertools.count()
+    return lambda: [f"key {number}" for number in itertools.islice(numbers, OPERATIONS)]
+
+
+def zipf_keys():
+    """Return a function that returns the next pass of a Zipf sequence, the same for everyone."""
+    draw, keys = random.Random(1), [f"key {rank}" for rank in range(ZIPF_KEYS)]
+    sums = list(itertools.accumulate((rank + 1) ** -ZIPF_EXPONENT for rank in range(ZIPF_KEYS)))
+    return lambda: draw.choices(keys, cum_weights=sums, k=OPERATIONS)
+
+
+def calling(function, keys):
+    for _ in range(10):  # fill the cache
+        call_each(function, keys())
+    return one_round(lambda: (function, keys()), call_each, OPERATIONS)
+
+
+def putting(put, keys, loop=put_each, value=RECORD):
+    return one_round(lambda: (put, keys(), value), loop, OPERATIONS)
+
+
+def by_warp_cache(opened: ExitStack, label: str):
+    """Its shared backend names its files after the function, and never removes them."""
+    import warp_cache
+
+    def function(_key):
+        return RECORD
+
+    function.__qualname__ = f"bench_{label}_{os.getpid()}"
+    cached = warp_cache.cache(max_size=CAPACITY, ttl=TTL_S, backend="shared")(function)
+    for path in glob.glob(f"/dev/shm/warp_cache_*_{function.__qualname__}_*"):
+        opened.callback(os.remove, path)
+    return cached
+
+
+def by_cachetools():
+    import cachetools
+
+    return cachetools.cached(cachetools.TTLCache(CAPACITY, TTL_S))(record_of)
+
+
+def by_redis_set(opened: ExitStack):
+    client = opened.enter_context(open_peer("Redis, unix socket")).client
+    keys = [f"key {number}" for number in range(OPERATIONS // 20)]
+    return one_round(
+        lambda: (lambda key, value: client.set(key, pickle.dumps(value, 5)), keys, RECORD),
+        put_each,
+        len(keys),
+    )
+
+
+def writing_rows(cluster, rounds: int) -> Findings:
+    """Measure each row against its peer, with default settings."""
+    found = Findings()
+    bounded = {"maxsize": CAPACITY, "ttl": TTL_S}
+    same_keys = [f"key {number}" for number in range(OPERATIONS)].copy
+    zipf = cluster.cache("bench zipf", load=record_of, **bounded)
+    back = cluster.cache("bench back", store={}, write="back")
+    memoized = dsm_native.memoize("bench miss", cluster=cluster.name, **bounded)(record_of)
+    with ExitStack() as opened:
+        rows = {
+            "cache_bounded": (
+                calling(zipf.get, zipf_keys()),
+                lambda: calling(by_warp_cache(opened, "zipf"), zipf_keys()),
+            ),
+            "cache_evict": (
+                putting(cluster.cache("bench evict", **bounded).put, new_keys()),
+                lambda: putting(by_warp_cache(opened, "evict").set, new_keys(), set_each),
+            ),
+            "memoize_miss": (
+                calling(memoized, new_keys()),
+                lambda: calling(by_cachetools(), new_keys()),
+            ),
+            "cache_counter": (
+                calling(cluster.cache("bench counters", ttl=TTL_S).add, same_keys),
+                lambda: calling(cluster.region("bench plain counters").add, same_keys),
+            ),
+            "cache_write_back": (putting(back.put, same_keys), lambda: by_redis_set(opened)),
+        }
+        for name, (ours, open_peer_round) in rows.items():
+            try:
+                contenders = {"dsm_native": ours, "peer": open_peer_round()}
+            except (ImportError, PeerAbsentError) as reason:
+                found.unmeasured[name] = f"the peer is not installed: {reason}"
+                continue
+            taken = found.raw[f"ns_per_{name}"] = interleave(contenders, rounds)
+            note = "{:.2f} µs against {:.2f} µs".format(
+                *(spread(taken[label]).value / 1e3 for label in contenders)
+            )
+            if name == "cache_bounded":
+                hits, misses, *_ = zipf.cache_info()
+                note += f", {hits / (hits + misses):.0%} hits"
+            found.figures[name] = ratio(taken["dsm_native"], taken["peer"], note)
+    back.flush()
+    found.figures["cache_scaling"] = evicting_processes(cluster, rounds)
+    return found
+
+
+def evict_on_request(cache, number: int, pipe) -> None:
+    """Put new keys from each start time that arrives, and report the puts per second."""
+    keys, put = itertools.count(number << 40), cache.put
+    while (start := pipe.recv()) is not None:
+        while time.monotonic() < start:
+            pass
+        puts = 0
+        while (now := time.monotonic()) < start + SCALING_S:
+            put_each(put, itertools.islice(keys, 200), RECORD)
+            puts += 200
+        pipe.send(puts / (now - start))
+
+
+def evicting_processes(cluster, rounds: int) -> Measurement:
+    """Return the throughput of two processes that evict from one cache, relative to one."""
+    cache = cluster.cache("bench scaling", maxsize=CAPACITY, ttl=TTL_S)
+    context = multiprocessing.get_context("forkserver")
+    pipes = [context.Pipe() for _ in range(2)]
+    workers = [
+        context.Process(target=evict_on_request, args=(cache, number, theirs), daemon=True)
+        for number, (_ours, theirs) in enumerate(pipes)
+    ]
+    for worker in workers:
+        worker.start()
+
+    def throughput(count: int) -> float:
+        start = time.monotonic() + 0.005
+        for ours, _theirs in pipes[:count]:
+            ours.send(start)
+        return sum(ours.recv() for ours, _theirs in pipes[:count])
+
+    throughput(2)
+    one, two = zip(*((throughput(1), throughput(2)) for _ in range(min(rounds, 11))), strict=True)
+    for worker, (ours, _theirs) in zip(workers, pipes, strict=True):
+        ours.send(None)
+        worker.join()
+    note = f"{spread(two).value:,.0f} against {spread(one).value:,.0f} puts per second"
+    return ratio(two, one, note)
+
+
 def caches(cluster, rounds: int) -> Findings:
     texts = [f"key {number}" for number in range(KEYS)]
     stores = {
@@ -142,4 +308,11 @@ def caches(cluster, rounds: int) -> Findings:
         found.figures["hit_ratio"] = beyond_lru(cluster, os.environ["DSM_TRACE"])
     else:
         found.unmeasured["hit_ratio"] = "a trace is not installed: see benches/caches.py"
+    found.merge(writing_rows(cluster, rounds))
     return found
+
+
+if __name__ == "__main__":
+    with dsm_native.Cluster() as own_cluster:
+        for row, figure in writing_rows(own_cluster, 9).figures.items():
+            print(f"{row:18}{figure.value:7.3f}  {figure.note}")

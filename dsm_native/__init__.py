@@ -72,7 +72,7 @@ if typing.TYPE_CHECKING:
     from dsm_native.arrays.interop import ArraySegment, Notifier
     from dsm_native.cache.cache import Cache, CacheInfo
     from dsm_native.cache.memoize import memoize
-    from dsm_native.cache.news import CacheMessage
+    from dsm_native.cache.notifications import CacheMessage
     from dsm_native.checkpoints.checkpoint import CheckpointReport
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
@@ -212,7 +212,7 @@ _LATE = {
     "Barrier": "sync.barriers",
     "Cache": "cache.cache",
     "CacheInfo": "cache.cache",
-    "CacheMessage": "cache.news",
+    "CacheMessage": "cache.notifications",
     "Channel": "sync.channels",
     "CheckReport": "health.reports",
     "CheckpointReport": "checkpoints.checkpoint",

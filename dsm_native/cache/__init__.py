@@ -1,1 +1,1 @@
-"""Caches that all processes share: one loader per key, and what happens when it is killed."""
+"""Caches: regions whose values are loaded once for all processes, expire and are evicted."""

@@ -1,47 +1,51 @@
-"""The cache: a strong region whose values expire and are loaded, each once for all processes.
+"""`Cache`, the public class: a strong region whose values are loaded once, expire and are evicted.
 
-What lies in the region is told in `entry.py`, how a value is loaded in `loading.py`. Settings and
-functions belong to the handle: each process passes its own, as a rule the same.
+`get`, `put`, `add` and `increment` are native. The methods here are built from native primitives.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, NoReturn
+import math
+from collections.abc import Awaitable, Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_level
-from dsm_native._native.region import RegionCore
-from dsm_native.cache.entry import (
-    CHANGE,
-    LOAD,
-    NOTHING,
-    PRESENT,
-    Holder,
-    absent,
-    holder,
-    look,
-    look_or_forget,
-    stored,
-)
-from dsm_native.cache.keeping import conflict, drop, keep
-from dsm_native.cache.reading import CacheReader
-from dsm_native.cache.storage import beside
+from dsm_native._native.cache import PRESENT
+from dsm_native.cache.base import CacheBase
+from dsm_native.cache.contents import BOUNDS, lookup
+from dsm_native.cache.entry import CHANGE, Times, writers_of
+from dsm_native.cache.loading import Request, obtain_async
+from dsm_native.cache.settings import SizeLimit
+from dsm_native.cache.storage import NO_VALUE, beside, from_function, from_function_async
+from dsm_native.cache.writes import conflict, drop, forget, join, until_unchanged
 from dsm_native.exceptions import (
     KeyNotFoundError,
     UsageError,
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.sync.channels import Channel
+from dsm_native.regions.region import Key, Region, Value
+
+if TYPE_CHECKING:
+    from dsm_native.sync.channels import Channel
+
+T = TypeVar("T")
 
 
 @public
 class CacheInfo(NamedTuple):
-    """As `functools.lru_cache` tells it; hits and misses are those of this process, maxsize is the
-    cache's `maxsize` or `max_bytes`."""
+    """Statistics in the form that `functools.lru_cache` uses.
+
+    Attributes:
+        hits: Reads of this process that found an entry.
+        misses: Reads of this process that found none.
+        maxsize: The cache's `maxsize` or `max_bytes`, or None.
+        currsize: Entries of all processes, including expired ones that still take space.
+    """
 
     hits: int
     misses: int
@@ -49,271 +53,492 @@ class CacheInfo(NamedTuple):
     currsize: int
 
 
-class Cache(CacheReader):
-    """Made by `Cluster.cache`: a mapping that all processes share, and that may forget.
+class _Items(ItemsView[Any, Any]):
+    _mapping: CacheBase
 
-    Reading a key that is not there calls `load`, in one process, while the others wait for its
-    result; if that process is killed, another one loads at once. `in`, `len` and iteration are
-    about what is there, and load nothing; `len` reads every value, `cache_info` none. Values read
-    are private copies.
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        cache = self._mapping
+        for key in cache._stored_keys():
+            entry = cache._entry(key)
+            if entry.state == PRESENT and cache._usable(entry):
+                yield key, cache.get(key, entry.value) if cache._live else entry.value
+
+
+class _Values(ValuesView[Any]):
+    _mapping: CacheBase
+
+    def __iter__(self) -> Iterator[Any]:
+        return (value for _key, value in _Items(self._mapping))
+
+    def __contains__(self, value: object) -> bool:
+        return any(found is value or found == value for found in self)
+
+
+class Cache(CacheBase, Region[Key, Value]):
+    """A mapping that all processes share and that may drop entries. See `Cluster.cache`.
+
+    Reading a missing key calls the loader in one process while the others wait for its result. If
+    that process is killed, another one loads at once. `in`, `len` and iteration load nothing. `len`
+    visits every entry, and `cache_info` none. A value that is read is a private copy.
     """
 
-    def put(
-        self,
-        key: Any,
-        value: Any,
-        *,
-        ttl: float | None = None,
-        if_version: int | None = None,
-        timeout: float | None = None,
-        consistency: str | None = None,
-    ) -> int:
-        """Stores the value and returns its version. ttl: seconds until it expires, math.inf: never;
-        by default, the cache's. The rest is as for `Region.put`.
+    if TYPE_CHECKING:  # the types of the native and inherited methods
+
+        @overload  # type: ignore[override]
+        def get(self, key: Key, *, consistency: str | None = None) -> Value | None: ...
+        @overload
+        def get(self, key: Key, default: T, *, consistency: str | None = None) -> Value | T: ...
+        def get(self, key: Key, default: Any = None, *, consistency: str | None = None) -> Any: ...
+        def __getitem__(self, key: Key, /) -> Value: ...
+        def __setitem__(self, key: Key, value: Value, /) -> None: ...
+        def __iter__(self) -> Iterator[Key]: ...
+        def put(
+            self,
+            key: Key,
+            value: Value,
+            *,
+            ttl: float | None = None,
+            if_version: int | None = None,
+            timeout: float | None = None,
+            consistency: str | None = None,
+        ) -> int: ...
+
+    @property
+    def ttl(self) -> float:
+        """The default seconds until an entry expires, or `math.inf`."""
+        return self._settings.ttl or math.inf
+
+    # ---- reading --------------------------------------------------------------------------------
+
+    async def get_async(self, key: Key, default: Any = None) -> Value | Any:
+        """Return the value of a key like `get`, without blocking the event loop while it loads.
+
+        Args:
+            key: The key of the entry.
+            default: The result if neither the cache nor its backing store has the key.
+        """
+        if not self._storage.loads:
+            return self.get(key, default)
+        value = self._cached(key)
+        if value is NO_VALUE:
+            value = await obtain_async(Request(self, key), partial(self._storage.load_async, key))
+        return default if value is NO_VALUE else value
+
+    def get_or_load(
+        self, key: Key, load: Callable[[Key], Value], *, ttl: float | None = None
+    ) -> Value:
+        """Return the value of a key. If it is missing, one process calls `load` for all.
+
+        Args:
+            key: The key of the entry.
+            load: Called with the key. It raises `KeyError(key)` if there is no such value.
+            ttl: Seconds until a loaded value expires. Defaults to the cache's `ttl`.
+
+        Raises:
+            KeyNotFoundError: If `load` found no value. That result is cached too.
+            Exception: Any other error of `load`. It is not cached.
+        """
+        value = self._get_or_call(key, from_function, (load, key), None, ttl)
+        if value is NO_VALUE:
+            raise KeyNotFoundError(key)
+        return cast("Value", value)
+
+    async def get_or_load_async(
+        self, key: Key, load: Callable[[Key], Awaitable[Value]], *, ttl: float | None = None
+    ) -> Value:
+        """Return the value of a key like `get_or_load`, with a coroutine function as the loader.
+
+        Args:
+            key: The key of the entry.
+            load: Awaited with the key. It raises `KeyError(key)` if there is no such value.
+            ttl: Seconds until a loaded value expires. Defaults to the cache's `ttl`.
+
+        Raises:
+            KeyNotFoundError: If `load` found no value. That result is cached too.
+        """
+        value = self._cached(key)
+        if value is NO_VALUE:
+            call = partial(from_function_async, load, key)
+            value = await obtain_async(Request(self, key, ttl), call)
+            if value is NO_VALUE:
+                raise KeyNotFoundError(key)
+        return cast("Value", value)
+
+    def get_many(
+        self, keys: Iterable[Key], default: Any = None, *, consistency: str | None = None
+    ) -> list[Value | Any]:
+        """Return the values of many keys, in order, each as `get` returns it.
+
+        A backing store with `load_many` gets one call for all missing keys that no other process
+        is loading.
+
+        Args:
+            keys: The keys of the entries.
+            default: The result for a key that has no value.
+            consistency: Accepted as for `Region.get_many`.
+        """
+        return self._get_many(keys, default, consistency)
+
+    def get_versioned(self, key: Key, *, consistency: str | None = None) -> tuple[Value, int]:
+        """Return the value of a key and its version as of one instant. Loads as `get` does.
+
+        Raises:
+            KeyNotFoundError: If the key has no value.
         """
         check_level(consistency)
-        made = stored(value, *self.times(ttl))
-        if if_version == 0:  # what has expired is absent, and still has a version
-            entry, if_version = self.known(key)
-            if entry[0] == PRESENT:
-                raise conflict(key, 0, if_version)
-        return self._write(key, made, if_version, timeout)
+        value, version, _times = self._current(key)
+        if value is NO_VALUE:
+            raise KeyNotFoundError(key)
+        return value, version
 
-    async def put_async(self, key: Any, value: Any, **options: Any) -> int:
-        """As `put`, in an event loop, whose other tasks go on while the storage works."""
-        if not self._storage.saves:
-            return self.put(key, value, **options)
-        return int(await beside(self.put, key, value, **options))
+    def view(self, key: Key, *, consistency: str | None = None) -> Any:
+        """Return a value in place, as `Region.view` does. A value that must be loaded is a copy.
 
-    async def delete_async(self, key: Any, **options: Any) -> int:
-        """As `delete`, in an event loop, whose other tasks go on while the storage works."""
-        return int(await beside(self.delete, key, **options))
+        Raises:
+            KeyNotFoundError: If the key has no value.
+        """
+        check_level(consistency)
+        value = self._view(key)
+        if value is NO_VALUE:
+            value = self[key]
+        return memoryview(value) if type(value) is bytes else value
 
-    def _write(self, key: Any, made: Any, if_version: int | None, timeout: float | None) -> int:
-        """Puts an entry whose value, or absence, is new to the storage."""
-        return keep(self, key, made, if_version, timeout)
+    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
+        """Return a view of the cached (key, value) pairs. Iterating over it loads nothing."""
+        check_level(consistency)
+        return _Items(self)
 
-    def __setitem__(self, key: Any, value: Any) -> None:
-        self.put(key, value)
+    def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
+        """Return a view of the cached values. Iterating over it loads nothing."""
+        check_level(consistency)
+        return _Values(self)
+
+    # ---- writing --------------------------------------------------------------------------------
+
+    def _write(
+        self, key: Any, value: Any, times: Times, if_version: int | None, timeout: float | None
+    ) -> int:
+        """Store a value, or NO_VALUE, that is new to the backing store."""
+        return self._store(key, value, times, if_version, timeout, self._writes_back)
+
+    def _put_checked(
+        self, key: Any, value: Any, ttl: float | None, if_version: int | None, timeout: float | None
+    ) -> int:
+        """Carry out a put that involves the backing store or holders."""
+        times = self._times(ttl)
+        if if_version != 0:
+            return self._write(key, value, times, if_version, timeout)
+
+        def attempt() -> int | VersionConflictError:
+            present, version, _times = self._current(key)  # an expired entry has a version too
+            if present is not NO_VALUE:
+                return conflict(key, 0, version)
+            return self._write(key, value, times, version, timeout)
+
+        result = until_unchanged(attempt)
+        if isinstance(result, VersionConflictError):
+            raise result
+        return result
+
+    def _add_checked(
+        self, key: Any, delta: Any, create: bool, ttl: float | None, timeout: float | None
+    ) -> int:
+        """Add to a counter that involves the backing store or holders, or exceeds 64 bits."""
+        if type(delta) is not int:
+            raise ValueTypeError(f"cannot add a {type(delta).__name__} to {key!r}; pass an int")
+
+        def attempt() -> int:
+            value, version, times = self._current(key)
+            if times is None:
+                if not create:
+                    raise KeyNotFoundError(key)
+                value, times = 0, self._times(ttl)
+            if type(value) is not int:
+                raise ValueTypeError(
+                    f"cannot add to {key!r} of cache {self.name!r}: its value is a "
+                    f"{type(value).__name__}, not an int"
+                )
+            self._write(key, value + delta, times, version, timeout)
+            return value + delta
+
+        return until_unchanged(attempt)
+
+    def put_if_absent(
+        self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None
+    ) -> bool:
+        """Store a value atomically, unless the key has one. An expired value counts as absent.
+
+        Args:
+            key: The key of the entry.
+            value: The value to store.
+            ttl: Seconds until the entry expires. Defaults to the cache's `ttl`.
+            timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
+
+        Returns:
+            True if the key was absent, False if it keeps its value.
+        """
+        try:
+            self.put(key, value, ttl=ttl, if_version=0, timeout=timeout)
+        except VersionConflictError:
+            return False
+        return True
 
     def put_many(
         self,
-        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
         *,
-        timeout: float | None = None,
-        consistency: str | None = None,
-    ) -> None:
-        """Stores many values; each is atomic."""
-        check_level(consistency)
-        pairs = items.items() if isinstance(items, Mapping) else items
-        for key, value in pairs:
-            self.put(key, value, timeout=timeout)
-
-    def add(
-        self,
-        key: Any,
-        difference: int = 1,
-        *,
-        delta: int | None = None,
         ttl: float | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
-    ) -> int:
-        """Adds to the counter under the key and returns its new value; an absent one counts as 0.
+    ) -> None:
+        """Store many values. Each put is atomic, but the whole is not.
 
-        ttl: of a counter that begins here; one that is there expires when it would have.
+        Args:
+            items: A mapping, or an iterable of (key, value).
+            ttl: Seconds until the entries expire. Defaults to the cache's `ttl`.
+            timeout: Seconds to wait for locks in each put.
+            consistency: Accepted as for `Region.put_many`.
         """
-        if delta is not None:
-            difference = delta
         check_level(consistency)
-        while True:
-            entry, version = self.known(key)
-            state, value, fresh, expires, _holders = entry
-            if state != PRESENT:
-                value, (fresh, expires) = 0, self.times(ttl)
-            if type(value) is not int or type(difference) is not int:
-                raise ValueTypeError(f"{key!r}: add() needs ints, not {type(value).__name__}")
-            made = stored(value + difference, fresh, expires)
-            with contextlib.suppress(VersionConflictError):
-                self._write(key, made, version, timeout)
-                return int(value + difference)
+        for key, value in items.items() if isinstance(items, Mapping) else items:
+            self.put(key, value, ttl=ttl, timeout=timeout)
 
-    def touch(self, key: Any, ttl: float | None = None) -> bool:
-        """Has the value expire `ttl` seconds from now; whether there is one."""
-        while True:
-            entry, version = look(self, key)
-            if entry[0] != PRESENT or not self.usable(key, entry):
+    async def put_async(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Store a value like `put`, without blocking the event loop on the backing store."""
+        put = partial(
+            self.put, ttl=ttl, if_version=if_version, timeout=timeout, consistency=consistency
+        )
+        return int(await beside(put, key, value)) if self._storage.saves else put(key, value)
+
+    def touch(self, key: Key, ttl: float | None = None) -> bool:
+        """Reset the expiration time of an entry.
+
+        Args:
+            key: The key of the entry.
+            ttl: Seconds until the entry expires. Defaults to the cache's `ttl`.
+
+        Returns:
+            True if the entry was updated, False if it is missing or has expired.
+
+        Raises:
+            UsageError: If `ttl` is not a positive number.
+        """
+
+        def attempt() -> bool:
+            times, entry = self._times(ttl), self._entry(key)
+            if entry.state != PRESENT or not self._usable(entry):
                 return False
-            times, writers = self.times(ttl), tuple(one for one in entry[4] if one[0] != LOAD)
-            made = (*entry[:2], *times, writers) if writers else stored(entry[1], *times)
-            with contextlib.suppress(VersionConflictError):
-                super().put(key, made, if_version=version)
-                return True
+            self._amend(key, entry, writers_of(entry), times=times)
+            return True
+
+        return until_unchanged(attempt)
+
+    # ---- deleting -------------------------------------------------------------------------------
 
     def delete(
         self,
-        key: Any,
+        key: Key,
         *,
         if_version: int | None = None,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Removes the value and returns the version at which it ended. KeyNotFoundError if there
-        is none; a load that runs now keeps nothing all the same."""
+        """Remove a value, from the backing store too. A running load of the key stores nothing.
+
+        Args:
+            key: The key of the entry.
+            if_version: Delete only if the entry has this version.
+            timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted as for `Region.delete`.
+
+        Returns:
+            The version at which the value ended.
+
+        Raises:
+            KeyNotFoundError: If the key has no value.
+            VersionConflictError: If `if_version` does not match.
+            UsageError: If the cache has `save=` but no `delete=`.
+        """
         check_level(consistency)
         if self._storage.saves and not self._storage.deletes:
             raise UsageError(
-                f"cache {self.name!r} was given no delete=; invalidate({key!r}) forgets the value"
+                f"cannot delete from cache {self.name!r}: it was given no delete=; use "
+                f"invalidate({key!r}) to drop only the cached value"
             )
-        if if_version is None:
-            self._cancel_load(key)
-        while True:
-            entry, version = look(self, key)
-            if not self.usable(key, entry) and self._storage.saves:
-                if not if_version:  # who has a version has asked the storage already
-                    _value, version = self.get_versioned(key)
-            elif not self.usable(key, entry) or entry[0] != PRESENT:
-                raise KeyNotFoundError(key)
-            wanted = version if if_version is None else if_version
-            try:
-                if self._storage.saves:
-                    return self._write(key, absent(*self.times(None)), wanted, timeout)
-                version = drop(self, key, wanted, timeout)
-                self.news.tell("invalidate", key)
-                return version
-            except VersionConflictError:
-                if if_version is not None:
-                    raise
-
-    def pop(self, key: Any, *default: Any, **named: Any) -> Any:
-        """As `Region.pop`, with what is said of `delete`."""
+        if if_version is not None:
+            return self._delete(key, if_version, timeout)
         self._cancel_load(key)
-        return super().pop(key, *default, **named)
+        return until_unchanged(partial(self._delete, key, None, timeout))
+
+    def _delete(self, key: Any, if_version: int | None, timeout: float | None) -> int:
+        entry = self._entry(key)
+        version = entry.version
+        if not self._usable(entry) and self._storage.saves:
+            if not if_version:  # a caller that has a version has asked the backing store already
+                _value, version = self.get_versioned(key)
+        elif not self._usable(entry) or entry.state != PRESENT:
+            raise KeyNotFoundError(key)
+        wanted = version if if_version is None else if_version
+        if self._storage.saves:
+            return self._write(key, NO_VALUE, self._times(), wanted, timeout)
+        version = self._drop(key, wanted, timeout)
+        self._notify("invalidate", key)
+        return version
+
+    async def delete_async(
+        self,
+        key: Key,
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> int:
+        """Remove a value like `delete`, without blocking the event loop on the backing store."""
+        options = {"if_version": if_version, "timeout": timeout, "consistency": consistency}
+        return int(await beside(self.delete, key, **options))
+
+    def pop(self, key: Key, *default: Any, **options: Any) -> Value | Any:
+        """Remove a key and return its value, as `Region.pop` does. See also `delete`."""
+        self._cancel_load(key)
+        return super().pop(key, *default, **options)
 
     def _cancel_load(self, key: Any) -> None:
-        """Drops what lies under a key without a value: a placeholder, or that there is none."""
-        while not self._storage.saves:  # else the storage changes only through the cache
-            entry, version = look_or_forget(self, key)
-            held = any(one[0] != LOAD for one in entry[4])
-            if not version or held or (entry[0] == PRESENT and self.usable(key, entry)):
-                return
-            with contextlib.suppress(VersionConflictError, KeyNotFoundError):
-                drop(self, key, version)
-                return
+        """Drop an entry that has no value: a placeholder, or the note that there is none."""
 
-    def __delitem__(self, key: Any) -> None:
-        self.delete(key)
+        def attempt() -> None:
+            entry = self._entry(key)
+            has_value = entry.state == PRESENT and self._usable(entry)
+            if entry.version and not has_value and not writers_of(entry):
+                drop(self, key, entry)
 
-    def invalidate(self, *keys: Any) -> None:
-        """Forgets the keys: the next who asks loads them anew. A load that runs now keeps nothing,
-        since it may have read what was there before."""
+        if not self._storage.saves:  # otherwise the backing store changes only through the cache
+            until_unchanged(attempt)
+
+    def invalidate(self, *keys: Key) -> None:
+        """Drop cached values, so that the next read loads them again.
+
+        A running load of these keys stores nothing, because it may have read the old data. Values
+        that are not written back yet stay.
+
+        Args:
+            *keys: The keys to drop. Missing ones are ignored.
+        """
         for key in keys:
-            self._forget(key, None)
+            forget(self, key)
 
     def clear(self) -> None:
-        """Forgets every key that is there throughout the call."""
-        self.invalidate(*self.stored_keys())
-
-    def stored_keys(self) -> Iterator[Any]:
-        """All keys under which something lies, also what has expired or is being loaded."""
-        return RegionCore.__iter__(self)
+        """Invalidate every key that is present throughout the call."""
+        for key in self._stored_keys():
+            forget(self, key)
+        self._prune_copies()
 
     @contextlib.contextmanager
-    def changing(self, *keys: Any) -> Iterator[None]:
-        """Around a change of the storage by other means: forgets the keys when the block ends.
+    def changing(self, *keys: Key) -> Iterator[None]:
+        """Guard a direct change of the backing store, and invalidate the keys when the block ends.
+
+        ::
 
             with users.changing(7):
                 database.commit()
 
-        Meanwhile the others read the old value, or load for themselves: nobody keeps what may have
-        been read before the change. It waits for nobody, and ends with its process too.
+        Meanwhile, other callers read the old value or load for themselves, and nothing that they
+        load is stored. The block waits for no other caller. If its process is killed, the keys are
+        invalidated too.
+
+        Args:
+            *keys: The keys whose data changes.
+
+        Raises:
+            UsageError: If the cache writes back.
         """
-        mine = holder(CHANGE)
+        holder = self._holder(CHANGE)
+        held = [(key, holder) for key in keys]
         try:
-            for key in keys:
-                self._join(key, mine)
-            yield
-        finally:
             try:
                 for key in keys:
-                    self._forget(key, mine)
-            except BaseException:  # an interrupt: the old values would be served for good
+                    join(self, key, holder)
+                yield
+            finally:
                 for key in keys:
-                    self._forget(key, mine)
-                raise
+                    forget(self, key, holder)
+                held = []
+        finally:
+            self._abandoned.extend(held)  # after a timeout or an interrupt
+            self._release_abandoned()
 
-    def _join(self, key: Any, mine: Holder) -> None:
-        while True:
-            entry, version = look(self, key)
-            holders = (*(one for one in entry[4] if one[0] != LOAD), mine)
-            with contextlib.suppress(VersionConflictError):
-                super().put(key, (*entry[:4], holders), if_version=version)
-                return
-
-    def _forget(self, key: Any, mine: Holder | None) -> None:
-        """Forgets the value; who else is changing the key goes on holding it."""
-        while True:
-            entry, version = look_or_forget(self, key)
-            if version == 0 or self.unsaved(key):  # a put after this look has another version
-                return
-            others = tuple(one for one in entry[4] if one[0] != LOAD and one != mine)
-            with contextlib.suppress(VersionConflictError, KeyNotFoundError):
-                if others:
-                    super().put(key, (*NOTHING[:4], others), if_version=version)
-                else:
-                    drop(self, key, version)
-                self.news.tell("invalidate", key)
-                return
-
-    # ---- the rest -------------------------------------------------------------------------------
+    # ---- messages, write-back and statistics ----------------------------------------------------
 
     def messages(self) -> Channel:
-        """A reader that gets a `CacheMessage` for each change from now on, by whatever process.
+        """Return a reader that gets a `CacheMessage` for each later change by any process.
 
-        For what a program derives from the values; reads are right without them. A message follows
-        its change, so a writer that is killed in between sends none; nor do expiry and eviction.
+        Reads are correct without messages. Use them for data that you derive from cached values. A
+        message follows its change, so a writer that is killed in between sends none. Expiry and
+        eviction send none either.
         """
-        return self.news.reader()
+        return self._notifier.reader()
 
     def broadcast(self, message: Any) -> None:
-        """Sends anything to all readers of `messages`, in order with this process's changes."""
-        self.news.send("broadcast", message)
+        """Send an object to all readers of `messages`, in order with this process's changes.
 
-    def flush(self, timeout: float | None = None) -> dict[Any, str]:
-        """With `write="back"`: saves everything now; returns what is left unsaved, and why."""
+        Args:
+            message: Any object that can be pickled.
+        """
+        self._notifier.send("broadcast", message)
+
+    def flush(self, timeout: float | None = None) -> dict[Key, str]:
+        """Save all dirty entries of a write-back cache now. Other caches have none.
+
+        Blocks while another process saves, and while the backing store works.
+
+        Args:
+            timeout: Seconds after which no further save is started. Defaults to no limit.
+
+        Returns:
+            The keys that are still unsaved, each with the reason.
+        """
         return {}
 
-    def parked(self) -> dict[Any, str]:
-        """With `write="back"`: keys that the storage refused again and again, and what it said."""
+    def parked(self) -> dict[Key, str]:
+        """Return the keys that the backing store has refused repeatedly, each with its error.
+
+        A write-back cache keeps retrying them at long intervals, and `flush` retries them at once.
+        """
         return {}
-
-    def save_due(self) -> None:
-        """Has the storage learn what has waited long enough."""
-
-    def end(self) -> None:
-        """Called before the cluster is left."""
-        self.maintenance.end()
-        self.news.end()
 
     def cache_info(self) -> CacheInfo:
-        """Hits and misses of this process, and how many keys take room, expired ones too."""
-        limit = None if self.bound is None else self.bound.limit
-        return CacheInfo(self.hits, self.misses, limit, self.stored_count())
+        """Return this process's hits and misses, and the cache's bound and number of entries."""
+        bound = lookup(self.handle, BOUNDS, self.name)
+        limit = SizeLimit(*bound).limit if bound else None
+        return CacheInfo(self._hits, self._misses, limit, self._stored_count())
 
     def transaction(self, *, timeout: float | None = None) -> NoReturn:
-        """Not for caches: a value may vanish at any time. UsageError."""
+        """Raise UsageError. A cache has no transactions, because it may drop any entry."""
         raise UsageError(
-            f"cache {self.name!r} has no transactions, since it may forget values at any time; "
-            "keep what must change together in a region"
+            f"cache {self.name!r} has no transactions, because it may drop values at any time; "
+            "keep values that must change together in a region"
         )
+
+    def _close(self) -> None:
+        """Stop background work before the cluster is left."""
+        self._maintenance.stop()
+        self._notifier.stop()
 
     def __repr__(self) -> str:
         return f"<Cache {self.name!r} of cluster {self.handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_cache, (self.handle.name, self.name, self._settings)
+        return reattach_cache, (self.handle.name, self.name, self._settings._asdict())
 
 
 def reattach_cache(cluster: str, name: str, settings: dict[str, Any]) -> Any:
-    """Where a pickled cache arrives."""
+    """Open a cache from its pickle. Checkpoints contain the path of this function."""
     return attached.keep(attached.reattach(cluster)).cache(name, **settings)

@@ -1,8 +1,8 @@
-"""Where coroutine functions of a storage run, and where coroutines make calls that block.
+"""Running a backing store's coroutines, and blocking calls on behalf of coroutines.
 
-A storage's coroutine runs in the event loop of whoever awaits the call that needs it, so it finds
-the connections of that loop. For all others (calls that block, and the thread that writes back) the
-process has one loop of its own, which stays, as connections want it.
+A backing store's coroutine runs in the event loop of the caller that awaits it, so that it finds
+that loop's connections. Blocking calls and the write-back thread use one loop that the process
+keeps for good, because connections are bound to their loop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 
 async def beside(call: Callable[[], Any]) -> Any:
-    """What the call returns, in another thread. Once it has begun, cancelling does not stop it."""
+    """Make a call in another thread. Once it has started, cancelling does not stop it."""
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     context.run(_awaiting.set, loop)
     pool = _pools.get(os.getpid()) or _pools.setdefault(os.getpid(), ThreadPoolExecutor(THREADS))
@@ -33,7 +33,7 @@ async def beside(call: Callable[[], Any]) -> Any:
 
 
 def result_of(awaitable: Awaitable[Any]) -> Any:
-    """Blocks until it is done."""
+    """Block until the awaitable is done, and return its result."""
 
     async def awaited() -> Any:
         return await awaitable
@@ -54,7 +54,7 @@ def result_of(awaitable: Awaitable[Any]) -> Any:
 
 
 def own_loop() -> asyncio.AbstractEventLoop:
-    """That of this process, which runs from now on."""
+    """Return this process's own event loop, and start it if needed."""
     if os.getpid() not in _loops:
         loop = asyncio.new_event_loop()
         if _loops.setdefault(os.getpid(), loop) is loop:

@@ -1,7 +1,12 @@
-"""One load per key, whoever asks: a function, a coroutine, or somebody who wants many keys.
+"""One load per key for all callers: functions, coroutines and batches.
 
-Who finds no value puts a placeholder, and the others wait for that to change. However the call
-ends, the placeholder goes: as long as its process lives, nobody else would remove it.
+A caller that finds no value stores a placeholder that lists it as the holder, and the others wait
+for the entry to change. The call removes its placeholder however it ends, because no other process
+does so while this one is alive. `CacheCore` handles the common case of an uncontended miss.
+
+After a failed load, one of the waiting callers tries again. After a second failure, all of them
+load at once. A transient error thus causes no stampede, and a lasting one reaches every caller
+within three load times.
 """
 
 from __future__ import annotations
@@ -9,171 +14,184 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.region import RegionCore
-from dsm_native.cache.entry import (
-    CHANGE,
-    LOAD,
-    NOTHING,
-    UNKNOWN,
-    Entry,
-    absent,
-    holder,
-    look,
-    stored,
-    value_of,
-)
-from dsm_native.cache.keeping import drop, keep
+from dsm_native._native.cache import Entry, enclosing_loads
+from dsm_native._native.waiting import process_alive, process_self
+from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import SLICE_S, await_change
-from dsm_native.exceptions import DSMError, StoreFullError, VersionConflictError
+from dsm_native.exceptions import StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
-from dsm_native.regions.shared_wait import wait_version_async
 
 if TYPE_CHECKING:
-    from dsm_native.cache.reading import CacheReader
+    from dsm_native.cache.base import CacheBase
 
-# What is being loaded around here: a load that asks for its own key must not wait for itself.
-_around: ContextVar[tuple[tuple[str, str, Any], ...]] = ContextVar("around", default=())
+FAILED_LOADS_MAX = 2  # that a caller waits for
 
 
 class Request:
-    """One caller's way to the value of a key. As a context manager, it puts the value that was to
-    be refreshed in place of an error."""
+    """One caller's way to the value of a key.
+
+    As a context manager it removes its placeholder, and replaces a loader's error with the stale
+    value that was being refreshed.
+    """
 
     def __init__(
-        self, cache: CacheReader, key: Any, ttl: float | None = None, fresh: float | None = None
+        self, cache: CacheBase, key: Any, ttl: float | None = None, fresh: float | None = None
     ) -> None:
-        self.cache, self.key, self._lives = cache, key, (ttl, fresh)
+        self.cache, self.key, self._lifetimes = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE
-        self.version = 0  # that was seen last, or of the placeholder
-        self._began = cache.now()
-        self._placeholder: Entry | None = None  # while it may be there
+        self.version = 0  # that was read last, or of the placeholder
+        self.holder: Holder | None = None  # while the entry may list it
+        self._started = cache._now()
+        self._stale: Entry | None = None
+        self._awaited: Holder | None = None
+        self._failed_loads = 0
 
-    def waits(self) -> bool:
-        """Whether another one loads. If not, the request is done, or the caller is to load."""
+    def must_wait(self) -> bool:
+        """Return True if another call is loading. Otherwise the caller loads, unless `done`."""
         cache, key = self.cache, self.key
         while True:
-            entry, self.version = look(cache, key)
-            now, holders, usable = cache.now(), entry[4], cache.usable(key, entry)
-            if usable and (now < entry[2] or holders or cache.unsaved(key)):
-                cache.hit(key)
-                self.done, self.value = True, value_of(entry)
+            entry = cache._entry(key)
+            now, usable, self.version = cache._now(), cache._usable(entry), entry.version
+            if usable and (now < entry.fresh or entry.holders or entry.dirty):
+                cache._count_hit(entry)
+                self.done, self.value = True, entry.value
                 return False
-            if (
-                any(one[0] == CHANGE for one in holders)
-                or _name(cache, key) in _around.get()
-                or (holders and now - self._began >= cache.load_timeout)
-            ):
-                return False  # for this caller only
-            if holders:
-                watch_holder(cache.handle, holders[0][1])
-                return True
-            made = self._placeholder = (*(entry if usable else NOTHING)[:4], (holder(LOAD),))
+            self._count_failed_load(entry)
+            if entry.holders:
+                return self._may_wait_for(entry.holders, now)
+            self.holder = holder = cache._holder(LOAD)
             try:
-                self.version = RegionCore.put(cache, key, made, if_version=self.version)
+                self.version = cache._amend(key, entry, (holder,), keep_value=usable)
+                self._stale = entry if usable else None
             except VersionConflictError:
-                self._placeholder = None
+                self.holder = None
                 continue
-            except StoreFullError as error:
-                self._placeholder = None
-                _warn(f"the cache keeps nothing new: {error}")
+            except StoreFullError:
+                self.holder = None
+                cache._warn_full()
             return False
 
-    def finish(self, loaded: Any) -> None:
-        """Keeps what was loaded, unless the key has changed meanwhile: then it may be old."""
-        self.done, self.value = True, loaded
-        if self._placeholder is None:
-            return
-        times = self.cache.times(*self._lives)
-        made = absent(*times) if loaded is NO_VALUE else stored(loaded, *times)
-        try:
-            with contextlib.suppress(VersionConflictError):
-                keep(self.cache, self.key, made, self.version)
-            self._placeholder = None
-        except StoreFullError as error:
-            _warn(f"the cache keeps nothing new: {error}")
+    def _count_failed_load(self, entry: Entry) -> None:
+        awaited = self._awaited
+        if awaited and awaited not in entry.holders:
+            self._awaited = None
+            if awaited[PURPOSE] == LOAD and process_alive(awaited[PID], awaited[START_TICKS]):
+                self._failed_loads += 1
 
-    def give_up(self) -> None:
-        """The key as it was before the placeholder, if that is still there."""
-        cache, key, placeholder = self.cache, self.key, self._placeholder
-        if placeholder is None:
+    def _may_wait_for(self, holders: tuple[Holder, ...], now: float) -> bool:
+        """If not, the caller loads for itself and stores nothing."""
+        if (
+            any(holder[PURPOSE] == CHANGE or _encloses(holder) for holder in holders)
+            or now - self._started >= self.cache._settings.load_timeout
+            or self._failed_loads >= FAILED_LOADS_MAX
+        ):
+            return False
+        self._awaited = holders[0]
+        watch_holder(self.cache.handle, holders[0][PID])
+        return True
+
+    def finish(self, loaded: Any) -> None:
+        """Store the loaded value, unless the key has changed meanwhile and it may be outdated."""
+        self.done, self.value = True, loaded
+        if self.holder is None:
             return
-        with contextlib.suppress(DSMError):
-            entry, version = look(cache, key)
-            if entry[4] == placeholder[4]:
-                with contextlib.suppress(StoreFullError):
-                    if placeholder[0] != UNKNOWN:
-                        RegionCore.put(cache, key, (*placeholder[:4], ()), if_version=version)
-                        return
-                drop(cache, key, version)
+        try:
+            self.cache._store(self.key, loaded, self.cache._times(*self._lifetimes), self.version)
+            self.holder = None
+        except VersionConflictError:
+            return
+        except StoreFullError:
+            self.cache._warn_full()
 
     def __enter__(self) -> Request:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        self.give_up()
-        old, self._placeholder = self._placeholder or NOTHING, None
-        if old[0] == UNKNOWN or not isinstance(error, Exception):
+        if self.holder is not None:
+            self.cache._release(self.key, self.holder)
+            self.holder = None
+        if self._stale is None or not isinstance(error, Exception):
             return False
-        _warn(f"{self.key!r} stays as it was: {error!r}")
-        self.done, self.value = True, value_of(old)
+        warnings.warn(
+            f"cache {self.cache.name!r} could not refresh {self.key!r} and returns the old value: "
+            f"{error!r}",
+            RuntimeWarning,
+            stacklevel=4,
+        )
+        self.done, self.value = True, self._stale.value
         return True
 
 
-def _warn(text: str) -> None:
-    warnings.warn(text, RuntimeWarning, stacklevel=5)
-
-
-def _name(cache: CacheReader, key: Any) -> tuple[str, str, Any]:
-    return cache.handle.name, cache.name, key
+def _encloses(holder: Holder) -> bool:
+    """Return whether the running code was called by that holder's loader."""
+    loads = enclosing_loads.get()
+    while loads and loads[0] != holder[SERIAL]:
+        loads = loads[1]
+    return bool(loads) and (holder[PID], holder[START_TICKS]) == process_self()
 
 
 @contextlib.contextmanager
-def _loading(cache: CacheReader, *keys: Any) -> Iterator[None]:
-    cache.misses += len(keys)
-    around = _around.set((*_around.get(), *(_name(cache, key) for key in keys)))
+def _loading(*requests: Request) -> Iterator[None]:
+    loads = enclosing_loads.get()
+    for request in requests:
+        request.cache._misses += 1
+        if request.holder:
+            loads = (request.holder[SERIAL], loads)
+    token = enclosing_loads.set(loads)
     try:
         yield
     finally:
-        _around.reset(around)
+        enclosing_loads.reset(token)
 
 
 def obtain(request: Request, load: Callable[[], Any]) -> Any:
-    """The value, or NO_VALUE; load() is called, and waits block, without any lock."""
-    with request:
-        while request.waits():
-            await_change(request.cache, request.key, request.version)
-        if not request.done:
-            with _loading(request.cache, request.key):
-                request.finish(load())
+    """Return the value, or NO_VALUE. No lock is held while waiting or loading."""
+    try:
+        with request:
+            while request.must_wait():
+                await_change(request.cache, request.key, request.version)
+            if not request.done:
+                with _loading(request):
+                    request.finish(load())
+    finally:
+        if request.holder is not None:  # an interrupt has ended `__exit__`
+            request.cache._release(request.key, request.holder)
     return request.value
 
 
 async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> Any:
-    """As `obtain`, in an event loop, whose other tasks go on."""
-    with request:
-        while request.waits():
-            await wait_version_async(request.cache, request.key, request.version, SLICE_S)
-        if not request.done:
-            with _loading(request.cache, request.key):
-                request.finish(await load())
+    """Return the value, or NO_VALUE, without blocking the event loop."""
+    from dsm_native.regions.shared_wait import wait_version_async
+
+    try:
+        with request:
+            while request.must_wait():
+                await wait_version_async(request.cache, request.key, request.version, SLICE_S)
+            if not request.done:
+                with _loading(request):
+                    request.finish(await load())
+    finally:
+        if request.holder is not None:
+            request.cache._release(request.key, request.holder)
     return request.value
 
 
 def obtain_many(
-    cache: CacheReader, keys: Iterable[Any], load: Callable[[list[Any]], Mapping[Any, Any]]
+    cache: CacheBase, keys: Iterable[Any], load: Callable[[list[Any]], Mapping[Any, Any]]
 ) -> dict[Any, Any]:
-    """One load for all of the keys that nobody else loads; the others are left out, since who
-    holds a key must wait for nobody."""
+    """Load in one call all keys that no other call is loading, and leave out the others.
+
+    A call that holds keys must not wait, or two such calls could deadlock.
+    """
     requests = [Request(cache, key) for key in keys]
     try:
-        ours = {one.key: one for one in requests if not one.waits() and not one.done}
+        ours = {one.key: one for one in requests if not one.must_wait() and not one.done}
         failure = None
         try:
-            with _loading(cache, *ours):
+            with _loading(*ours.values()):
                 loaded = load(list(ours)) if ours else {}
         except Exception as error:
             failure = error
@@ -183,6 +201,6 @@ def obtain_many(
                     raise failure
                 request.finish(loaded.get(key, NO_VALUE))
     finally:
-        for request in requests:
-            request.give_up()
+        cache._abandoned.extend([(one.key, one.holder) for one in requests if one.holder])
+        cache._release_abandoned()
     return {request.key: request.value for request in requests if request.done}

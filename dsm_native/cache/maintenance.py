@@ -1,8 +1,9 @@
-"""What a cache needs now and then: expired values deleted, unsaved ones saved, reads told.
+"""Background work for caches: sweeping expired entries, trimming and writing back.
 
-A thread in each process that has put something for a time, or uses a cache that has a bound or
-writes back; of all processes one does the work that is needed once. A process that has only opened
-the cache does not touch the storage: its children may inherit that, as those of a web server do.
+One thread serves all caches that a process has used, and an idle cache costs it one native call a
+second. A backing store may block, so a write-back cache gets a thread of its own while it has dirty
+entries. A process that has only opened a cache starts no thread and does not touch the backing
+store, because its children may inherit that store, as the workers of a web server do.
 """
 
 from __future__ import annotations
@@ -13,121 +14,187 @@ import os
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from dsm_native.cache.entry import look
-from dsm_native.cache.keeping import drop
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native.cache.cache import Cache
-    from dsm_native.sync.locks import Lock
+    from dsm_native.cache.base import CacheBase
+    from dsm_native.cache.entry import Holder
 
 PAUSE_S = 1.0
-_LOOKED_AT = 200  # keys at a time, and on while a quarter of them has expired
-_LOOKED_AT_MAX = 10_000
-_FORK_S = 10.0  # that a fork waits for a storage
+_PAUSE_MIN_S = 0.05  # between two checks of an idle write-back cache
+_SAVER_LINGER_S = 10.0  # so that the backing store's per-thread connection is reused
+_AUDIT_S = 60.0
+_AUDIT_SLACK = 16  # entries and tickets are not counted at one instant
+_FORK_S = 10.0  # that a fork waits for a backing store
 
 _all: weakref.WeakSet[Maintenance] = weakref.WeakSet()
 _serial = itertools.count()
-_kept = threading.local()  # the guards that this thread holds while it forks
+_forking = threading.local()  # the guards that this thread holds while it forks
 
 
 class Maintenance:
-    """The thread of one cache in this process, however often that is opened; `start` is cheap when
-    it runs. It saves and sweeps by the settings that were given last."""
+    """The background work of one cache in this process, however often the cache is opened.
 
-    def __init__(self, lock: Lock) -> None:
-        self.lock, self._pause = lock, PAUSE_S
-        self.pid = 0  # where the cache was opened last
-        self.guard = threading.RLock()  # of the storage: a child would inherit it half way
-        self._caches: weakref.WeakValueDictionary[int, Cache] = weakref.WeakValueDictionary()
-        self._starting = threading.RLock()
-        self._ended = threading.Event()
-        self._thread = threading.Thread()
-        self._stripe = 0
+    It uses the handle that was opened last.
+    """
+
+    def __init__(self) -> None:
+        self.pid = 0  # of the process that opened the cache last
+        self.guard = threading.RLock()  # held while saving: no child inherits a store in use
+        self.abandoned: list[tuple[Any, Holder]] = []  # see `CacheCore._release`
+        self.next_run = 0.0
+        self._pause = PAUSE_S
+        self._next_audit = time.monotonic() + _AUDIT_S
+        self._caches: weakref.WeakValueDictionary[int, CacheBase] = weakref.WeakValueDictionary()
+        self._saver: threading.Thread | None = None
+        self._stopped = False
         _all.add(self)
 
-    def serve(self, cache: Cache, pause: float) -> None:
-        """For each opening."""
+    def serve(self, cache: CacheBase, pause: float) -> None:
+        """Register a newly opened handle."""
         self._caches[next(_serial)], self._pause, self.pid = cache, pause, os.getpid()
 
-    def _served(self) -> list[Cache]:
+    def start(self) -> None:
+        """Start the work, unless it runs."""
+        self._stopped = False
+        _scheduler.add(self, self.idle_pause())
+
+    def stop(self) -> None:
+        """Stop the work."""
+        self._stopped = True
+
+    def reset_in_child(self) -> None:
+        """Forget the parent's threads and calls."""
+        self.guard, self._saver = threading.RLock(), None
+        self.abandoned.clear()
+        for cache in self._served():
+            cache._idle = True
+
+    def _served(self) -> list[CacheBase]:
         return [cache for ref in self._caches.valuerefs() if (cache := ref()) is not None]
 
-    def start(self) -> None:
-        """Has it run; also after a fork, which leaves threads behind."""
-        if not self._thread.is_alive():
-            with self._starting:
-                if not self._thread.is_alive():
-                    self._ended = threading.Event()
-                    self._thread = threading.Thread(target=self._run, daemon=True)
+    def needed(self) -> bool:
+        """Return whether the cache is still open."""
+        caches = self._served()
+        return not self._stopped and bool(caches) and not caches[-1].handle.closed
+
+    def run(self, now: float) -> None:
+        """Do one round of work."""
+        self.next_run = now + self.idle_pause()
+        if not (caches := self._served()):
+            return
+        # The cluster may be closing or full, or a lock may be held for long: try again next time.
+        with contextlib.suppress(DSMError, RuntimeError):
+            if caches[-1]._writes_back and caches[-1]._dirty_count():
+                self._start_saver()
+            for cache in caches:
+                if cache._needs_maintenance():
+                    cache._release_abandoned()
+                    cache._sweep()
+                    cache._prune_copies()
+                    cache._trim(_PAUSE_MIN_S)
+            if now >= self._next_audit:
+                self._next_audit = now + _AUDIT_S
+                audit(caches[-1], _AUDIT_SLACK)
+
+    def _start_saver(self) -> None:
+        if not (self._saver and self._saver.is_alive()):
+            self._saver = threading.Thread(target=self._save, name="dsm-cache-saver", daemon=True)
+            self._saver.start()
+
+    def _save(self) -> None:
+        busy_at = time.monotonic()
+        while not self._stopped and time.monotonic() - busy_at < _SAVER_LINGER_S:
+            caches = self._served()
+            if not caches or caches[-1].handle.closed:
+                return
+            with contextlib.suppress(DSMError):
+                if caches[-1]._dirty_count():
+                    caches[-1]._save_due()
+                    busy_at = time.monotonic()
+            del caches
+            time.sleep(min(max(self._pause, time.monotonic() - busy_at, 0.001), self.idle_pause()))
+
+    def idle_pause(self) -> float:
+        """Return the seconds between two rounds of work."""
+        return max(self._pause, _PAUSE_MIN_S)
+
+
+def audit(cache: CacheBase, slack: int = 0) -> None:
+    """Give tickets to entries that corruption has left without one, so that they can be evicted."""
+    tickets = cache._ticket_count()
+    if cache._stored_count() > max(tickets, cache._ticket_count()) + slack:
+        cache._check_tickets()
+        for key in cache._stored_keys():
+            cache._reindex(key)
+
+
+class _Scheduler:
+    """The thread that runs every `Maintenance` of this process when it is due."""
+
+    def __init__(self) -> None:
+        self._active: dict[Maintenance, None] = {}
+        self._changing = threading.RLock()
+        self._wakeup = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def add(self, maintenance: Maintenance, pause: float) -> None:
+        with self._changing:
+            due = time.monotonic() + pause
+            known = maintenance in self._active
+            maintenance.next_run = min(maintenance.next_run, due) if known else due
+            self._active[maintenance] = None
+            if self._thread is None or not self._thread.is_alive():
+                self._thread = threading.Thread(target=self._run, name="dsm-caches", daemon=True)
+                with contextlib.suppress(RuntimeError):  # no thread: writers still sweep and evict
                     self._thread.start()
-
-    def begin_again(self) -> None:
-        """In a forked child."""
-        self.guard, self._starting = threading.RLock(), threading.RLock()
-        for cache in self._served():
-            cache.idle = True
-
-    def end(self) -> None:
-        """It does nothing more."""
-        self._ended.set()
+            elif pause < PAUSE_S:
+                self._wakeup.set()
 
     def _run(self) -> None:
-        while not self._ended.wait(self._pause) and self._work(self._served()):
-            pass
+        while True:
+            with self._changing:
+                if not self._active:
+                    self._thread = None
+                    return
+                due = min(maintenance.next_run for maintenance in self._active)
+            self._wakeup.wait(max(due - time.monotonic(), 0))
+            self._wakeup.clear()
+            now = time.monotonic()
+            for maintenance in list(self._active):
+                # Running a little early lets all caches share one wakeup.
+                if maintenance.next_run <= now + maintenance.idle_pause() / 2:
+                    self._run_one(maintenance, now)
 
-    def _work(self, caches: list[Cache]) -> bool:
-        """Whether there may be more."""
-        if not caches or caches[-1].handle.closed:
-            return False
-        with contextlib.suppress(DSMError):  # the cluster ends, is full, or a lock is held for long
-            if self.lock.acquire(blocking=False):
-                try:
-                    with self.guard:
-                        caches[-1].save_due()
-                    self._sweep(caches[-1])
-                finally:
-                    self.lock.release()
-        with contextlib.suppress(DSMError):
-            for cache in caches:
-                if cache.bound is not None:
-                    cache.bound.tell(cache)
-        return True
-
-    def _sweep(self, cache: Cache) -> None:
-        """Deletes what has expired, and what killed loaders have left, among the next keys."""
-        if not cache.stored_count():
-            return
-        looked = gone = 0
-        for _ in range(cache.handle.stripes):
-            for key in cache.stripe_keys(self._stripe):
-                looked += 1
-                with contextlib.suppress(Exception):  # changed meanwhile, or not ours to unpickle
-                    entry, version = look(cache, key)
-                    if version and not entry[4] and not cache.usable(key, entry):
-                        drop(cache, key, version)
-                        gone += 1
-            self._stripe = (self._stripe + 1) % cache.handle.stripes
-            if looked > _LOOKED_AT_MAX or (looked > _LOOKED_AT and gone * 4 < looked):
+    def _run_one(self, maintenance: Maintenance, now: float) -> None:
+        with self._changing:
+            if not maintenance.needed():
+                del self._active[maintenance]
                 return
+        maintenance.run(now)
+
+
+_scheduler = _Scheduler()
 
 
 def _before_fork() -> None:
     end = time.monotonic() + _FORK_S
     guards = [maintenance.guard for maintenance in list(_all)]
-    _kept.guards = [one for one in guards if one.acquire(timeout=max(0, end - time.monotonic()))]
+    _forking.guards = [one for one in guards if one.acquire(timeout=max(0, end - time.monotonic()))]
 
 
 def _after_fork() -> None:
-    for guard in _kept.guards:
+    for guard in _forking.guards:
         guard.release()
 
 
 def _in_child() -> None:
+    global _scheduler
+    _scheduler = _Scheduler()
     for maintenance in list(_all):
-        maintenance.begin_again()
+        maintenance.reset_in_child()
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)

@@ -1,7 +1,7 @@
-"""`memoize`: results of a function, computed once for all processes.
+"""`memoize`: the results of a function, computed once for all processes.
 
-The decorator runs when a module is imported, which may be before there is a cluster: the cache is
-looked for when the function is called.
+The decorator runs when a module is imported, which may be before a cluster exists. The cache is
+therefore opened at the first call.
 """
 
 from __future__ import annotations
@@ -17,15 +17,20 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
-from dsm_native._native.near import Calls
+from dsm_native._native.cache import Calls, call_key
 from dsm_native._native.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
-from dsm_native.cache.loading import Request, obtain, obtain_async
+from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
+from dsm_native.cache.settings import CacheSettings
 from dsm_native.exceptions import KeyTypeError, UsageError
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 
 _PLAIN = (str, int, bytes, float, bool, type(None))  # equal only if they are written alike
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
@@ -34,24 +39,24 @@ _MISSING: Any = missing()
 
 
 class _Place:
-    """Where the results of one function are."""
+    """The cache of one function, opened on demand."""
 
-    def __init__(self, name: str, cluster: str | None, settings: dict[str, Any]) -> None:
+    def __init__(self, name: str, cluster: str | None, settings: CacheSettings) -> None:
         self.name, self.cluster, self.settings = name, cluster, settings
-        self.cache: Cache | None = None
+        self.cache: Cache[str, Any] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Place, (self.name, self.cluster, self.settings)
 
-    def open(self) -> Cache:
+    def open(self) -> Cache[str, Any]:
         if self.cache is None or self.cache.handle.closed:
             cluster = attached.only(self.cluster, f"memoize({self.name!r})")
-            self.cache = open_cache(cluster._handle, self.name, **self.settings)
+            self.cache = open_cache(cluster._handle, self.name, self.settings)
         return self.cache
 
 
 class _ByValue(pickle.Pickler):
-    """Equal arguments get equal pickles, whatever the hash seed, and whichever are one object."""
+    """Gives equal arguments equal pickles, regardless of hash seed and object identity."""
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) in (set, frozenset):
@@ -60,7 +65,7 @@ class _ByValue(pickle.Pickler):
 
 
 class _ByDefinition(_ByValue):
-    """The same for functions, with whatever they enclose or default to."""
+    """Gives equal functions equal pickles, including their closures and defaults."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -101,7 +106,9 @@ def _digest(value: Any, by: type[_ByValue] = _ByValue, fast: bool = True) -> str
 
 
 def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
-    """The call as one would write it; in place of odd or long arguments a digest."""
+    """Return the call as one would write it, with a digest for unusual or long arguments."""
+    if not named and (simple := call_key(prefix, arguments)):
+        return simple
     for one in (*arguments, *named.values()) if named else arguments:
         if type(one) not in _PLAIN:
             break
@@ -115,7 +122,10 @@ def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
     try:
         return f"{prefix}(#{_digest((arguments, sorted(named.items())))})"
     except Exception as error:
-        raise KeyTypeError(f"{prefix}: arguments must be picklable to be told apart") from error
+        raise KeyTypeError(
+            f"cannot memoize a call of {prefix}: its arguments must be picklable to be compared; "
+            f"pass key= to leave out the others"
+        ) from error
 
 
 def _name(function: Callable[..., Any]) -> str:
@@ -124,8 +134,10 @@ def _name(function: Callable[..., Any]) -> str:
 
 
 def _identity(function: Callable[..., Any], otherwise: str) -> str:
-    """By which all processes know the function. Those that one `def` makes differ in what they
-    enclose or default to, and methods in their objects."""
+    """Return the name by which all processes know the function.
+
+    Functions of one `def` differ in their closures and defaults, and methods in their objects.
+    """
     plain = inspect.unwrap(function, stop=lambda f: inspect.isfunction(f) or inspect.ismethod(f))
     try:
         return f"{_name(function)}@{_digest(plain, _ByDefinition)}"
@@ -139,6 +151,40 @@ def _identity(function: Callable[..., Any], otherwise: str) -> str:
         return f"{_name(function)}@{otherwise}"
 
 
+class Memoized(Protocol[P, R_co]):
+    """A memoized function. At run time it is an ordinary function with these attributes."""
+
+    __name__: str
+    __qualname__: str
+
+    @property
+    def __wrapped__(self) -> Callable[P, R_co]: ...
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Return the cached result, or compute it."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Memoized[P, R_co]: ...
+    @overload
+    def __get__(self, instance: object, owner: type | None = None, /) -> Memoized[..., R_co]: ...
+
+    def cache_info(self) -> CacheInfo:
+        """Return this function's hits and misses in this process, and the size of the cache."""
+
+    def cache_clear(self) -> None:
+        """Drop all results of this function in all processes, and reset this process's counts."""
+
+    def cache_invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Drop the result for these arguments in all processes. Pass them as in the call."""
+
+
+class Decorator(Protocol):
+    """The result of `memoize(...)`."""
+
+    def __call__(self, function: Callable[P, R], /) -> Memoized[P, R]:
+        """Memoize the function."""
+
+
 def memoize(
     name: str,
     *,
@@ -147,78 +193,102 @@ def memoize(
     maxsize: int | None = None,
     max_bytes: int | str | None = None,
     live: bool = False,
+    key: Callable[..., Any] | None = None,
     cluster: str | None = None,
-) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Decorator: the function runs once for the same arguments, in all processes together.
+) -> Decorator:
+    """Return a decorator that runs a function once per arguments, across all processes.
+
+    ::
 
         @dsm.memoize("prices", ttl=300)
         def prices(day): ...
 
-    name: of the cache, which functions may share, with its bound. ttl, fresh, maxsize, max_bytes,
-    live: as for `Cluster.cache`. cluster: its name, if the process has several open. Errors are
-    raised and not kept. `async def` works too. Arguments are told apart by value; those that are no
-    str, bytes or number by their pickle. The function is known by its module, name and code, and by
-    what it encloses or defaults to when it is first called. As with `functools.lru_cache`, it has
-    `cache_info()`, `cache_clear()` and `__wrapped__`.
+    It works on `async def` too. Errors are raised and not cached. Strings, bytes and numbers are
+    compared by value, and other arguments by their pickle. A function is identified by its module,
+    name and code, and by its closure and defaults at the first call.
+
+    The decorated function has `cache_info()`, `cache_clear()` and `__wrapped__`, as with
+    `functools.lru_cache`. Its `cache_invalidate(*args, **kwargs)` drops one result.
+
+    Args:
+        name: The name of the cache. Functions may share a cache and its bound.
+        ttl: Seconds until a result expires. Defaults to never.
+        fresh: Seconds after which one caller recomputes a result while the others get the old one.
+        maxsize: The most results that the cache holds.
+        max_bytes: The most bytes that the cache holds, as a number or a string such as "256M".
+        live: Whether each process returns the same object until the result changes.
+        key: Called with the function's arguments. Its result identifies the call in their place,
+            so it can leave out arguments such as a connection.
+        cluster: The name of the cluster, if the process has several open.
+
+    Raises:
+        UsageError: If a setting is invalid, or the function is a lambda or has no name.
     """
     if not isinstance(name, str):
         raise UsageError(f'write @memoize("name of a cache"), not memoize({name!r})')
-    settings = {"maxsize": maxsize, "max_bytes": max_bytes, "live": live}
-    return lambda function: _memoized(function, _Place(name, cluster, settings), ttl, fresh)
+    if key is not None and not callable(key):
+        raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
+    place = (name, cluster, CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live))
+    return lambda function: _memoized(function, _Place(*place), ttl, fresh, key)
 
 
 def _memoized(
-    function: Callable[..., Any], place: _Place, ttl: float | None, fresh: float | None
-) -> Callable[..., Any]:
+    function: Callable[..., Any],
+    place: _Place,
+    ttl: float | None,
+    fresh: float | None,
+    key_function: Callable[..., Any] | None,
+) -> Any:
     if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):
         raise UsageError(
-            "memoize knows functions by module and name, so that all processes mean the same: "
+            "memoize identifies functions by module and name, so that all processes agree: "
             f"define one by `def` in place of {function!r}"
         )
     calls, unique = Calls(), os.urandom(16).hex()
-    at_hand = calls.found
+    call_natively = calls.call
     known: list[str] = []
 
     def prefix() -> str:
-        if not known:  # not before the first call: what it encloses may be set after its `def`
+        if not known:  # not before the first call: the closure may be set after the `def`
             known.append(_identity(function, unique))
         return known[0]
 
-    def called(*arguments: Any, **named: Any) -> Any:
-        if not named and (found := at_hand(arguments)) is not _MISSING:
-            return found
-        return ask(arguments, named)
+    def key_of(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
+        if key_function is not None:
+            return _key(f"{prefix()}:", (key_function(*arguments, **named),), {})
+        return _key(prefix(), arguments, named)
 
-    def ask(arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        cache = place.open()
-        key = _key(prefix(), arguments, named)
-        found = cache.at_hand(key)
-        if found is _MISSING:
-            found = obtain(Request(cache, key, ttl, fresh), partial(function, *arguments, **named))
-        if not named:
-            calls.learn(cache, arguments, key)
-        return found
+    def called(*arguments: Any, **named: Any) -> Any:
+        if not named and (found := call_natively(arguments)) is not _MISSING:
+            return found
+        cache, key = place.open(), key_of(arguments, named)
+        if key_function is None:
+            calls.bind(cache, known[0], function, ttl, fresh)
+        return cache._get_or_call(key, function, arguments, named, ttl, fresh)
 
     async def awaited(*arguments: Any, **named: Any) -> Any:
-        key = _key(prefix(), arguments, named)
-        cache = place.open()
-        found = cache.at_hand(key)
+        cache, key = place.open(), key_of(arguments, named)
+        found = cache._cached(key)
         if found is _MISSING:
             call = partial(function, *arguments, **named)
             found = await obtain_async(Request(cache, key, ttl, fresh), call)
         return found
 
     def cache_info() -> CacheInfo:
-        """Hits and misses of this function in this process; currsize is that of the cache."""
         return place.open().cache_info()
 
     def cache_clear() -> None:
-        """Forgets the results of this function, in all processes; counts from zero here."""
         cache = place.open()
-        cache.hits = cache.misses = 0
-        cache.invalidate(*(key for key in cache.stored_keys() if str(key).startswith(prefix())))
+        cache._hits = cache._misses = 0
+        cache.invalidate(*(key for key in cache._stored_keys() if str(key).startswith(prefix())))
 
-    made = functools.wraps(function)(awaited if inspect.iscoroutinefunction(function) else called)
-    made.cache_info = cache_info  # type: ignore[attr-defined]
-    made.cache_clear = cache_clear  # type: ignore[attr-defined]
-    return made
+    def cache_invalidate(*arguments: Any, **named: Any) -> None:
+        place.open().invalidate(key_of(arguments, named))
+
+    wrapper = functools.wraps(function)(
+        awaited if inspect.iscoroutinefunction(function) else called
+    )
+    for method in (cache_info, cache_clear, cache_invalidate):
+        method.__doc__ = getattr(Memoized, method.__name__).__doc__
+        setattr(wrapper, method.__name__, method)
+    return wrapper

@@ -1,11 +1,12 @@
-"""Saves what a cache has not written back, when the owner of its cluster is killed.
+"""The program that saves a write-back cache if the owner of its cluster is killed.
 
-An owned cluster ends with its owner unless somebody else keeps it (csrc/node/lifetime.h). So the
-owner of a cache that writes back starts this file as a program, which inherits a lock that keeps
-the cluster, and sleeps until the owner ends. Only then it imports the package, takes the storage
-from its pickle, saves, and leaves. An owner that closes saves by itself, and kills it.
+An owned cluster ends with its owner unless another process keeps it alive (csrc/node/lifetime.h).
+The owner therefore starts this program, which inherits a lock that keeps the cluster alive and
+sleeps until the owner exits. Only then does it import the package, unpickle the backing store, save
+and leave. An owner that closes the cluster saves by itself and kills the program.
 
-Arguments: descriptors of that lock, of the owner's process and of the pickle; cluster and cache.
+Its arguments are the descriptors of that lock, of the owner's process and of the pickle, followed
+by the names of the cluster and the cache.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import sys
 
 
 def main(file_lock: str, owner: str, settings: str, cluster_name: str, name: str) -> None:
-    """The program."""
+    """Wait for the owner to exit, then save."""
     poller = select.poll()
     poller.register(int(owner))
     poller.poll()

@@ -1,7 +1,7 @@
-"""What a cache stands in front of: a mapping, or functions that load, save and delete.
+"""The backing store of a cache: a mapping, or functions that load, save and delete.
 
-It is outside: called without any lock of ours, slow, and it may fail. Each function is for one key
-or for many, and may be a coroutine function; asyncio is imported only for those.
+It is user code that may be slow or fail, so it is called without any lock of the engine. Each
+function takes one key or many, and may be a coroutine function. Only those import asyncio.
 """
 
 from __future__ import annotations
@@ -36,33 +36,33 @@ class Storage:
             raise UsageError("a cache that deletes in its storage needs save= as well")
 
     def prepare(self) -> None:
-        """Starts what saving needs: at the interpreter's end no thread can be had any more."""
+        """Start the event loop that saving needs, because no thread can start at exit."""
         if any(map(inspect.iscoroutinefunction, self._given.values())):
             from dsm_native.cache.coroutines import own_loop
 
             own_loop()
 
     def load(self, key: Any) -> Any:
-        """The value, or NO_VALUE."""
+        """Return the value, or NO_VALUE."""
         if "load" in self._given:
             return from_function(self._given["load"], key)
         return self.load_many([key]).get(key, NO_VALUE)
 
     async def load_async(self, key: Any) -> Any:
-        """The same; the event loop goes on."""
+        """Return the value, or NO_VALUE, without blocking the event loop."""
         if "load" in self._given:
             return await from_function_async(self._given["load"], key)
         return await beside(self.load, key)
 
     def load_many(self, keys: list[Any]) -> Mapping[Any, Any]:
-        """The values of those keys that have one."""
+        """Return the values of those keys that have one."""
         found = _called(self._given["load_many"], keys)
         if not isinstance(found, Mapping):
             raise UsageError(f"load_many must return a dict by key, not {type(found).__name__}")
         return found
 
     def save(self, changes: Mapping[Any, Any]) -> None:
-        """Stores values, deletes what is NO_VALUE. If it raises, any part may have taken place."""
+        """Store values and delete keys with NO_VALUE. After an error, any part may be done."""
         gone = [key for key, value in changes.items() if value is NO_VALUE]
         kept = {key: value for key, value in changes.items() if value is not NO_VALUE}
         if kept and "save_many" in self._given:
@@ -108,14 +108,14 @@ def _called(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 async def beside(function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """What a function returns that may block."""
+    """Call a blocking function in another thread."""
     from dsm_native.cache import coroutines
 
     return await coroutines.beside(partial(function, *arguments, **named))
 
 
 def from_function(load: Callable[[Any], Any], key: Any) -> Any:
-    """What load(key) returns; NO_VALUE if it raises KeyError(key)."""
+    """Return load(key), or NO_VALUE if it raises KeyError(key)."""
     try:
         return _called(load, key)
     except KeyError as error:
@@ -125,7 +125,7 @@ def from_function(load: Callable[[Any], Any], key: Any) -> Any:
 
 
 async def from_function_async(load: Callable[[Any], Any], key: Any) -> Any:
-    """The same; the event loop goes on."""
+    """Await `from_function` without blocking the event loop."""
     if not inspect.iscoroutinefunction(load):
         return await beside(from_function, load, key)
     try:

@@ -1,6 +1,7 @@
-"""Waiting for somebody who loads or saves: under gevent that may be a greenlet of this thread.
+"""Waiting for a caller that loads or saves.
 
-It goes on only while the thread waits in Python, so there these waits poll.
+Under gevent that caller may be a greenlet of this thread. It runs only while the thread waits in
+Python, so these waits poll there.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from dsm_native._base.threads import green
 from dsm_native._native.waiting import wait_version
 
 if TYPE_CHECKING:
-    from dsm_native._native.region import RegionCore
+    from dsm_native._native.cache import CacheCore
     from dsm_native.sync.locks import Lock
 
-SLICE_S = 0.05  # for the case that nobody is left to tell of a holder's death
+SLICE_S = 0.05  # in case no process is left to report a holder's death
 _POLL_S = 0.005
 
 
-def await_change(cache: RegionCore, key: Any, version: int) -> None:
-    """Returns when the key has another version, or after a moment."""
+def await_change(cache: CacheCore, key: Any, version: int) -> None:
+    """Wait until the key has another version, or for one slice."""
     if green():
         threading.Event().wait(_POLL_S)
     else:
@@ -31,7 +32,7 @@ def await_change(cache: RegionCore, key: Any, version: int) -> None:
 
 
 def run_locked(lock: Lock, timeout: float | None, work: Callable[[], object]) -> bool:
-    """Calls work() with the lock held, if that is granted in time (None: no limit); whether it was.
+    """Call work() with the lock held. Returns False if the lock was not granted in time.
 
     No interrupt leaves the lock taken: acquiring it and noting that are one native call.
     """

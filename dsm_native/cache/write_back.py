@@ -1,10 +1,10 @@
-"""Write-back: a put returns at once, and the storage learns of it within `flush_delay` seconds.
+"""Write-back: a put returns at once, and the backing store gets it within about `flush_delay`.
 
-A put marks its key as unsaved, in a region beside the cache's and in the same transaction, so the
-mark survives whatever the value does. Every process that uses the cache looks for marks now and
-then; who holds the lock saves them, and removes each mark if it has not changed meanwhile. So the
-storage sees one write of a key at a time, the latest value, and after a kill perhaps the same one
-twice. What the storage refuses is tried again with pauses that grow up to a limit.
+A put sets the entry's dirty flag in the same atomic step as its value. Every process that uses the
+cache checks for dirty entries. The one that holds the saving lock saves them, and clears each flag
+if the entry has not changed meanwhile. The backing store therefore sees one write of a key at a
+time, with the latest value, and after a kill perhaps the same value twice. A refused value is
+retried with pauses that grow up to a limit.
 """
 
 from __future__ import annotations
@@ -14,161 +14,195 @@ import math
 import os
 import time
 import warnings
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
-from dsm_native._native.region import RegionCore
+from dsm_native._native.cache import Entry
+from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.entry import UNKNOWN, look, value_of
-from dsm_native.cache.keeping import keep
+from dsm_native.cache.contents import FAILURES
+from dsm_native.cache.maintenance import PAUSE_S
+from dsm_native.cache.settings import CacheSettings
+from dsm_native.cache.storage import NO_VALUE, Storage
 from dsm_native.cache.waiting import run_locked
-from dsm_native.exceptions import KeyNotFoundError, UsageError, VersionConflictError
-from dsm_native.nodes.lifetimes import start_heir
-from dsm_native.regions.transaction import await_commit
-from dsm_native.tasks.pickling import pickled
+from dsm_native.exceptions import (
+    KeyNotFoundError,
+    StoreFullError,
+    UsageError,
+    VersionConflictError,
+)
+from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.region import Key, Value
+from dsm_native.sync.locks import Lock
 
-Mark: TypeAlias = tuple[float, int, float, str]  # since, attempts, next attempt, what went wrong
-
-ATTEMPTS = 6  # then it is parked, and the pauses grow no more
+ATTEMPTS = 6  # then a key is parked, and its pauses stop growing
 BATCH = 200
-UNSAVED_MAX = 10_000  # from then on, who puts a value saves it too
+# Writers help to save if more entries than this are dirty and the oldest is overdue by LAG_MAX_S.
+BACKLOG_MAX = 10_000
+LAG_MAX_S = 5.0
 FLUSH_S = 10.0  # when the cluster is closed
-STANDBY = "standby:"  # among what the attachment keeps
+STANDBY = "standby:"  # followed by the cache's name, in `Handle.kept`
 
 
-class WriteBackCache(Cache):
-    """Made by `Cluster.cache(write="back")`: what it says of itself is in `Cache`."""
+class Failure(NamedTuple):
+    """The failed saves of one version of a key. It is stored as a plain tuple."""
 
-    marks: RegionCore
-    flush_delay: float
+    version: int = 0
+    attempts: int = 0
+    error: str = "not saved yet"
 
-    def _write(self, key: Any, made: Any, if_version: int | None, timeout: float | None) -> int:
-        if self.idle:
-            self.begin()  # whoever adds to a counter has not read it by a call that does
-        version = keep(self, key, made, if_version, timeout, self.marks)
-        if len(self.marks) > UNSAVED_MAX:
-            limit = self.handle.lock_timeout if timeout is None else timeout
-            run_locked(self.maintenance.lock, limit, lambda: self._save([key]))
-        return version
 
-    def unsaved(self, key: Any) -> bool:
-        """Whether the storage does not have it yet: then it neither expires nor is forgotten."""
-        await_commit(self.marks, key)  # of the value that was read, whose mark may come after it
-        return key in self.marks
+class WriteBackCache(Cache[Key, Value]):
+    """A `Cache` that was opened with `write="back"`."""
 
-    def changing(self, *_keys: Any) -> NoReturn:
-        """Not for caches that write back: UsageError."""
+    def __init__(
+        self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
+    ) -> None:
+        self._failures = kept_region(handle, FAILURES + name)
+        self._saving = Lock(handle, FAILURES + name, False)
+        self._writes_back = True
+        super().__init__(handle, name, settings, storage)
+        self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
+        if handle.owner and not handle.detached:
+            self._ensure_standby()
+
+    def _maintenance_pause(self) -> float:
+        return min(PAUSE_S, self._settings.flush_delay / 4)
+
+    def _start(self) -> None:
+        self._storage.prepare()
+        super()._start()
+
+    def changing(self, *_keys: Key) -> NoReturn:
+        """Raise UsageError. Only the cache itself may change its backing store."""
         raise UsageError(
-            f"cache {self.name!r} writes back, so it is the one that changes the storage"
+            f"cache {self.name!r} writes back, so changing() cannot guard its backing store; "
+            f"make the change through the cache"
         )
 
     # ---- saving ---------------------------------------------------------------------------------
 
-    def parked(self) -> dict[Any, str]:
-        """Keys that the storage refused again and again, and what it said. `flush` tries them."""
-        return {key: mark[3] for key, mark, _ in self._marked() if mark[1] >= ATTEMPTS}
+    def parked(self) -> dict[Key, str]:
+        """Return the keys that the backing store has refused repeatedly. See `Cache.parked`."""
+        failures = {key: self._failure(key, self._entry(key)) for key in self._failures}
+        return {key: found.error for key, found in failures.items() if found.attempts >= ATTEMPTS}
 
-    def flush(self, timeout: float | None = None) -> dict[Any, str]:
-        """Saves everything now; returns what is left unsaved, and why. {}: nothing is.
-
-        Blocks while another process saves, and while the storage works; begins no more of it after
-        `timeout` seconds.
-        """
+    def flush(self, timeout: float | None = None) -> dict[Key, str]:
+        """Save all dirty entries now. See `Cache.flush`."""
         end = time.monotonic() + (math.inf if timeout is None else timeout)
-        run_locked(self.maintenance.lock, timeout, lambda: self._save(list(self.marks), end))
-        return {key: mark[3] or "not saved yet" for key, mark, _ in self._marked()}
+        run_locked(self._saving, timeout, lambda: self._save(self._dirty_tickets(), end))
+        unsaved = self._keys_of(self._dirty_tickets())
+        return {key: self._failure(key, self._entry(key)).error for key in unsaved}
 
-    def _marked(self) -> list[tuple[Any, Mark, int]]:
-        found = []
-        for key in self.marks:
-            try:
-                found.append((key, *self.marks.get_versioned(key)))
-            except KeyNotFoundError:
-                continue
-        return found
+    def _save_due(self) -> None:
+        def save() -> None:
+            tickets = self._dirty_tickets(self._settings.flush_delay)
+            for first in range(0, len(tickets), BATCH):
+                with self._maintenance.guard:
+                    self._save(tickets[first : first + BATCH])
 
-    def save_due(self) -> None:
-        """Has the storage learn what has waited long enough; with the lock held."""
-        if len(self.marks):
-            now = time.monotonic()
-            times = ((key, mark[0] + self.flush_delay, mark[2]) for key, mark, _ in self._marked())
-            self._save([key for key, due, again in times if max(due, again) <= now])
+        if self._dirty_tickets(self._settings.flush_delay, 1):
+            run_locked(self._saving, 0, save)
 
-    def _save(self, keys: list[Any], end: float = math.inf) -> None:
-        """With the lock held; begins nothing after `end`."""
-        for first in range(0, len(keys), BATCH):
+    def _save_backlog(self, timeout: float | None, store_is_full: bool) -> None:
+        """Slow a writer down to the pace of the backing store."""
+        if store_is_full or self._dirty_count() > BACKLOG_MAX:
+            limit = self.handle.lock_timeout if timeout is None else timeout
+            most = None if store_is_full else BATCH
+            run_locked(self._saving, limit, lambda: self._save(self._dirty_tickets(0, most)))
+
+    def _keys_of(self, tickets: list[int]) -> list[Any]:
+        return [key for key in map(self._dirty_key, tickets) if key is not NO_VALUE]
+
+    def _failure(self, key: Any, entry: Entry) -> Failure:
+        failure = Failure(*self._failures.get(key, ()))
+        return failure if entry.dirty and failure.version == entry.version else Failure()
+
+    def _save(self, tickets: list[int], end: float = math.inf) -> None:
+        """Save entries with the saving lock held, and start no batch after `end`."""
+        for first in range(0, len(tickets), BATCH):
             if time.monotonic() < end:
-                self._save_batch(keys[first : first + BATCH], end)
+                self._save_batch(self._keys_of(tickets[first : first + BATCH]), end)
+        self._trim()
 
     def _save_batch(self, keys: list[Any], end: float) -> None:
-        """One that fails is tried key by key, so that one bad value keeps nobody back."""
-        marks = {}
-        for key in keys:
-            with contextlib.suppress(KeyNotFoundError):
-                marks[key] = self.marks.get_versioned(key)  # before the value, which may be newer
-                await_commit(self, key)  # … and must not be older
+        """Retry a failed batch key by key, so that one bad value does not hold up the others."""
+        entries = {key: entry for key in keys if (entry := self._entry(key)).dirty}
         try:
-            entries = {key: look(self, key)[0] for key in marks}
-            self._storage.save({k: value_of(v) for k, v in entries.items() if v[0] != UNKNOWN})
+            self._storage.save({key: entry.value for key, entry in entries.items()})
         except Exception as error:
-            if len(marks) != 1:
-                for key in marks:
-                    self._save([key], end)
-                return
-            (key,) = marks
-            (since, attempts, _, _), version = marks[key]
-            again = time.monotonic() + self.flush_delay * 2 ** min(attempts, ATTEMPTS)
-            mark = (since, attempts + 1, again, f"{type(error).__name__}: {error}")
-            _if_unchanged(self.marks.put, key, mark, if_version=version)
+            for key, entry in entries.items():
+                if len(entries) == 1:
+                    self._record_failure(key, entry, error)
+                elif time.monotonic() < end:
+                    self._save_batch([key], end)
             return
-        for key, (_, version) in marks.items():
-            _if_unchanged(self.marks.delete, key, if_version=version)
+        for key, entry in entries.items():
+            self._record_success(key, entry)
 
-    def ensure_standby(self) -> None:
-        """By the cluster's owner: has a process wait to save for it, or warns that none does."""
-        if STANDBY + self.name in self.handle.kept or isinstance(self._settings["store"], dict):
+    def _record_success(self, key: Any, entry: Entry) -> None:
+        try:
+            try:
+                self._mark_saved(key, entry)
+            except StoreFullError:  # no room for the clean copy, and the backing store has it
+                self._drop(key, entry.version)
+        except (VersionConflictError, KeyNotFoundError):
+            self._postpone(key, None, 0)  # it changed meanwhile, and is no longer the oldest change
+        if key in self._failures:
+            del self._failures[key]
+
+    def _record_failure(self, key: Any, entry: Entry, error: Exception) -> None:
+        attempts = self._failure(key, entry).attempts
+        failure = Failure(entry.version, attempts + 1, f"{type(error).__name__}: {error}")
+        pause = self._settings.flush_delay * 2 ** min(attempts, ATTEMPTS)
+        with contextlib.suppress(VersionConflictError, StoreFullError):
+            self._postpone(key, entry.version, pause)
+            self._failures[key] = tuple(failure)
+
+    # ---- the end of a process -------------------------------------------------------------------
+
+    def _ensure_standby(self) -> None:
+        """Start a process that saves if the cluster's owner is killed, or warn that none can."""
+        if STANDBY + self.name in self.handle.kept or isinstance(self._settings.store, dict):
             return
+        from dsm_native.nodes.lifetimes import start_heir
+        from dsm_native.tasks.pickling import pickled
+
         program = os.path.join(os.path.dirname(__file__), "standby.py")
         try:
-            standby = start_heir(self.handle, program, pickled(self._settings), self.name)
-        except Exception as error:  # of whatever is pickled, or of the kernel
+            settings = pickled(self._settings._asdict())
+            standby = start_heir(self.handle, program, settings, self.name)
+        except Exception as error:  # from pickling the user's objects, or from the kernel
             need = "a new process" if isinstance(error, OSError) else "a storage that pickles"
             warnings.warn(
-                f"cache {self.name!r}: if this process is killed, nobody saves what is not written "
-                f"back yet ({error}); that takes {need}, or write='through'",
+                f"cache {self.name!r}: if this process is killed, no process saves the values that "
+                f"are not written back yet ({error}); that takes {need}, or write='through'",
                 RuntimeWarning,
-                stacklevel=4,
+                stacklevel=6,
             )
         else:
             self.handle.kept[STANDBY + self.name] = standby
 
-    def end(self) -> None:
-        """Saves what there is, before the cluster is left."""
-        super().end()
+    def _close(self) -> None:
+        super()._close()
         try:
             self._save_last()
         finally:
             standby = self.handle.kept.pop(STANDBY + self.name, None)
-            if standby is not None and self.handle.owner and self.maintenance.pid == os.getpid():
+            if standby is not None and self.handle.owner and self._maintenance.pid == os.getpid():
                 standby.kill()
                 standby.wait()
 
     def _save_last(self) -> None:
-        """Not in a child that has only inherited the cache, and with it a storage that is perhaps
-        its parent's alone."""
-        inherited = self.idle and self.maintenance.pid != os.getpid()
-        if inherited or self.handle.closed or not len(self.marks):
+        """A child that has only inherited the cache leaves its parent's backing store alone."""
+        inherited = self._idle and self._maintenance.pid != os.getpid()
+        if inherited or self.handle.closed or not self._dirty_count():
             return
-        left = self.flush(FLUSH_S)
-        if left:
-            key, problem = next(iter(left.items()))
+        if unsaved := self.flush(FLUSH_S):
+            key, problem = next(iter(unsaved.items()))
             warnings.warn(
-                f"cache {self.name!r}: {len(left)} values are not in its storage, as {key!r}: "
-                f"{problem}; who opens the cache next saves them, if the cluster is still there",
+                f"cache {self.name!r}: {len(unsaved)} values are not in its storage, such as "
+                f"{key!r}: {problem}; the next process that uses the cache saves them, if the "
+                f"cluster still exists",
                 RuntimeWarning,
                 stacklevel=2,
             )
-
-
-def _if_unchanged(change: Any, *arguments: Any, if_version: int) -> None:
-    with contextlib.suppress(VersionConflictError, KeyNotFoundError):
-        change(*arguments, if_version=if_version)

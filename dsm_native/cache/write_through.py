@@ -1,9 +1,9 @@
-"""Write-through: a value is in the storage before anybody reads it from the cache.
+"""Write-through: the backing store has a value before any caller can read it from the cache.
 
-The writer holds the key from before it calls the storage until the value is in the region, so both
-see the writes of a key in the same order. The others read the old value meanwhile. When the writer
-is killed or the storage raises, nobody knows what the storage has: the value is forgotten. So it is
-when the storage has the new one and the region cannot take it.
+The writer holds the key from before it calls the backing store until the value is cached, so both
+see the writes of a key in the same order. Readers get the old value meanwhile, and the entry is not
+evicted. The cached value is dropped if the writer is killed, if the backing store raises, or if the
+cache cannot take the new value.
 """
 
 from __future__ import annotations
@@ -12,62 +12,65 @@ import contextlib
 import time
 from typing import Any
 
-from dsm_native._native.region import RegionCore
+from dsm_native._native.handle import Handle
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.entry import LOAD, STORE, Holder, holder, look_or_forget, value_of
-from dsm_native.cache.keeping import conflict, keep
+from dsm_native.cache.entry import PID, PURPOSE, STORE, Holder, Times, writers_of
+from dsm_native.cache.settings import CacheSettings
+from dsm_native.cache.storage import Storage
 from dsm_native.cache.waiting import await_change
+from dsm_native.cache.writes import conflict, forget
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
-from dsm_native.regions.transaction import Transaction
+from dsm_native.regions.region import Key, Value
 
 
-class WriteThroughCache(Cache):
-    """Made by `Cluster.cache(write="through")`: what it says of itself is in `Cache`."""
+class WriteThroughCache(Cache[Key, Value]):
+    """A `Cache` that was opened with `write="through"`."""
 
-    def _write(self, key: Any, made: Any, if_version: int | None, timeout: float | None) -> int:
-        mine = holder(STORE)
+    def __init__(
+        self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
+    ) -> None:
+        super().__init__(handle, name, settings, storage)
+        self._writes_through = True
+
+    def _write(
+        self, key: Any, value: Any, times: Times, if_version: int | None, timeout: float | None
+    ) -> int:
+        holder = self._holder(STORE)
         try:
-            token, alone = self._hold(key, mine, if_version, timeout)
-            self._storage.save({key: value_of(made)})
-            with contextlib.suppress(VersionConflictError, StoreFullError):
-                if alone:  # else it is not known who was the last
-                    return keep(self, key, made, token)
-            self._forget(key, mine)
-            return token
+            version, alone = self._hold(key, holder, if_version, timeout)
+            self._storage.save({key: value})
+            if alone:  # otherwise it is unknown which change the backing store got last
+                with contextlib.suppress(VersionConflictError, StoreFullError):
+                    return self._store(key, value, times, version)
+            forget(self, key, holder)
+            return version
         except BaseException:
-            if mine in look_or_forget(self, key)[0][4]:
-                self._forget(key, mine)
+            self._release(key, holder)
             raise
 
-    def held(self, tx: Transaction, key: Any) -> bool:
-        """Evicted, the key would be free for a second writer while the first is at work."""
-        there = key in tx  # so that whoever takes it from now on ends the transaction
-        return there and any(one[0] != LOAD for one in look_or_forget(self, key)[0][4])
-
     def _hold(
-        self, key: Any, mine: Holder, if_version: int | None, timeout: float | None
+        self, key: Any, holder: Holder, if_version: int | None, timeout: float | None
     ) -> tuple[int, bool]:
-        """The version at which it is held, and whether nobody else changes the storage."""
+        """Return the version at which the key is held, and whether it has no other writer."""
         limit = self.handle.lock_timeout if timeout is None else timeout
         end = time.monotonic() + limit
         while True:
-            entry, version = look_or_forget(self, key)
-            if if_version not in (None, version):
-                raise conflict(key, if_version, version)
-            others = tuple(one for one in entry[4] if one[0] != LOAD)
-            writers = [one[1] for one in others if one[0] == STORE]
-            if writers:
+            entry = self._entry(key)
+            if if_version is not None and if_version != entry.version:
+                raise conflict(key, if_version, entry.version)
+            others = writers_of(entry)
+            if pids := [other[PID] for other in others if other[PURPOSE] == STORE]:
                 if time.monotonic() >= end:
                     raise LockTimeoutError(
-                        f"{key!r} of cache {self.name!r}: pid {writers[0]} has been writing it to "
-                        f"the storage for {limit:g} s"
+                        f"cannot write {key!r} of cache {self.name!r}: pid {pids[0]} has been "
+                        f"writing it to the backing store for {limit:g} s; nothing was changed"
                     )
-                watch_holder(self.handle, writers[0])
-                await_change(self, key, version)
+                watch_holder(self.handle, pids[0])
+                await_change(self, key, entry.version)
                 continue
-            try:
-                held = (*entry[:4], (*others, mine))
-                return RegionCore.put(self, key, held, if_version=version), not others
-            except VersionConflictError:
-                continue
+            with contextlib.suppress(VersionConflictError):
+                version = self._amend(
+                    key, entry, (*others, holder), keep_value=self._usable(entry), timeout=timeout
+                )
+                return version, not others

@@ -29,7 +29,7 @@ from dsm_native._native.frames import (
 )
 from dsm_native.exceptions import CorruptError, NewerFormatError
 
-FORMAT = 1
+FORMAT = 2
 BUFFER_BYTES = 4 << 20
 BUFFERS = 3
 BEGIN, REGIONS, OBJECTS, VALUE, LIVE, ARRAY, TILE, GENS, TILES, END = range(1, 11)

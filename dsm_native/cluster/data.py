@@ -7,12 +7,13 @@ A part of `Cluster` in a file of its own. Item access on the cluster is item acc
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_region_name
 from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
+from dsm_native._native.reader import RegionReader
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,
@@ -39,6 +40,21 @@ def expiring_regions(handle: Handle) -> list[str]:
     from dsm_native.cache import contents
 
     return contents.expiring_regions(handle)
+
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def _reuses_open_cache(open_cache: Method) -> Method:
+    """Make `Data.cache` without any keyword return the cache that is already open."""
+
+    @functools.wraps(open_cache)
+    def cache(self: Data, name: str, **settings: Any) -> Any:
+        _handle = self._handle  # joins the next cluster of the name, if this one has ended
+        known = None if settings else self._caches.get(name)
+        return open_cache(self, name, **settings) if known is None else known
+
+    return cache  # type: ignore[return-value]
 
 
 class Data:
@@ -140,41 +156,84 @@ class Data:
 
         return Links(self._handle)
 
-    def cache(self, name: str, **settings: Any) -> Cache:
-        """Opens the cache of that name, or creates it: a region whose values are loaded and expire.
+    @_reuses_open_cache
+    def cache(
+        self,
+        name: str,
+        *,
+        max_bytes: int | str | None = None,
+        maxsize: int | None = None,
+        ttl: float | None = None,
+        fresh: float | None = None,
+        store: Any = None,
+        load: Callable[[Any], Any] | None = None,
+        save: Callable[[Any, Any], Any] | None = None,
+        delete: Callable[[Any], Any] | None = None,
+        load_many: Callable[[list[Any]], Any] | None = None,
+        save_many: Callable[[dict[Any, Any]], Any] | None = None,
+        delete_many: Callable[[list[Any]], Any] | None = None,
+        write: str | None = None,
+        flush_delay: float = 1.0,
+        load_timeout: float = 30.0,
+        live: bool = False,
+        on_change: str = "invalidate",
+        replication_factor: int | None = None,
+        copies: str | None = None,
+    ) -> Cache[Any, Any]:
+        """Open or create a cache: a region whose values are loaded, expire and are evicted.
 
-        max_bytes: what all values may take, as a number or a text like "256M"; beyond it the least
-        useful go. Each counts as its bytes and 256 more; copies are not counted. maxsize: or, how
-        many values there may be. ttl: seconds until a value expires; default: never. fresh: seconds
-        after which one who asks loads it anew, while the others go on with the old one. store: a
-        mapping that the cache stands in front of, for example `stores.SQLite(path, table)`; or
-        functions load(key), called by one process for all (KeyError(key) from it says that there is
-        no value, which is kept as well), save(key, value) and delete(key); for many keys at once
-        load_many(keys), which returns a dict of those that have a value, save_many(dict) and
-        delete_many(keys). Each may be a coroutine function.
+        The bound and the number of replicas belong to the cache. The other settings belong to this
+        process, so pass the same everywhere. A call without settings returns the cache that this
+        process has already opened under the name. The region "users" is not the cache "users",
+        unless it was created with `ttl` or `max_bytes`.
 
-        write: "through" (default): a put returns when the storage has the value; "back": at once,
-        and the storage has it about `flush_delay` seconds (1) later. load_timeout: how long (30 s)
-        one waits for another's load before one loads for oneself. live: a value that was read is
-        kept at hand in this process, and handed out again, the very same object, until it changes:
-        do not change it. copies: "invalidate" (default): a changed value is decoded when it is read
-        next; "update": at once, by a thread, if this process has it at hand.
+        Args:
+            name: The name of the cache, at most 56 bytes.
+            max_bytes: The most bytes that all entries take, as a number or a string such as
+                "256M". Each entry counts as its value plus 256 bytes. Replicas are not counted.
+            maxsize: The most entries, as an alternative to `max_bytes`.
+            ttl: Seconds until a value expires. Defaults to never.
+            fresh: Seconds after which one caller reloads a value while the others get the old one.
+            store: A mapping as the backing store, such as `stores.SQLite(path, table)`.
+            load: Instead of `store`: returns the value of a key, or raises `KeyError(key)`, which
+                is cached too. One process calls it for all. This function and the next five may be
+                coroutine functions.
+            save: Stores a key and its value in the backing store.
+            delete: Deletes a key from the backing store.
+            load_many: Takes a list of keys and returns a dict of those that have a value.
+            save_many: Stores a dict.
+            delete_many: Deletes a list of keys.
+            write: With "through", the default, a put returns when the backing store has the value.
+                With "back" it returns at once.
+            flush_delay: Seconds after which a write-back cache saves a change.
+            load_timeout: Seconds that a caller waits for another's load before it loads itself.
+            live: Whether this process keeps decoded values and returns the same object until the
+                entry changes. Do not modify such an object.
+            on_change: With `live=True`, when a changed value is decoded: at the next read
+                ("invalidate"), or at once by a thread ("update").
+            replication_factor: Replicas of each entry, at most the cluster's. Defaults to 1, and to
+                the cluster's for `write="back"`.
+            copies: The former name of `on_change`.
 
-        Settings are those of this process: pass the same everywhere. Called without any, it returns
-        what this process has opened under that name. The region "users" is not the cache "users",
-        unless it was made with `ttl` or `max_bytes`.
+        Returns:
+            The cache. Annotate it as `Cache[key type, value type]` for type checkers.
+
+        Raises:
+            UsageError: If a setting is invalid or contradicts the existing cache.
         """
-        handle = self._handle  # as above
-        cache = self._caches.get(name)
-        if cache is None or settings:
-            from dsm_native.cache.opening import open_cache
+        given = locals()
+        from dsm_native.cache.opening import open_cache
+        from dsm_native.cache.settings import CacheSettings
 
-            cache = self._caches[name] = open_cache(handle, name, **settings)
+        settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
+        if copies is not None:
+            settings = settings._replace(on_change=copies)
+        cache = self._caches[name] = open_cache(self._handle, name, settings)
         return cache
 
     def _end_caches(self) -> None:
         while self._caches:
-            self._caches.popitem()[1].end()
+            self._caches.popitem()[1]._close()
 
     def array(
         self,
@@ -249,4 +308,6 @@ class Data:
     @staticmethod
     def _count(region: Any) -> int:
         """Of its objects, in the home's copy: its own `len` may wait for links, or read values."""
-        return RegionCore.__len__(region)
+        if isinstance(region, RegionReader):
+            return RegionReader.__len__(region)
+        return int(region._stored_count())  # a cache that was opened as a region

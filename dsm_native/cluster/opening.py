@@ -241,9 +241,9 @@ class CacheOfFramework:
 
 def open_cache_of(name: str, cache: str, options: Mapping[str, Any]) -> Cache:
     """A cluster's cache, for frameworks: the options are those of `open` and `Cluster.cache`."""
-    from dsm_native.cache.opening import open_cache
+    from dsm_native.cache.settings import CacheSettings
 
-    known = open_cache.__kwdefaults__ or ()
+    known = {*CacheSettings._fields, "copies"} - {"replication_factor"}  # that is the cluster's
     settings = {key: value for key, value in options.items() if key in known}
     rest = {key: value for key, value in options.items() if key not in settings}
     return open(name, **rest).cache(cache, **settings)

@@ -19,7 +19,7 @@ from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
-from dsm_native.cache.contents import resume_caches
+from dsm_native.cache.restoring import resume_caches
 from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native.checkpoints.directory import path_of
 from dsm_native.checkpoints.frames import (
@@ -86,7 +86,8 @@ class Loader:
         arrays.finish()
         if "monotonic" in self.began:  # else it holds no caches
             field = self._readers[0].field
-            resume_caches(handle, *(field(self.began, key, float) for key in _CLOCKS))
+            taken_at, monotonic = (field(self.began, key, float) for key in _CLOCKS)
+            resume_caches(handle, taken_at, monotonic, self.began["format"])
 
     def _take(self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader) -> None:
         kind = frame.kind

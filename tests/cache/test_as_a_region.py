@@ -64,7 +64,7 @@ def test_live_tuples_are_at_hand_too(shared, label):
     cache = shared.cache(label, live=True)
     cache[1] = (1, [2])
     assert cache[1] is cache[1] is cache.get_many([1])[0]
-    assert cache.hits == 3
+    assert cache._hits == 3
 
 
 def test_none_is_evicted_like_any_key(shared, label):
@@ -99,7 +99,7 @@ def test_a_value_that_cannot_be_unpickled_concerns_its_own_key(shared, label):
     plain = shared.cache(f"{label} plain")
     plain["bad"] = Unreadable()
     plain.clear()
-    assert plain.stored_count() == 0
+    assert plain._stored_count() == 0
 
 
 def test_popitem_goes_on_when_another_has_taken_its_key(shared, label, monkeypatch):

@@ -101,8 +101,8 @@ def test_what_was_loaded_before_a_change_is_not_kept(shared, label, change, afte
 
 
 def let_pass(cache, seconds):
-    """Sets this handle's clock forward; copies at hand, of plain values, go by the real one."""
-    cache.shift -= seconds
+    """Set this handle's clock forward."""
+    cache._shift -= seconds
 
 
 def test_values_expire(shared, label):
@@ -184,7 +184,7 @@ def test_an_error_of_the_loader_is_raised_and_not_kept(shared, label):
         with pytest.raises(KeyError, match="another key"):
             cache["key"]
         assert len(asked) == count
-    assert cache.stored_count() == 0
+    assert cache._stored_count() == 0
 
 
 def test_a_loader_that_asks_for_its_own_key_ends(shared, label):
@@ -219,8 +219,8 @@ def test_a_change_of_the_storage_closes_the_key(shared, label):
         assert other[1] == "old, read meanwhile"  # not kept: read before the change
         with other.changing(1):
             storage[1] = "new"
-        assert list(cache.stored_keys()) in ([1, 2], [2, 1])
-    assert cache.stored_count() == 0
+        assert list(cache._stored_keys()) in ([1, 2], [2, 1])
+    assert cache._stored_count() == 0
     assert cache[1] == "new"
     with cache.changing(1):
         assert other[1] == "new"  # what is there stays until the block ends
@@ -265,7 +265,7 @@ def test_it_is_a_mapping(shared, label):
     with pytest.raises(dsm.KeyNotFoundError):
         del cache[1]
     cache.clear()
-    assert cache.stored_count() == 0
+    assert cache._stored_count() == 0
     assert label not in shared.regions
     with pytest.raises(dsm.UsageError, match="no transactions"):
         cache.transaction()
@@ -325,7 +325,7 @@ def test_copies_at_hand_are_bounded(shared, label):
         cache[number] = ["x" * (10 << 20)]
         assert cache[number] is cache[number]
     assert cache[9] is cache[9]
-    assert sum(cache.has_copy(number) for number in range(10)) == 6  # of 64 MiB
+    assert sum(cache._has_copy(number) for number in range(10)) == 6  # of 64 MiB
 
 
 class Decoded:
@@ -341,7 +341,7 @@ class Decoded:
 
 
 def test_new_values_are_decoded_before_they_are_asked_for(shared, label):
-    cache = shared.cache(label, live=True, copies="update")
+    cache = shared.cache(label, live=True, on_change="update")
     cache[1] = Decoded(0)
     assert cache[1].thread == "MainThread"
 
@@ -355,7 +355,7 @@ def test_new_values_are_decoded_before_they_are_asked_for(shared, label):
         assert child.hears() == "done"
     eventually(lambda: Decoded.latest == (999, "dsm-news"), "it is decoded ahead")
     assert cache[1].number == 999
-    assert not cache.has_copy(2)
+    assert not cache._has_copy(2)
     with pytest.raises(dsm.UsageError, match="with live=True"):
         shared.cache(label, copies="update")
 

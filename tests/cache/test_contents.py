@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import shutil
 import time
+from pathlib import Path
+
+from old_caches import SIZES, VALUES
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -68,3 +73,34 @@ def test_the_command_line_shows_what_is_there(shared, capsys):
     assert capsys.readouterr().out == "7\n('Ada',)\n"
     assert cli.main(["get", shared.name, "8", "-c", "shown"]) == 1
     assert cli.main(["keys", shared.name, "-c", "another"]) == 2
+
+
+def test_the_caches_of_checkpoint_format_1_are_migrated(tmp_path):
+    def check(cluster):
+        for name in ("bare", "timed"):
+            cache = cluster.cache(name)
+            expected = {**VALUES, "counter": 5}
+            if name == "timed":  # "text" was being changed at the checkpoint's instant
+                expected |= {size: "x" * size for size in SIZES}
+                del expected["text"]
+            assert {key: cache[key] for key in cache if key != "arrays"} == expected
+            assert cache["arrays"]["a"].sum() == cache.view("arrays")["a"].sum() == 499_500
+            assert all((cache._entry(key).expires < math.inf) == (name == "timed") for key in cache)
+        assert cluster.cache("bounded").cache_info()[2:] == (3, 3)
+
+    shutil.copytree(Path(__file__).with_name("format_1"), tmp_path / "old")
+    with dsm.restore(tmp_path / "old") as cluster:
+        check(cluster)
+        cluster.checkpoint(tmp_path / "new")
+    assert '"format": 2' in (tmp_path / "new" / "00000001.json").read_text()
+    for folder in ("old", "new"):
+        with dsm.restore(tmp_path / folder) as cluster:
+            check(cluster)
+            assert cluster.cache("timed").increment("counter") == 6
+            assert cluster.cache("timed").touch("tuple", 600)
+            assert cluster.cache("timed")["tuple"] == VALUES["tuple"]
+            cluster.cache("bounded").update(dict.fromkeys(range(3, 9)))
+            assert len(cluster.cache("bounded")) == 3
+            rows = {1: "changed", 2: "gone"}
+            assert cluster.cache("back", store=rows, write="back").flush() == {}
+            assert rows == {1: "changed", 3: "saved"}

@@ -1,11 +1,13 @@
-"""A full cache: what goes, what stays, and that the bound holds for everybody."""
+"""A full cache or store: which entries are evicted, and that the bound holds for every process."""
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
+import threading
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 
 import pytest
 from children import Child
@@ -14,51 +16,24 @@ from processes import eventually
 from storages import Slow
 
 import dsm_native as dsm
-from dsm_native.cache.eviction import Queues
-from dsm_native.cache.keeping import ENTRY_BYTES
 
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 ROOM = 50
-
-
-class Books(dict):
-    """A region of one's own."""
-
-    put = dict.__setitem__
-    delete = dict.__delitem__
+ENTRY_BYTES = 256
 
 
 def room_for(count, size=1):
     return count * (ENTRY_BYTES + size)
 
 
-def queues_of(cache):
-    """(what the queues say, what is there)."""
-    with cache.bound._lock, dsm.Region.transaction(cache) as tx:
-        held = cache.bound.queues(tx).held_bytes
-    return held, sum(ENTRY_BYTES + len(value) for value in cache.values())
+def assert_accounted(cache):
+    """The tickets are consistent and describe exactly the entries that exist."""
+    cache._sweep(True)
+    assert cache._check_tickets() == (True, cache._stored_count())
+    assert cache._weight() == sum(ENTRY_BYTES + len(value) for value in cache.values())
 
 
-def ratio(keys, room):
-    """Hits of S3-FIFO on objects of size 1, and whether the bound was kept."""
-    books, there, reads, hits = Books(), set(), {}, 0
-    for key in keys:
-        if key in there:
-            hits += 1
-            reads[key] = reads.get(key, 0) + 1
-            continue
-        queues = Queues(books, room, reads)
-        queues.insert(key, 1)
-        there.add(key)
-        while queues.full:
-            there.difference_update(queues.evict(lambda one, key=key: one == key))
-        queues.done()
-        assert queues.held_bytes == len(there) <= room
-        assert len(books) < 6 * room + 1
-    return hits / len(keys)
-
-
-def ratio_of_lru(keys, room):
+def hits_of_lru(keys, room):
     there, hits = OrderedDict(), 0
     for key in keys:
         hits += key in there
@@ -66,18 +41,47 @@ def ratio_of_lru(keys, room):
         there.move_to_end(key)
         if len(there) > room:
             there.popitem(last=False)
-    return hits / len(keys)
+    return hits
 
 
-def test_it_is_better_than_least_recently_used():
-    """A few keys are asked for often, most once; now and then somebody reads everything."""
+def hits_of_s3_fifo(keys, room):
+    """The naive twin of the native queues, with an exact ghost queue."""
+    small, main, ghosts, reads, hits = deque(), deque(), OrderedDict(), {}, 0
+    for key in keys:
+        if key in reads:
+            hits += 1
+            reads[key] = min(3, reads[key] + 1)
+            continue
+        while len(reads) == room:
+            queue = small if 10 * len(small) >= room else main
+            victim = queue.popleft()
+            if reads[victim]:
+                reads[victim] = 0 if queue is small else reads[victim] - 1
+                main.append(victim)
+                continue
+            del reads[victim]
+            if queue is small:
+                ghosts[victim] = True
+                if len(ghosts) > room:
+                    ghosts.popitem(last=False)
+        (main if ghosts.pop(key, False) else small).append(key)
+        reads[key] = 0
+    return hits
+
+
+def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label):
+    """A few keys are read often and most only once. Now and then a scan reads 500 others."""
     draw = random.Random(SEED)
     keys = []
     for number in range(20_000):
-        keys.append(int(draw.paretovariate(0.7)))
+        keys.append(int(draw.paretovariate(0.3)))
         if number % 2000 == 0:
             keys += range(10**6, 10**6 + 500)
-    assert ratio(keys, 200) > ratio_of_lru(keys, 200) + 0.02
+    cache = shared.cache(label, maxsize=200, load=str)
+    assert cache.get_many(keys) == [*map(str, keys)]
+    hits = cache.cache_info().hits
+    assert hits == pytest.approx(hits_of_s3_fifo(keys, 200), abs=len(keys) / 100)
+    assert hits > hits_of_lru(keys, 200) + len(keys) / 50
 
 
 def test_what_is_read_often_survives_a_flood(shared, label):
@@ -86,10 +90,10 @@ def test_what_is_read_often_survives_a_flood(shared, label):
         for hot in range(5):
             assert cache.get_or_load(hot, lambda _: "x") == "x"
         cache[f"flood {number}"] = "x"
-        assert len(cache) <= ROOM
-    assert cache.misses == 5
-    held, there = queues_of(cache)
-    assert held == there == room_for(ROOM)
+        assert cache.cache_info().currsize <= ROOM
+    assert cache.cache_info().misses == 5
+    assert len(cache) == ROOM
+    assert_accounted(cache)
 
 
 def test_values_of_more_than_half_the_bound(shared, label):
@@ -99,53 +103,70 @@ def test_values_of_more_than_half_the_bound(shared, label):
         cache[key] = "x" * 60_000
         assert len(cache[key]) == 60_000
     assert 1 not in cache
-    cache["too large"] = "x" * 110_000
+    cache["too large"] = "old"
+    assert cache.put("too large", "x" * 110_000) == 0
     assert "too large" not in cache
     assert len(cache.get_or_load(3, lambda _: "x" * 110_000)) == 110_000
     assert 3 not in cache
     assert 2 in cache
-    assert queues_of(cache)[0] == queues_of(cache)[1]
+    assert_accounted(cache)
 
 
-def test_what_the_storage_does_not_have_stays(shared, label):
+def test_a_value_that_grows_evicts_others_and_not_itself(shared, label):
+    cache = shared.cache(label, max_bytes=room_for(ROOM))
+    cache.put_many(dict.fromkeys(range(ROOM), "x"))
+    version = cache.get_versioned(0)[1]
+    cache.put(0, "x" * (room_for(ROOM) - ENTRY_BYTES), if_version=version)
+    assert list(cache) == [0]
+    cache[0] = "x"
+    assert_accounted(cache)
+
+
+@pytest.mark.parametrize("maxsize", [0, 1, 2])
+def test_tiny_bounds(shared, label, maxsize):
+    cache = shared.cache(label, maxsize=maxsize)
+    for key in range(10):
+        cache[key] = cache.get_or_load(-key, str)
+    assert len(cache) == cache.cache_info().currsize == maxsize
+
+
+def test_dirty_entries_stay_and_the_bound_holds_after_a_flush(shared, label):
     storage = Slow(shared, label)
     cache = shared.cache(
-        label, max_bytes=room_for(ROOM), store=storage, write="back", flush_delay=60
+        label, max_bytes=room_for(ROOM), store=storage, write="back", flush_delay=600
     )
     for number in range(3 * ROOM):
         cache[number] = "x"
     assert len(cache) == 3 * ROOM
     assert cache.flush() == {}
-    cache["one more"] = "x"
-    assert len(cache) <= ROOM
+    assert len(cache) == ROOM
     assert cache[0] == "x"
+    assert_accounted(cache)
 
 
-@pytest.mark.parametrize("inherited", [False, True])
-def test_others_know_what_a_process_reads(shared, label, inherited):
+@pytest.mark.parametrize("bound", [{"maxsize": 10}, {"max_bytes": room_for(10)}])
+def test_a_new_bound_applies_to_older_entries_and_handles(shared, label, bound):
+    older = shared.cache(label)
+    older.put_many(dict.fromkeys(range(1000), "x"))
+    shared.cache(label, **bound)
+    assert len(older) == 10
+    older.put_many(dict.fromkeys(range(1000, 1100), "x"))
+    assert len(older) == 10
+    assert older.cache_info().maxsize == next(iter(bound.values()))
+
+
+def test_reads_of_other_processes_count_at_once(shared, label):
     cache = shared.cache(label, max_bytes=room_for(ROOM))
-    cache["read elsewhere"] = "x"
-
-    def read(say):
-        mine = cache if inherited else shared.cache(label, max_bytes=room_for(ROOM))
-        for _ in range(5):
-            mine["read elsewhere"]
-        say("read")
-        time.sleep(60)
-
-    with Child(read) as child:
-        assert child.hears() == "read"
-        eventually(lambda: _reads(cache, "read elsewhere"), "it is told")
+    cache["read elsewhere"] = cache["not read"] = "x"
+    with Child(lambda say: say(cache["read elsewhere"])) as child:
+        assert child.hears() == "x"
     for number in range(3 * ROOM):
         cache[number] = "x"
     assert "read elsewhere" in cache
+    assert "not read" not in cache
 
 
-def _reads(cache, key):
-    return cache.bound.books[(key,)][-1]
-
-
-def test_everybody_killed_and_the_queues_still_tell_what_is_there(shared, label):
+def test_the_tickets_match_the_entries_after_random_kills(shared, label):
     cache = shared.cache(label, max_bytes=room_for(ROOM, 20))
 
     def work(seed, end):
@@ -155,41 +176,93 @@ def test_everybody_killed_and_the_queues_still_tell_what_is_there(shared, label)
             draw.choice([cache.get, cache.get, cache.invalidate])(key)
             cache[key] = "x" * draw.randrange(40)
 
-    assert kill_in_turn(work, 4, SEED) > 2
-    cache["last"] = "x"
-    held, there = queues_of(cache)
-    assert held == there <= cache.bound.limit, f"DSM_KILL_SEED={SEED}"
+    assert kill_in_turn(work, 2, SEED) > 1
+    assert shared.check().clean  # finishes the changes of the dead
+    assert_accounted(cache)
+    assert 0 < cache._weight() <= room_for(ROOM, 20), f"DSM_KILL_SEED={SEED}"
 
 
-def test_what_has_expired_is_deleted_though_nobody_asks(shared, label):
+def test_expired_entries_are_deleted_without_a_read(shared, label):
     cache = shared.cache(label, ttl=0.05)
     cache.put_many({number: number for number in range(300)})
-    eventually(lambda: cache.stored_count() == 0, "it is deleted")
+    eventually(lambda: cache.cache_info().currsize == 0, "they are deleted")
+
+
+def test_writers_reclaim_expired_entries_without_the_background_thread(shared, label):
+    cache = shared.cache(label)
+    cache.put_many(dict.fromkeys(range(1000)), ttl=1e-6)
+    cache._maintenance.stop()
+    keys = itertools.count(1000)
+
+    def reclaimed():
+        cache.put_many((key, None) for key in itertools.islice(keys, 100))
+        return cache.cache_info().currsize == len(cache)
+
+    eventually(reclaimed, "only the new entries are left")
+
+
+def test_idle_caches_share_one_thread(shared, label):
+    shared.cache(label)[1] = 1
+    before = threading.active_count()
+    for number in range(20):
+        shared.cache(f"{label} {number}", ttl=600, maxsize=5)[1] = 1
+        shared.cache(f"{label} back {number}", store={}, write="back").get(1)
+    assert threading.active_count() <= before
+
+
+def test_process_local_copies_stay_within_the_bound(shared, label):
+    cache = shared.cache(label, maxsize=5, live=True)
+    for number in range(100):
+        cache[number] = [number]
+        assert cache[number] is cache[number]
+    assert sum(map(cache._has_copy, range(100))) == 5
+    cache.clear()
+    assert not any(map(cache._has_copy, range(100)))
 
 
 @pytest.mark.parametrize("size", [0, -1, "much", 1.5, True, "5T"])
-def test_bounds_that_are_none(shared, label, size):
+def test_invalid_bounds_are_refused(shared, label, size):
     with pytest.raises(dsm.UsageError, match="max_bytes"):
         shared.cache(label, max_bytes=size)
 
 
-def test_deleted_keys_cost_nothing_later():
-    class Counting(Books):
-        def get(self, *asked):
-            self.looks += 1
-            return super().get(*asked)
+# ---- a full store -------------------------------------------------------------------------------
 
-    books, draw, there = Counting(), random.Random(SEED), ["oldest"]
-    books.looks = 0
-    queues = Queues(books, ROOM, {})
-    queues.insert("oldest", 1)
-    for key in range(5000):
-        queues.insert(key, 1)
-        there.append(key)
-        if len(there) > 10:
-            queues.remove(there.pop(draw.randrange(1, len(there))))
-    assert len(books) <= 4 * len(there)
-    books.looks = 0
-    queues.insert("large", ROOM)
-    assert queues.evict(lambda key: False) == there
-    assert books.looks < 10 * len(there)
+
+@pytest.fixture
+def small(name):
+    with dsm.Cluster(1, name=name, stripes=16, segment_bytes=4 << 20) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("size", [300, 30_000])
+def test_a_full_store_evicts_from_the_largest_cache(small, size):
+    large, other = small.cache("large"), small.cache("other")
+    count = (8 << 20) // size
+    for number in range(count):
+        assert large.put(number, bytes(size))
+    other.put_many(dict.fromkeys(range(20), bytes(20_000)))
+    assert len(other) == 20
+    assert count - 1 in large
+    kept = len(large)
+    with pytest.warns(RuntimeWarning, match="did not store"):
+        assert other.put(0, bytes(8 << 20)) == 0
+    assert (0 in other, len(large)) == (False, kept)
+
+
+def test_a_full_store_saves_dirty_entries_to_make_room(small):
+    rows = {}
+    cache = small.cache("back", store=rows, write="back", flush_delay=600)
+    cache.put_many(dict.fromkeys(range(300), bytes(30_000)))
+    assert cache.flush() == {}
+    assert len(rows) == 300
+
+
+def test_a_region_with_only_a_ttl_never_evicts(small):
+    region = small.region("logins", ttl=600)
+    with pytest.raises(dsm.StoreFullError):
+        region.put_many(dict.fromkeys(range(300), bytes(30_000)))
+    kept = len(region)
+    with pytest.warns(RuntimeWarning, match="did not store"):
+        assert small.cache("pages").get_or_load(1, lambda _: bytes(100_000))
+    assert len(region) == kept

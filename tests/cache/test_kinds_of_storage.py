@@ -128,7 +128,7 @@ def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
     shared.cache(f"{label} bare", store=client)["another's"] = {"a": 1}
     cache.update(items, gone=0)
     del cache["gone"]
-    eventually(lambda: not len(cache.marks), "all is saved")
+    eventually(lambda: not cache._dirty_count(), "all is saved")
     assert dict(pickle.loads(pickle.dumps(store))) == items
     cache.clear()
     assert cache.get_many([*items, "gone"], "none") == [*items.values(), "none"]
@@ -140,10 +140,10 @@ def test_who_gets_no_standby_is_told(shared, monkeypatch):
         raise OSError(errno.EMFILE, "Too many open files")
 
     local = threading.Lock()
-    with pytest.warns(RuntimeWarning, match="nobody saves.*storage that pickles"):
+    with pytest.warns(RuntimeWarning, match="no process saves.*storage that pickles"):
         shared.cache("unpicklable", save=lambda *_: local, write="back")
     monkeypatch.setattr("dsm_native.nodes.lifetimes.pidfd_open", refuse)
-    with pytest.warns(RuntimeWarning, match="nobody saves.*Too many open files"):
+    with pytest.warns(RuntimeWarning, match="no process saves.*Too many open files"):
         shared.cache("no descriptors", save=print, write="back")
 
 

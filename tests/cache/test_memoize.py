@@ -8,11 +8,14 @@ import time
 from contextlib import ExitStack
 from fractions import Fraction
 
+import hypothesis
 import pytest
 from children import Child
+from hypothesis import strategies as st
 from processes import run, said, started
 
 import dsm_native as dsm
+from dsm_native._native.cache import call_key
 
 calls = []
 
@@ -236,3 +239,34 @@ def test_whatever_a_function_encloses_tells_it_from_others():
 def test_what_cannot_be_compared_is_never_taken_for_the_same():
     with pytest.warns(RuntimeWarning, match="make that object a global"):
         assert [enclosing(memoryview(text), bytes)() for text in (b"a", b"b")] == [b"a", b"b"]
+
+
+def test_one_result_can_be_invalidated():
+    double(1), double(2), double(2, plus=1)
+    double.cache_invalidate(2)
+    double(1), double(2), double(2, plus=1)
+    assert calls == [1, 2, 2, 2]
+
+
+def test_a_key_function_leaves_arguments_out():
+    @dsm.memoize("results", key=lambda connection, user: user)
+    def name_of(connection, user):
+        calls.append(user)
+        return f"user {user}"
+
+    assert name_of(memoryview(b"1"), 7) == name_of(memoryview(b"2"), user=7) == "user 7"
+    assert name_of(None, 8) == "user 8"
+    name_of.cache_invalidate(None, 7)
+    name_of(None, 7)
+    assert calls == [7, 8, 7]
+
+
+@hypothesis.given(
+    st.lists(st.integers() | st.none() | st.text(st.characters(max_codepoint=130)), max_size=5)
+)
+def test_native_keys_are_the_calls_as_written(arguments):
+    for prefix in ("f@1", "f" * 230):
+        written = f"{prefix}{tuple(arguments)}"
+        key = call_key(prefix, tuple(arguments))
+        assert key is None or (key == written and len(key) <= 240)
+    assert call_key("f", (-(1 << 63), "a b", None)) == f"f({-(1 << 63)}, 'a b', None)"

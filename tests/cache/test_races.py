@@ -13,8 +13,6 @@ from children import Child
 from killer import kill_in_turn
 from storages import Slow
 
-from dsm_native.cache.entry import look
-
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 KEYS = 100  # few changes of each, so that no later one hides what went wrong
 
@@ -72,7 +70,7 @@ def test_an_interrupt_leaves_neither_key_nor_lock_taken(shared, label):
                         cache.get(2)
                     cache.put(2, cache.get(1), timeout=20)
                 signal.setitimer(signal.ITIMER_REAL, 0)
-            assert not look(cache, 1)[0][4] + look(cache, 2)[0][4]
+            assert not cache._entry(1).holders + cache._entry(2).holders
         say("free")
 
     with Child(interrupted) as child:

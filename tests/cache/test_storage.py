@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import threading
@@ -16,7 +17,6 @@ from storages import Slow
 import dsm_native as dsm
 from dsm_native import stores
 from dsm_native.cache import write_back
-from dsm_native.regions import transaction
 
 SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
 
@@ -131,27 +131,45 @@ def test_through_the_last_write_is_the_last_in_both(shared, label, storage):
 # ---- back -------------------------------------------------------------------------------------
 
 
-def test_the_storage_gets_what_was_put_last(shared, label, storage, monkeypatch):
-    """A put has marked the key as unsaved, and not yet changed the value."""
-    cache = shared.cache(label, store=storage, write="back", flush_delay=60)
+def test_back_a_put_during_a_save_stays_dirty(shared, label):
+    def save(key, value):
+        rows[key] = value
+        if value == "old":
+            cache[key] = "new"
+
+    rows = {}
+    cache = shared.cache(label, save=save, write="back", flush_delay=600)
     cache[1] = "old"
+    assert cache.flush() == {1: "not saved yet"}
     assert saved(cache)
-    passing, look = [write_back.look(cache, 1)], write_back.look
-    cache[1] = "new"
+    assert rows == {1: "new"}
 
-    def awaited(region, key):
-        transaction.await_commit(region, key)
-        passing.clear()
 
-    monkeypatch.setattr(write_back, "look", lambda *key: passing[0] if passing else look(*key))
-    monkeypatch.setattr(write_back, "await_commit", awaited)
+def test_back_a_version_stays_valid_after_its_value_is_saved(shared, label):
+    cache = shared.cache(label, store={}, write="back", flush_delay=600)
+    version = cache.put(1, "a")
     assert saved(cache)
-    assert dict(storage.kept) == {1: "new"}
+    cache.put(1, "b", if_version=version)
+    with pytest.raises(dsm.VersionConflictError):
+        cache.put(1, "c", if_version=version)
+    assert saved(cache)
+
+
+def test_back_writers_save_only_when_saving_lags(shared, label, monkeypatch):
+    monkeypatch.setattr(write_back, "BACKLOG_MAX", 10)
+    rows = {}
+    cache = shared.cache(label, store=rows, write="back", flush_delay=600)
+    cache.put_many(dict.fromkeys(range(100)))
+    assert not rows
+    cache._backlog_limit_ms = 0
+    keys = itertools.count(100)
+    eventually(lambda: cache.put(next(keys), None) and 0 in rows, "a writer saves the oldest")
+    assert saved(cache)
 
 
 def test_back_the_storage_hears_later_and_once(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.3, ttl=0.01)
-    with cache.maintenance.guard:  # nothing is saved meanwhile, however long it takes
+    with cache._maintenance.guard:  # nothing is saved meanwhile, however long it takes
         for number in range(50):
             cache[1] = number
         assert 1 not in storage.kept
@@ -161,7 +179,7 @@ def test_back_the_storage_hears_later_and_once(shared, label, storage):
         assert cache[1] == 49
     eventually(lambda: storage.kept.get(1) == 49, "it is saved")
     assert storage.writes[1] == 1
-    eventually(lambda: not cache.unsaved(1), "its mark goes")
+    eventually(lambda: not cache._entry(1).dirty, "it is clean")
     storage.kept[1] = "changed there"
     assert cache[1] == "changed there"
 
@@ -222,9 +240,9 @@ def test_back_random_writes_with_everybody_killed(shared, label, storage):
 
 def test_back_who_only_inherits_the_cache_leaves_its_storage_alone(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=60)
-    assert cache.idle
+    assert cache._idle
     cache[1] = "new"
-    with Child(lambda say: (shared.close(), say(cache.idle))) as child:
+    with Child(lambda say: (shared.close(), say(cache._idle))) as child:
         assert child.hears() is True
         child.ends()
     assert 1 not in storage.kept

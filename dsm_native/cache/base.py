@@ -1,0 +1,141 @@
+"""The reading half of a cache, and the callbacks of its native base class.
+
+`CacheCore` (`_native/cache.pyx`) serves hits and uncontended misses. Every other read comes here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from dsm_native._base.validation import check_level, check_seconds
+from dsm_native._native.handle import Handle
+from dsm_native.cache.contents import Entries
+from dsm_native.cache.loading import Request, obtain, obtain_many
+from dsm_native.cache.maintenance import PAUSE_S, Maintenance
+from dsm_native.cache.notifications import Notifier
+from dsm_native.cache.settings import CacheSettings
+from dsm_native.cache.storage import NO_VALUE, Storage
+from dsm_native.cache.writes import release
+from dsm_native.exceptions import DSMError, VersionConflictError
+
+MAINTENANCE = "maintenance:"  # followed by the cache's name, in `Handle.kept`
+_RELEASE_S = 0.1  # that a failed call waits to remove its holder, before maintenance takes over
+
+
+class CacheBase(Entries):
+    """The settings, reads and helpers that every kind of cache has. See `Cache`."""
+
+    def __init__(
+        self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
+    ) -> None:
+        super().__init__(handle, name)
+        self._settings, self._storage = settings, storage
+        self._set_lifetimes(settings.ttl or math.inf, settings.fresh or math.inf)
+        self._live = settings.live
+        self._loader = storage.load if storage.loads else None
+        self._notifier = Notifier(self)
+        self._maintenance: Maintenance = handle.kept.setdefault(MAINTENANCE + name, Maintenance())
+        self._abandoned = self._maintenance.abandoned
+        self._maintenance.serve(self, self._maintenance_pause())
+
+    def _maintenance_pause(self) -> float:
+        return PAUSE_S
+
+    def _save_due(self) -> None:
+        """Save the dirty entries that have waited long enough."""
+
+    # ---- called by CacheCore --------------------------------------------------------------------
+
+    _check_seconds = staticmethod(check_seconds)
+
+    def _start(self) -> None:
+        """Prepare for this process's first read or write."""
+        self._maintenance.start()
+
+    def _notify(self, kind: str, key: Any) -> None:
+        self._notifier.notify(kind, key)
+
+    def _on_copy(self) -> None:
+        if self._settings.on_change == "update":
+            self._notifier.listen()
+
+    def _read_held(self, key: Any) -> Any:
+        """Read an entry that is stale or has holders, in a cache without a loader."""
+        entry = self._entry(key)
+        if self._usable(entry):
+            self._count_hit(entry)
+            return entry.value
+        self._misses += 1
+        return NO_VALUE
+
+    def _load_contended(
+        self,
+        key: Any,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        ttl: float | None,
+        fresh: float | None,
+    ) -> Any:
+        return obtain(Request(self, key, ttl, fresh), partial(function, *arguments, **keywords))
+
+    def _release_abandoned(self) -> None:
+        for item in list(self._abandoned):
+            try:
+                release(self, *item, _RELEASE_S)
+            except DSMError:
+                continue
+            with contextlib.suppress(ValueError):  # another thread was faster
+                self._abandoned.remove(item)
+
+    # ---- reads ----------------------------------------------------------------------------------
+
+    def _current(self, key: Any) -> tuple[Any, int, tuple[float, float] | None]:
+        """Return the key's value, the version by which to change it, and its times.
+
+        The value comes from the backing store if the cache lacks it. Without a value, the result
+        has NO_VALUE and no times.
+        """
+        entry = self._entry(key)
+        if self._storage.loads and not self._usable(entry):
+            self.get(key)
+            entry = self._entry(key)
+            while not entry.version:  # the value is too large to cache, but it needs a version
+                with contextlib.suppress(VersionConflictError):
+                    self._amend(key, entry, ())
+                entry = self._entry(key)
+            if not self._usable(entry):
+                value = self._storage.load(key)  # after reading the version, so it is no older
+                return value, entry.version, None if value is NO_VALUE else self._times()
+        if not self._usable(entry) or entry.value is NO_VALUE:
+            return NO_VALUE, entry.version, None
+        return entry.value, entry.version, (entry.fresh, entry.expires)
+
+    def _get_many(self, keys: Iterable[Any], default: Any, consistency: str | None) -> list[Any]:
+        check_level(consistency)
+        if not self._storage.loads_many:
+            return [self.get(key, default) for key in keys]
+        keys = list(keys)
+        found = {key: value for key in keys if (value := self._cached(key)) is not NO_VALUE}
+        wanted = dict.fromkeys(key for key in keys if key not in found)
+        found |= obtain_many(self, wanted, self._storage.load_many)
+        values = (found[key] if key in found else self.get(key, NO_VALUE) for key in keys)
+        return [default if value is NO_VALUE else value for value in values]
+
+    def __len__(self) -> int:
+        return sum(map(self.__contains__, self._objects))
+
+    def __bool__(self) -> bool:
+        return any(map(self.__contains__, self._objects))
+
+    def _stored_count(self) -> int:
+        """Count all entries, including expired ones and placeholders. Reads none of them."""
+        return len(self._objects)
+
+    def _stored_keys(self) -> Iterator[Any]:
+        """Iterate over the keys of all entries, including expired ones and placeholders."""
+        return iter(self._objects)
