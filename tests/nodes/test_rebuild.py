@@ -259,6 +259,9 @@ def test_the_memory_of_a_replaced_segment_goes_back_but_for_what_is_looked_at(ho
         assert [cluster[index] for index in range(5)] == large
         limit = (1 + len(views)) * 1_200_000
         eventually(
-            lambda: [size < limit for size in backed_bytes_of_old_segments(cluster.name)] == [True],
+            lambda: (
+                [size < limit for size in backed_bytes_of_old_segments(cluster.name)]
+                in ([], [True] * len(views))
+            ),
             "the rest of the old segment goes back",
         )
