@@ -32,8 +32,10 @@ HOT = (
     "reader.pyx",
     "region.pyx",
     "series.pyx",
+    "replica.pyx",
     "ring.pyx",
     "sync.pyx",
+    "vector_clock.pyx",
     "view.pyx",
 )
 # The steps of a read are longer than what gcc inlines by itself: calls cost a tenth of a get.

@@ -87,7 +87,7 @@ if typing.TYPE_CHECKING:
     from dsm_native.regions.agreed import ConsensusRegion, ConsensusStatus
     from dsm_native.regions.agreed_transaction import ConsensusTransaction
     from dsm_native.regions.key_lock import KeyLock
-    from dsm_native.regions.replicated import Lag, ReplicatedRegion, Sibling
+    from dsm_native.regions.replicated import AntiEntropyReport, Lag, ReplicatedRegion, Sibling
     from dsm_native.regions.sessions import Session
     from dsm_native.regions.trace import TracedMessage
     from dsm_native.sync.atomics import AtomicArray, Counter
@@ -109,6 +109,7 @@ __all__ = [
     "AgreedRegion",
     "AgreedTransaction",
     "AgreementStatus",
+    "AntiEntropyReport",
     "Array",
     "ArraySegment",
     "AtomicArray",
@@ -206,6 +207,7 @@ __all__ = [
 
 # These names are imported on first use, so that a short script starts quickly.
 _LATE = {
+    "AntiEntropyReport": "regions.replicated",
     "Array": "arrays.array",
     "ArraySegment": "arrays.interop",
     "AtomicArray": "sync.atomics",

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../mem/region_record.h"
+#include "../replica/digest.h"
 #include "../replica/follow.h"
 #include "../replica/link.h"
 #include "../replica/request.h"
@@ -91,8 +92,12 @@ static void complete_group(dsm_applier *self, watched_group *watched, bool colle
     dsm_requests_advance(&patient, group);
     dsm_oplog_tail(&call, &group->logs[0], &tail);
   }
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
     complete_seat(self, watched, seat, tail);
+    if (!dsm_digest_complete(&group->seats[seat]) &&
+        dsm_digest_rebuild_step(&call, group, seat) == DSM_OK)
+      self->wait_us = 0;
+  }
   dsm_tombstones_step(&call, group, &watched->tombstones, collect);
 }
 

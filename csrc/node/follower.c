@@ -3,6 +3,8 @@
 
 #include <stdlib.h>
 
+#include "../replica/anti_entropy.h"
+#include "../replica/digest.h"
 #include "../replica/tombstones.h"
 #include "../replica/follow.h"
 #include "../replica/wake.h"
@@ -17,10 +19,19 @@
 #define HELD_US 5000u /* … and one that a cut link, or a full store, holds back */
 #define CLOSE_US 100u
 #define TIDY_NS 1000000000ull
+#define REPAIR_WAIT_MS 1u        /* for a lock, so that a busy writer cannot starve a repair */
+#define STALLED_NS 2000000000ull /* a repair that fails for so long is given up */
+#define AUDIT_SHARE 2000u        /* audits take one part in so many of the time */
+#define AUDIT_BLOCKS 64u         /* at most, after each round */
 
 typedef struct followed {
   dsm_group group;
   dsm_tombstones tombstones;
+  dsm_repair_run resync, round;
+  uint64_t failing_ns[2]; /* since when the steps of those two fail; 0: they do not */
+  uint64_t rebuild_ns;    /* no rebuild is tried before this time */
+  uint64_t audit_ns;      /* the time that audits have used up so far */
+  uint32_t audits;        /* blocks still to be audited after the latest round */
 } followed;
 
 struct dsm_follower {
@@ -51,8 +62,8 @@ static void find_groups(dsm_follower *self) {
       self->room = room;
     }
     followed *next = &self->groups[self->count];
+    *next = (followed){.audit_ns = dsm_os_monotonic_ns()};
     if (dsm_group_open(&call, (uint16_t)self->regions, &next->group) != DSM_OK) return;
-    next->tombstones = (dsm_tombstones){0};
     self->count++;
   }
 }
@@ -69,6 +80,13 @@ static bool is_behind(dsm_call *call, const dsm_group *group, unsigned seat) {
   return false;
 }
 
+static void wake_by(uint64_t due_ns, uint32_t *wait_us) {
+  if (due_ns == UINT64_MAX) return;
+  uint64_t now_ns = dsm_os_monotonic_ns();
+  uint64_t due_us = due_ns > now_ns ? (due_ns - now_ns) / 1000 + 1 : 1;
+  if (due_us < *wait_us) *wait_us = (uint32_t)due_us;
+}
+
 /* *wait_us: how long until it is worth to look again, if that is sooner than what stands there. */
 static bool follow(dsm_follower *self, uint32_t *wait_us) {
   bool progress = false;
@@ -77,16 +95,76 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
     for (unsigned seat = 0; seat < group->seat_count; seat++) {
       dsm_call call = dsm_call_make(&self->cluster->space, 0);
       if (!is_behind(&call, group, seat)) continue;
-      dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX};
+      dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX, .patient = true};
       dsm_status status = dsm_seat_follow(&call, group, seat, &some);
       progress |= some.applied > 0;
       if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;
       if ((status != DSM_OK || some.behind) && *wait_us > HELD_US) *wait_us = HELD_US;
-      if (some.due_ns == UINT64_MAX) continue;
-      uint64_t now_ns = dsm_os_monotonic_ns();
-      uint64_t due_us = some.due_ns > now_ns ? (some.due_ns - now_ns) / 1000 + 1 : 1;
-      if (due_us < *wait_us) *wait_us = (uint32_t)due_us;
+      wake_by(some.due_ns, wait_us);
     }
+  }
+  return progress;
+}
+
+static bool step(dsm_call *call, const dsm_group *group, dsm_repair_run *run, uint64_t *failing_ns,
+                 uint32_t *wait_us) {
+  if (run->phase == DSM_REPAIR_DONE) return false;
+  dsm_status status = dsm_repair_step(call, group, run);
+  bool failed = status != DSM_OK && run->due_ns == UINT64_MAX;
+  if (!failed) {
+    *failing_ns = 0;
+  } else if (!*failing_ns) {
+    *failing_ns = dsm_os_monotonic_ns();
+  } else if (dsm_os_monotonic_ns() - *failing_ns > STALLED_NS) {
+    dsm_repair_stop(run);
+    *failing_ns = 0;
+  }
+  if (status != DSM_OK && *wait_us > HELD_US) *wait_us = HELD_US;
+  wake_by(run->due_ns, wait_us);
+  return status == DSM_OK;
+}
+
+/* Only the follower at the seat's node rebuilds its digest ahead of need. */
+static bool rebuild(dsm_call *call, followed *self, uint64_t now_ns) {
+  const dsm_group *group = &self->group;
+  for (unsigned seat = 0; now_ns >= self->rebuild_ns && seat < group->seat_count; seat++) {
+    if (dsm_digest_complete(&group->seats[seat]) ||
+        dsm_group_driver(call->space, group, seat) + 1 != call->space->participant)
+      continue;
+    if (dsm_digest_rebuild_step(call, group, seat) == DSM_OK) return true;
+    self->rebuild_ns = now_ns + HELD_US * 1000ull;
+  }
+  return false;
+}
+
+static bool audit(dsm_call *call, followed *self, uint64_t now_ns) {
+  if (self->audit_ns > now_ns) self->audits = 0;
+  if (!self->audits) return false;
+  self->audits--;
+  dsm_digest_audit_step(call, &self->group);
+  self->audit_ns += (dsm_os_monotonic_ns() - now_ns) * AUDIT_SHARE;
+  return true;
+}
+
+/* One step of anti-entropy in each group that needs one. True if more can be done at once. */
+static bool repair(dsm_follower *self, uint32_t *wait_us) {
+  bool progress = false;
+  for (uint32_t i = 0; i < self->count; i++) {
+    followed *next = &self->groups[i];
+    const dsm_group *group = &next->group;
+    dsm_call call = dsm_call_make(&self->cluster->space, REPAIR_WAIT_MS);
+    uint64_t now_ns = dsm_os_monotonic_ns();
+    for (unsigned seat = 0; next->resync.phase == DSM_REPAIR_DONE && seat < group->seat_count;
+         seat++)
+      dsm_repair_start_resync(&call, group, seat, false, &next->resync);
+    if (next->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
+      dsm_repair_start_round(&next->round, false);
+      next->audits = AUDIT_BLOCKS;
+    }
+    progress |= audit(&call, next, now_ns);
+    progress |= rebuild(&call, next, now_ns);
+    progress |= step(&call, group, &next->resync, &next->failing_ns[0], wait_us);
+    progress |= step(&call, group, &next->round, &next->failing_ns[1], wait_us);
   }
   return progress;
 }
@@ -122,11 +200,15 @@ static void run(void *argument) {
     bool was_busy = applied;
     find_groups(self);
     applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
+    uint32_t repair_us = LONG_NAP_US;
+    bool repaired = dsm_cluster_running(self->cluster) && repair(self, &repair_us);
     if (applied) continue;
     tidy(self);
+    if (repaired) continue;
     if (was_busy && wait_us == NAP_US && writers_go_on(self)) continue;
     dsm_followers_rest(space);
     wait_us = self->count ? NAP_US : LONG_NAP_US;
+    if (repair_us < wait_us) wait_us = repair_us;
     applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
     if (applied) continue;
     if (!dsm_background_stopping(&self->background)) dsm_followers_sleep(space, wait_us);
@@ -151,6 +233,10 @@ void dsm_follower_close(dsm_follower *self) {
     dsm_os_pause(CLOSE_US);
   }
   dsm_background_stop(&self->background);
+  for (uint32_t i = 0; i < self->count; i++) {
+    dsm_repair_stop(&self->groups[i].resync);
+    dsm_repair_stop(&self->groups[i].round);
+  }
   free(self->groups);
   free(self);
 }

@@ -1,12 +1,12 @@
-/* The native thread that applies records to the copies of replicated regions.
+/* The native thread that applies log records to replicas, and runs anti-entropy in the background.
  *
- * Every node has one, asleep until somebody writes; one of them wakes and does it for all seats.
- * What it cannot do now (a seat that is in use, a slow link) it leaves, and looks again. Nothing
- * depends on who it is: seats have locks, and another goes on where a killed or stopped one is
- * missed.
+ * Every node has one. A write wakes one of them, and that one serves all seats. It skips a seat
+ * that is locked or behind a slow link, and checks it again later. Seats have locks, so another
+ * follower continues the work of a killed one.
  *
- * While there is nothing to be followed it looks ten times a second whether there is; without any
- * replicated region it sleeps.
+ * Between records a follower takes single steps of its other work: rebuilding digests,
+ * resynchronizing eventual replicas, rounds that are due, audits and removing tombstones. Without
+ * any replicated region it sleeps.
  */
 #ifndef DSM_NODE_FOLLOWER_H
 #define DSM_NODE_FOLLOWER_H

@@ -20,6 +20,8 @@ typedef struct listing {
   uint8_t *buffer;
   uint64_t capacity;
   uint64_t used; /* beyond the capacity: so many bytes are needed */
+  bool narrow;   /* only the slots in which these hashes can be: */
+  uint64_t first_hash, last_hash;
 } listing;
 
 /* Appends the key of one slot. False if what was read does not hang together. */
@@ -44,9 +46,14 @@ static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing
   dsm_table table;
   self->used = 0;
   if (!dsm_table_decode(space, node, stripe, word, &table)) return false;
+  uint32_t first = self->narrow ? dsm_slot_home(self->first_hash, table.capacity) : 0;
+  uint32_t homes =
+      self->narrow ? dsm_slot_home(self->last_hash, table.capacity) - first : UINT32_MAX;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
-    uint64_t slot = dsm_load_acquire_u64(&table.slots[i]);
-    dsm_prefetch_ahead(space, node, &table, i);
+    uint32_t at = first + i < table.capacity ? first + i : first + i - table.capacity;
+    uint64_t slot = dsm_load_acquire_u64(&table.slots[at]);
+    if (slot == DSM_SLOT_EMPTY && i >= homes) break;
+    if (!self->narrow) dsm_prefetch_ahead(space, node, &table, i);
     if (slot < DSM_SLOT_TOMBSTONE && slot != DSM_SLOT_EMPTY) return false;
     if (slot > DSM_SLOT_TOMBSTONE && !append(space, node, slot, self)) return false;
   }
@@ -120,7 +127,8 @@ static dsm_status scan_stripe(dsm_call *call, listing *self, uint32_t stripe) {
 
 dsm_status dsm_scan_stripe(dsm_call *call, uint16_t region, uint32_t stripe, uint8_t *buffer,
                            uint64_t capacity, uint64_t *used) {
-  listing self = {region, DSM_SCAN_PRESENT, buffer, capacity, 0};
+  listing self = {
+      .region = region, .which = DSM_SCAN_PRESENT, .buffer = buffer, .capacity = capacity};
   dsm_status status = scan_stripe(call, &self, stripe);
   *used = self.used;
   return status;
@@ -138,11 +146,12 @@ static dsm_status visit_keys(dsm_call *call, const uint8_t *keys, uint64_t used,
   return DSM_OK;
 }
 
-dsm_status dsm_scan_region(dsm_call *call, uint16_t region, dsm_scan which, dsm_scan_visit *visit,
-                           void *context) {
-  listing self = {region, which, malloc(KEYS_BYTES), KEYS_BYTES, 0};
+static dsm_status visit_stripes(dsm_call *call, listing self, uint32_t stripe, uint32_t end,
+                                dsm_scan_visit *visit, void *context) {
+  self.capacity = KEYS_BYTES;
+  self.buffer = malloc(KEYS_BYTES);
   dsm_status status = self.buffer ? DSM_OK : DSM_OS;
-  for (uint32_t stripe = 0; status == DSM_OK && stripe < call->space->stripe_count;) {
+  while (status == DSM_OK && stripe < end) {
     status = scan_stripe(call, &self, stripe);
     if (status == DSM_TOO_MANY) {
       free(self.buffer);
@@ -156,4 +165,21 @@ dsm_status dsm_scan_region(dsm_call *call, uint16_t region, dsm_scan which, dsm_
   }
   free(self.buffer);
   return status;
+}
+
+dsm_status dsm_scan_stripes(dsm_call *call, uint16_t region, dsm_scan which, uint32_t first,
+                            uint32_t count, dsm_scan_visit *visit, void *context) {
+  listing self = {.region = region, .which = which};
+  return visit_stripes(call, self, first, first + count, visit, context);
+}
+
+dsm_status dsm_scan_hashes(dsm_call *call, uint16_t region, uint64_t first, uint64_t last,
+                           dsm_scan_visit *visit, void *context) {
+  uint32_t stripe = dsm_key_stripe(call->space, first);
+  listing self = {.region = region,
+                  .which = DSM_SCAN_ALL,
+                  .narrow = true,
+                  .first_hash = first,
+                  .last_hash = last};
+  return visit_stripes(call, self, stripe, stripe + 1, visit, context);
 }

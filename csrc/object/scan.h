@@ -24,7 +24,12 @@ typedef enum dsm_scan {
 /* Calls `visit` with each key, whose region and hash are not set, until one says other than DSM_OK.
  * No lock is held meanwhile. */
 typedef dsm_status dsm_scan_visit(dsm_call *call, dsm_key *key, void *context);
-dsm_status dsm_scan_region(dsm_call *call, uint16_t region, dsm_scan which, dsm_scan_visit *visit,
-                           void *context);
+dsm_status dsm_scan_stripes(dsm_call *call, uint16_t region, dsm_scan which, uint32_t first,
+                            uint32_t count, dsm_scan_visit *visit, void *context);
+/* Visits at least the keys, tombstones included, whose hashes are from `first` to `last`. The two
+ * differ only in low bits, so a few slots of one stripe are read. Of the bits above those that
+ * choose the slot, only the stripe's count. */
+dsm_status dsm_scan_hashes(dsm_call *call, uint16_t region, uint64_t first, uint64_t last,
+                           dsm_scan_visit *visit, void *context);
 
 #endif

@@ -1,10 +1,10 @@
-/* Taking a seat, and having its copy follow the logs.
+/* Taking a seat's lock, and making its replica follow the logs.
  *
- *   I  a seat that a log has gone on without has lost its place there; its copy is made up from
- *      another (join.h) before anything else is applied to it or read from it
+ *   I  a seat that a log has left behind has lost its place there. It applies nothing more from
+ *      that log until it is resynchronized from another replica (join.h, anti_entropy.h)
  *
- * Blocks for the seat's lock, at most call->wait_ms, and for stripes. Killed anywhere: whoever
- * takes the seat next goes on.
+ * Blocks for the seat's lock, at most call->wait_ms, and for stripes. Killed anywhere: the next
+ * holder of the lock continues.
  */
 #ifndef DSM_REPLICA_FOLLOW_H
 #define DSM_REPLICA_FOLLOW_H

@@ -20,6 +20,18 @@ static void place_log(dsm_group *group, unsigned log, const dsm_sync *sync) {
   group->logs[log] = (dsm_oplog){*sync, dsm_sync_seat_log(sync)};
 }
 
+/* The state of anti-entropy takes the place of the log in one more record. */
+static dsm_status open_repair_state(dsm_call *call, dsm_group *group) {
+  uint64_t digest_bytes = sizeof(dsm_digest_shm) + dsm_digest_cell_bytes(group->seat_count);
+  uint64_t bytes = sizeof(dsm_rounds_shm) + group->seat_count * digest_bytes;
+  dsm_sync sync;
+  DSM_TRY(open_seat(call, group->region, DSM_SEATS_MAX + 1, bytes / sizeof(dsm_op_shm) + 1, &sync));
+  group->rounds = dsm_sync_seat_log(&sync);
+  for (unsigned seat = 0; seat < group->seat_count; seat++)
+    group->seats[seat].digest = (void *)((uint8_t *)(group->rounds + 1) + seat * digest_bytes);
+  return DSM_OK;
+}
+
 dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
   const dsm_region_shm *record = dsm_region_record(call->space, region);
   if (!record || record->level == DSM_LEVEL_STRONG || record->seat_count > DSM_SEATS_MAX)
@@ -44,6 +56,7 @@ dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
     self->copy = (uint16_t)(region + DSM_FIRST_COPY + seat);
     if (records) place_log(out, ordered ? DSM_REQUESTS(seat) : seat, &self->sync);
   }
+  DSM_TRY(open_repair_state(call, out));
   if (!ordered) return DSM_OK;
   dsm_sync log;
   DSM_TRY(open_seat(call, region, out->seat_count, DSM_OPLOG_SLOTS, &log));

@@ -1,27 +1,29 @@
-/* Replicated regions: a group of seats, each with a copy, that follow one log or several.
+/* Replicated regions: a group of seats, each with a replica, that follow one log or several.
  *
- *   sequential         one log for the group      copies follow it in order
- *   causal             a log per seat             a record waits for what its seat had seen
- *   eventual           a log per seat             it does not
- *   agreed             one log for the group      a protocol decides what comes next (request.h)
+ *   sequential   one log for the group   replicas apply it in order
+ *   causal       a log per seat          a record waits for everything that its writer had seen
+ *   eventual     a log per seat          a record waits for nothing
+ *   consensus    one log for the group   a protocol decides the order (request.h)
  *
- * A copy is an ordinary hidden region with a strong level: placed, moved and repaired like any
- * other. Its values end with the stamp of the record that made them (merge.h). A seat is a record
- * of synchronisation: a robust lock, and how much of each log its copy has applied. The node at
- * which it sits says which links its records pass (link.h) and who calls it home.
+ * A replica (`copy` in the code) is a hidden strong region, and is placed, moved and repaired like
+ * any other. Its values end with the timestamp of the record that wrote them (merge.h). A seat is
+ * the slot of one replica: a synchronization record with a robust lock and the replica's position
+ * in each log. The seat's node decides which links its records pass (link.h), and which processes
+ * use it as their home.
  *
- *   I  the log is the write: a record is true by the one store of the log's tail, and every copy,
- *      the home's too, follows the logs in their order (seat.h). A kill leaves the record or not.
- *   I  stamps are drawn under the log's lock from one clock of the cluster, so they are unique,
- *      grow within a log, and name the log; what a copy has applied is a stamp for each log
- *   I  a seat's lock covers its copy, its positions and, but for the ordered log, its log's tail.
- *      Order: seat, ordered log, stripe, arena. Nobody holds two seats, but for a moment
- *      who collects deletions, who takes all in their order (tombstones.h).
+ *   I  the log is the write: one store of the log's tail commits a record. Every replica, the
+ *      home included, applies each log in order (seat.h). A kill leaves the record or nothing
+ *   I  timestamps are drawn from the cluster's clock under the log's lock, so they are unique, grow
+ *      within a log and name the log. A replica's vector clock holds one timestamp per log
+ *   I  a seat's lock covers its replica, digest and positions, and the tail of its own log.
+ *      Lock order: seat, ordered log, stripe, arena. A second seat is only taken with a wait of
+ *      milliseconds, and failing to get it is harmless (tombstones.h, digest.h)
  */
 #ifndef DSM_REPLICA_GROUP_H
 #define DSM_REPLICA_GROUP_H
 
 #include "../sync/sync_seat.h"
+#include "repair_state.h"
 
 typedef enum dsm_level {
   DSM_LEVEL_STRONG = 0, /* no group */
@@ -42,6 +44,7 @@ typedef enum dsm_protocol_id {
 typedef struct dsm_seat {
   dsm_sync sync;
   dsm_seat_shm *state;
+  dsm_digest_shm *digest;
   uint16_t copy; /* the hidden region */
 } dsm_seat;
 
@@ -56,6 +59,7 @@ typedef struct dsm_group {
   uint8_t level, seat_count, log_count, conflict, protocol, learners;
   uint8_t nodes[DSM_SEATS_MAX]; /* at which the seats were put */
   uint32_t replicas;            /* physical copies of each seat's copy */
+  dsm_rounds_shm *rounds;
   dsm_seat seats[DSM_SEATS_MAX];
   dsm_oplog logs[DSM_SEATS_MAX + 1];
 } dsm_group;
@@ -81,12 +85,21 @@ static inline bool dsm_group_agreed(const dsm_group *group) {
   return DSM_UNLIKELY(group->protocol != DSM_PROTOCOL_DIRECT);
 }
 
-/* Whether the copy can be read and changed: it is not being made up from others, and nothing was
- * lost since. */
+/* Whether the cluster has lost no object since the replica was last repaired. */
+static inline bool dsm_seat_lost_nothing(const dsm_space *space, const dsm_seat *seat) {
+  return dsm_load_relaxed_u64(&seat->state->losses) ==
+         dsm_load_relaxed_u64(&dsm_space_repair_counts(space)->objects_lost);
+}
+
+/* Whether the replica can be read and changed: it is not closed for a repair, and needs none. */
 static inline bool dsm_seat_is_whole(const dsm_space *space, const dsm_seat *seat) {
   return DSM_LIKELY(dsm_load_acquire_u32(&seat->state->closed) == 0 &&
-                    dsm_load_relaxed_u64(&seat->state->losses) ==
-                        dsm_load_relaxed_u64(&dsm_space_repair_counts(space)->objects_lost));
+                    dsm_seat_lost_nothing(space, seat));
+}
+
+/* Whether the seat follows the log, but still lacks earlier records of it (anti_entropy.h). */
+static inline bool dsm_seat_resyncing(const dsm_seat *seat, unsigned log) {
+  return DSM_UNLIKELY(dsm_load_acquire_u32(&seat->digest->resyncing) >> log & 1);
 }
 
 static inline uint64_t dsm_seat_applied(const dsm_seat *seat, unsigned log) {

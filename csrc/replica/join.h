@@ -1,26 +1,32 @@
-/* Making up the copy of a seat that has lost its place in a log: from the copy of another seat.
+/* Repairing a replica while it is closed to readers.
  *
- *   1 say from whom, which closes the copy to readers, and take the place that it has in the logs
- *   2 join every object of the other copy      3 go on in the logs as far as it is now      4 open
+ *   1 record the sources, which closes the replica, and take over their places in the logs
+ *   2 merge the keys in which the digests differ (difference.h)
+ *   3 apply the logs as far as the sources have by now      4 open the replica
  *
- * The place is taken first, so that who writes meanwhile waits for the copy once a log is full, and
- * does not leave it behind again.
+ * The places are taken first, so that a writer waits for the replica when a log is full and does
+ * not leave it behind again. In between the replica holds states that never existed, which is why
+ * it is closed. A merge keeps the newer side (merge.h), so the two sides of a partition can repair
+ * each other. Links are checked before step 1 only.
  *
- * Joining keeps what either side has that is newer (merge.h), so both sides of a partition can make
- * each other up. In between the copy shows states that never were, hence the closing. A log of its
- * own is made up from its seat, the ordered log from whoever is furthest. Links are looked at
- * before step 1 only: what has begun to arrive arrives.
+ * A causal or sequential replica is repaired this way when it has lost its place in a log. An
+ * eventual one stays open for that (anti_entropy.h), unless the log is its own. A replica of any
+ * level is closed after the cluster has lost objects, and after a restore. Its digest is void then,
+ * so step 2 visits every key.
  *
- * All of it happens under the seat's lock. Killed anywhere: whoever takes the lock next begins
- * again at step 2, from the same seats.
+ * The seat's lock is held throughout. Killed anywhere: the next holder starts again at step 2.
  */
 #ifndef DSM_REPLICA_JOIN_H
 #define DSM_REPLICA_JOIN_H
 
 #include "group.h"
 
-/* Makes the copy up if it has lost its place and somebody who has not can be reached. */
-dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned seat);
+/* The open, reachable seat that is furthest in the log; -1 if there is none. For anybody. */
+dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+                                int *source);
+/* Repairs the replica if it has lost its place and a source can be reached. A `patient` caller
+ * leaves it open while a digest is incomplete. */
+dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned seat, bool patient);
 /* Goes on with what has begun, or begins because objects were lost, perhaps of this copy. */
 dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned seat);
 

@@ -17,6 +17,7 @@ void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned seat, dsm_la
       out->records += DSM_OPLOG_SLOTS;
       continue;
     }
+    out->lost |= dsm_seat_resyncing(&group->seats[seat], log);
     if (position >= tail) continue;
     out->records += tail - position;
     if (dsm_oplog_read(group, log, position, &next) == DSM_OK && now_ns > next.written_ns &&

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "clock.h"
+#include "vector_clock.h"
 
 #define TRAILER sizeof(uint64_t)
 
@@ -28,6 +29,7 @@ static dsm_part proper(const dsm_present *object, bool counted) {
 static bool finish(dsm_merged *out, dsm_part *parts, uint32_t count, uint8_t codec, bool counted,
                    uint64_t stamp) {
   out->stamp = stamp;
+  out->counted = counted;
   if (counted) parts[count++] = (dsm_part){&out->sums, sizeof out->sums};
   parts[count++] = (dsm_part){&out->stamp, sizeof out->stamp};
   out->value = (dsm_value){.parts = parts, .part_count = count, .codec = codec};
@@ -156,8 +158,9 @@ static bool count(dsm_op *record, const dsm_present *old, dsm_merged *out) {
 /* ---- siblings ----------------------------------------------------------------------------------
  */
 
-/* The value proper is what its writers had seen, one stamp for each log, and then the writes that
- * none of them had: headers, each followed by its value. */
+/* The value proper starts with its context, the vector clock of all writes that it reflects. The
+ * writes that no other one supersedes follow, each as a header, its own vector clock and its value.
+ * Siblings from the checkpoints of release 0.1 have no clock. */
 typedef struct sibling {
   uint64_t stamp, codec, length;
 } sibling;
@@ -175,7 +178,7 @@ static bool covers(const uint64_t *seen, uint64_t stamp) {
   return log >= DSM_SEATS_MAX || seen[log] >= stamp;
 }
 
-static void context_of(const dsm_present *object, uint64_t *out) {
+void dsm_present_context(const dsm_present *object, uint64_t *out) {
   memset(out, 0, CONTEXT_BYTES);
   if (object && object->length >= CONTEXT_BYTES + TRAILER)
     memcpy(out, object->bytes, CONTEXT_BYTES);
@@ -204,13 +207,9 @@ static bool has_sibling(const dsm_present *object, uint64_t stamp) {
   return false;
 }
 
-static void keep(family *self, const sibling *header, const dsm_part *parts, uint32_t part_count) {
-  memcpy(self->bytes + self->length, header, sizeof *header);
-  self->length += sizeof *header;
-  for (uint32_t i = 0; i < part_count; i++) {
-    memcpy(self->bytes + self->length, parts[i].bytes, parts[i].length);
-    self->length += parts[i].length;
-  }
+static void append(family *self, const void *bytes, uint64_t length) {
+  memcpy(self->bytes + self->length, bytes, length);
+  self->length += length;
 }
 
 /* Keeps the object's siblings that `seen` does not cover, and those that `other` has as well. */
@@ -219,8 +218,10 @@ static void keep_all(family *self, const dsm_present *object, const uint64_t *se
   sibling header;
   dsm_part value;
   for (uint64_t at = 0; next_sibling(object, &at, &header, &value);)
-    if (!covers(seen, header.stamp) || has_sibling(other, header.stamp))
-      keep(self, &header, &value, 1);
+    if (!covers(seen, header.stamp) || has_sibling(other, header.stamp)) {
+      append(self, &header, sizeof header);
+      append(self, value.bytes, value.length);
+    }
 }
 
 static bool begin_family(family *self, uint64_t bytes, dsm_merged *out) {
@@ -246,20 +247,24 @@ static uint64_t later(uint64_t one, uint64_t other) {
  * agree in whatever order they meet them. */
 static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   family self;
-  context_of(old, self.seen);
-  bool known = covers(self.seen, record->stamp), news = !known;
-  for (unsigned i = 0; i < DSM_SEATS_MAX; i++) {
-    news |= record->seen[i] > self.seen[i];
-    self.seen[i] = later(self.seen[i], record->seen[i]);
-  }
-  self.seen[record->log] = later(self.seen[record->log], record->stamp);
-  if (!news ||
-      !begin_family(&self, (old ? old->length : 0) + sizeof(sibling) + record->value.length, out))
+  uint64_t clock[DSM_SEATS_MAX];
+  memcpy(clock, record->seen, sizeof clock);
+  clock[record->log] = record->stamp;
+  dsm_present_context(old, self.seen);
+  if (dsm_vector_clock_covers(self.seen, clock, DSM_SEATS_MAX)) return false;
+  bool known = covers(self.seen, record->stamp);
+  dsm_vector_clock_merge(self.seen, self.seen, clock, DSM_SEATS_MAX);
+  sibling header = {record->stamp, record->value.codec | DSM_SIBLING_CLOCKED,
+                    sizeof clock + record->value.length};
+  if (!begin_family(&self, (old ? old->length : 0) + sizeof header + header.length, out))
     return false;
   keep_all(&self, old, record->seen, NULL);
-  sibling header = {record->stamp, record->value.codec, record->value.length};
-  if (!known && record->operation == DSM_OP_PUT)
-    keep(&self, &header, record->parts, record->value.part_count);
+  if (!known && record->operation == DSM_OP_PUT) {
+    append(&self, &header, sizeof header);
+    append(&self, clock, sizeof clock);
+    for (uint32_t i = 0; i < record->value.part_count; i++)
+      append(&self, record->parts[i].bytes, record->parts[i].length);
+  }
   return finish_family(&self, later(dsm_present_stamp(old), record->stamp), out);
 }
 
@@ -267,14 +272,12 @@ static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out)
 static bool join_families(const dsm_present *theirs, const dsm_present *old, dsm_merged *out) {
   family self;
   uint64_t mine[DSM_SEATS_MAX], others[DSM_SEATS_MAX];
-  bool news = false;
-  context_of(old, mine);
-  context_of(theirs, others);
-  for (unsigned i = 0; i < DSM_SEATS_MAX; i++) {
-    news |= others[i] > mine[i];
-    self.seen[i] = later(mine[i], others[i]);
-  }
-  if (!news || !begin_family(&self, theirs->length + (old ? old->length : 0), out)) return false;
+  dsm_present_context(old, mine);
+  dsm_present_context(theirs, others);
+  if (dsm_vector_clock_covers(mine, others, DSM_SEATS_MAX) ||
+      !begin_family(&self, theirs->length + (old ? old->length : 0), out))
+    return false;
+  dsm_vector_clock_merge(self.seen, mine, others, DSM_SEATS_MAX);
   keep_all(&self, theirs, mine, NULL);
   keep_all(&self, old, others, theirs);
   return finish_family(&self, later(dsm_present_stamp(theirs), dsm_present_stamp(old)), out);

@@ -24,6 +24,7 @@
 
 #define DSM_CODEC_COUNTED 252u
 #define DSM_CODEC_SIBLINGS 251u
+#define DSM_SIBLING_CLOCKED 256u /* in a sibling's codec: its vector clock precedes its value */
 #define DSM_MERGE_PARTS 2u /* spare parts that a record's value has room for: sums and stamp */
 
 typedef enum dsm_conflict {
@@ -46,6 +47,7 @@ typedef struct dsm_merged {
   dsm_value value;    /* to be put, if the object changes */
   uint64_t stamp;     /* its last part */
   dsm_sums_shm sums;  /* the part before, if there are any */
+  bool counted;       /* whether there are */
   int64_t total;      /* the value proper, if additions make it */
   uint8_t *siblings;  /* the value proper, allocated; free() it */
   dsm_status outcome; /* ordered log: what came of the record … */
@@ -72,6 +74,9 @@ static inline uint64_t dsm_present_stamp(const dsm_present *object) {
 static inline dsm_status dsm_no_counter(uint8_t codec) {
   return codec == DSM_CODEC_LOST ? DSM_NO_REPLICAS : DSM_WRONG_TYPE;
 }
+
+/* The vector clock of all writes that an object with siblings reflects; zeros if there is none. */
+void dsm_present_context(const dsm_present *object, uint64_t *out);
 
 /* The sums of an object, if it has any. */
 bool dsm_present_sums(const dsm_present *object, dsm_sums_shm *out);

@@ -5,8 +5,8 @@
 
 #include "../base/crash.h"
 #include "../mem/lock.h"
+#include "digest.h"
 #include "link.h"
-#include "merge.h"
 #include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
@@ -17,6 +17,18 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
   const dsm_seat *self = &group->seats[seat];
   *position = dsm_sync_get(call->space, &self->state->applied[log].position, &ok);
   return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &self->sync, "position in a log");
+}
+
+/* In this order. The timestamp may belong to a later position, but never to an earlier one. */
+dsm_status dsm_seat_source_places(dsm_call *call, const dsm_group *group, unsigned seat,
+                                  dsm_places *out) {
+  for (unsigned log = 0; log < group->log_count; log++) {
+    DSM_TRY(dsm_seat_position(call, group, seat, log, &out->positions[log]));
+    dsm_fence_acquire();
+    if (dsm_seat_resyncing(&group->seats[seat], log)) out->positions[log] = DSM_PLACE_LOST;
+    out->stamps[log] = dsm_seat_applied(&group->seats[seat], log);
+  }
+  return DSM_OK;
 }
 
 bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position) {
@@ -36,8 +48,12 @@ void dsm_seat_begin(const dsm_seat *seat, unsigned log, uint64_t stamp) {
 
 void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
                    uint64_t stamp, uint64_t position) {
-  dsm_applied_shm *applied = &group->seats[seat].state->applied[log];
-  dsm_store_release_u64(&applied->stamp, stamp);
+  const dsm_seat *self = &group->seats[seat];
+  dsm_applied_shm *applied = &self->state->applied[log];
+  if (dsm_seat_resyncing(self, log))
+    dsm_store_release_u64(&self->digest->followed[log], stamp);
+  else if (group->level != DSM_LEVEL_EVENTUAL || stamp > dsm_seat_applied(self, log))
+    dsm_store_release_u64(&applied->stamp, stamp);
   DSM_CRASH_POINT("seat.stamped");
   dsm_sync_set(space, &applied->position, position);
 }
@@ -72,30 +88,31 @@ static const dsm_value *decide(void *context, const dsm_present *old) {
   return self->changes ? &self->merged.value : NULL;
 }
 
+static bool any_object(void *context, const dsm_present *object) {
+  (void)context, (void)object;
+  return true;
+}
+
 /* In a full store the tombstone takes the space of the object that it replaces. The seat notes that
  * first, so after a kill the next process knows that the object existed. */
-static dsm_status delete_in_full_store(dsm_call *call, dsm_seat_shm *state, applying *self) {
+static dsm_status delete_in_full_store(dsm_call *call, unsigned seat, applying *self) {
+  dsm_seat_shm *state = self->group->seats[seat].state;
   const dsm_key *key = &self->record->key;
-  uint64_t version;
   if (!self->changes || self->record->operation != DSM_OP_DELETE ||
-      self->merged.value.codec != DSM_CODEC_ABSENT || self->merged.value.length != sizeof version)
+      self->merged.value.codec != DSM_CODEC_ABSENT || self->merged.value.length != sizeof(uint64_t))
     return DSM_STORE_FULL;
   dsm_store_release_u64(&state->vacated, self->record->stamp ^ key->hash);
   self->vacated = true;
-  dsm_status status =
-      dsm_delete(call, key, (dsm_condition){self->group->replicas, DSM_ANY_VERSION}, &version);
+  dsm_status status = dsm_digest_delete_if(call, self->group, seat, key, any_object, NULL);
   if (status != DSM_NOT_FOUND) DSM_TRY(status);
-  return dsm_put_decided(call, key, self->group->replicas, decide, self);
+  return dsm_digest_put(call, self->group, seat, key, decide, self, &self->merged);
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
                         uint64_t *result) {
   applying self = {.group = group, .record = record};
-  if (record->key.region != group->seats[seat].copy) {
-    record->key.region = group->seats[seat].copy;
-    record->key.hash = dsm_key_hash(call->space, record->key.bytes, record->key.length,
-                                    record->key.kind, record->key.region);
-  }
+  if (record->key.region != group->seats[seat].copy)
+    dsm_key_for_seat(call->space, &group->seats[seat], &record->key);
   /* Before the object has sums: who applies it again after a death changes nothing. */
   dsm_atomic_u32 *counted = &group->seats[seat].state->counted;
   if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
@@ -104,8 +121,8 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   dsm_seat_shm *state = group->seats[seat].state;
   self.vacated = record->operation == DSM_OP_DELETE &&
                  dsm_load_relaxed_u64(&state->vacated) == (record->stamp ^ record->key.hash);
-  dsm_status status = dsm_put_decided(call, &record->key, group->replicas, decide, &self);
-  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, state, &self);
+  dsm_status status = dsm_digest_put(call, group, seat, &record->key, decide, &self, &self.merged);
+  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, seat, &self);
   if (self.merged.siblings) free(self.merged.siblings);
   if (status != DSM_OK) return status;
   if (self.changes && self.merged.value.codec == DSM_CODEC_ABSENT)
@@ -133,6 +150,12 @@ static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *r
   dsm_payload_drop(call, group, record->payload);
 }
 
+static void pass_record(dsm_call *call, const dsm_group *group, unsigned seat,
+                        const dsm_op *record) {
+  dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+  if (record->flags & DSM_OP_ELSEWHERE) drop_payload(call, group, record);
+}
+
 static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
                               uint64_t *result) {
   dsm_payload held;
@@ -157,8 +180,7 @@ dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat,
   }
   DSM_TRY(take_effect(call, group, seat, record, result));
   DSM_CRASH_POINT("seat.merged");
-  dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
-  if (record->flags & DSM_OP_ELSEWHERE) drop_payload(call, group, record);
+  pass_record(call, group, seat, record);
   return DSM_OK;
 }
 
@@ -233,6 +255,25 @@ static dsm_status apply_what_is_left(dsm_call *call, const dsm_group *group, uns
   return dsm_seat_apply(call, group, seat, record, &result);
 }
 
+/* How many records an injected fault drops from this one on. A replica that will notice the gap
+ * drops only what another one has applied, so that it has a source for its repair. */
+static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned seat,
+                           const dsm_op *record, uint64_t tail) {
+  dsm_atomic_u64 *drops = &group->seats[seat].digest->drops;
+  uint64_t left = dsm_load_relaxed_u64(drops), count = 1;
+  if (DSM_LIKELY(left == 0) || record->home == seat ||
+      record->stamp <= dsm_seat_applied(&group->seats[seat], record->log))
+    return 0;
+  if (group->level != DSM_LEVEL_EVENTUAL) {
+    if (dsm_seat_is_furthest(call, group, record->log, record->position)) return 0;
+    count = tail - record->position;
+  }
+  if (count > left) count = left;
+  dsm_store_relaxed_u64(drops, left - count);
+  dsm_fetch_add_relaxed_u64(&group->rounds->updates_dropped, count);
+  return count;
+}
+
 /* One log, as far as it goes. */
 static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
                              dsm_follow *self) {
@@ -253,9 +294,16 @@ static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned se
     bool decided;
     dsm_status status = is_decided(call, group, &record, self, &decided);
     if (!decided) return DSM_OK;
-    if (status == DSM_OK) status = apply_what_is_left(call, group, seat, &record);
+    if (status == DSM_OK) {
+      if (self->any_link || !take_drops(call, group, seat, &record, tail))
+        status = apply_what_is_left(call, group, seat, &record);
+      else if (group->level == DSM_LEVEL_EVENTUAL)
+        pass_record(call, group, seat, &record);
+      else
+        status = DSM_NOT_FOUND;
+    }
     if (status == DSM_NOT_FOUND || status == DSM_NO_REPLICAS) {
-      /* The payload is gone: whoever has applied the record makes this copy up. */
+      /* The record was dropped or its payload is gone. A replica that has it repairs this one. */
       dsm_seat_lose(call->space, group, seat, log);
       return DSM_OK;
     }

@@ -1,18 +1,23 @@
-/* A seat's copy follows the logs: one record at a time, each log in its order.
+/* Applying the logs to a seat's replica: one record at a time, each log in its order.
  *
- *   I  who applies holds the seat's lock from the look at its positions to their store. A record
- *      whose effect the copy has is applied again without harm, so a kill between costs nothing
- *   I  a record is applied when its link has let it pass and, at level causal, when the copy has
- *      all that its writer's home had
+ *   I  the applier holds the seat's lock from reading the positions until it has stored them.
+ *      Applying a record twice is harmless, so a kill in between costs nothing
+ *   I  a record is applied when its link has let it pass. At level causal it also waits until the
+ *      replica's vector clock covers that of the record
  *
- * All of this is for who holds the seat's lock (follow.h), but for the looks that say so. Killed
- * anywhere: the next one goes on.
+ * An injected fault makes a seat drop remote updates. An eventual replica skips them unnoticed, and
+ * stays stale until a round of anti-entropy. A causal or sequential replica must not apply anything
+ * behind a gap, so it loses its place in the log and is resynchronized at once (join.h).
+ *
+ * The caller holds the seat's lock (follow.h), except where a function is "for anybody". Killed
+ * anywhere: the next holder continues.
  */
 #ifndef DSM_REPLICA_SEAT_H
 #define DSM_REPLICA_SEAT_H
 
 #include "../object/decide.h"
 #include "oplog.h"
+#include "vector_clock.h"
 
 typedef struct dsm_follow {
   uint32_t limit;   /* of records to apply; 0: no more */
@@ -20,6 +25,7 @@ typedef struct dsm_follow {
   uint64_t due_ns;  /* when a slow link lets the next one pass; UINT64_MAX: nobody knows */
   bool behind;      /* something is left to be applied */
   bool any_link;    /* whatever the links hold back */
+  bool patient;     /* a resynchronization may wait for digests that are being rebuilt */
 } dsm_follow;
 
 #define DSM_FOLLOW_ALL                                                                             \
@@ -53,6 +59,16 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
 void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
                    uint64_t stamp, uint64_t position);
 
+/* A seat's vector clock, and its position in each log. */
+typedef struct dsm_places {
+  uint64_t stamps[DSM_SEATS_MAX], positions[DSM_SEATS_MAX];
+} dsm_places;
+
+/* The places that a repair from this seat can hand on. A log in which the seat is being
+ * resynchronized counts as lost. For anybody. */
+dsm_status dsm_seat_source_places(dsm_call *call, const dsm_group *group, unsigned seat,
+                                  dsm_places *out);
+
 /* Whether nobody who still follows the log is beyond that position. For anybody. */
 bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position);
 
@@ -60,11 +76,17 @@ bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, 
  * it keeps its place, and finds out by itself when its next record is gone. */
 void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log);
 
-/* Whether the copy has all that these stamps, one for each log, stand for. For anybody. */
-static inline bool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) {
+/* The replica's vector clock: the timestamp up to which it has applied each log. For anybody. */
+static inline void dsm_seat_clock(const dsm_group *group, unsigned seat, uint64_t *clock) {
   for (unsigned log = 0; log < group->log_count; log++)
-    if (dsm_seat_applied(&group->seats[seat], log) < stamps[log]) return false;
-  return true;
+    clock[log] = dsm_seat_applied(&group->seats[seat], log);
+}
+
+/* Whether the replica has applied every record of that vector clock. For anybody. */
+static inline bool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) {
+  uint64_t clock[DSM_SEATS_MAX];
+  dsm_seat_clock(group, seat, clock);
+  return dsm_vector_clock_covers(clock, stamps, group->log_count);
 }
 
 #endif

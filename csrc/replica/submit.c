@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../mem/lock.h"
+#include "anti_entropy.h"
 #include "append.h"
 #include "follow.h"
 #include "wake.h"
@@ -22,6 +23,7 @@
 typedef struct sight {
   const dsm_group *group;
   dsm_sums_shm sums;
+  uint64_t context[DSM_SEATS_MAX]; /* of siblings */
   int64_t total;
   uint8_t codec; /* of the value proper */
   bool there, counted;
@@ -32,6 +34,7 @@ static const dsm_value *see(void *context, const dsm_present *object) {
   object = dsm_seat_unless_forgotten(self->group, object);
   *self = (sight){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
   if (!object) return NULL;
+  if (self->group->conflict == DSM_CONFLICT_SIBLINGS) dsm_present_context(object, self->context);
   self->counted = dsm_present_sums(object, &self->sums);
   self->codec = self->counted ? (uint8_t)self->sums.codec : object->codec;
   if (self->codec == DSM_CODEC_INT64) memcpy(&self->total, object->bytes, sizeof self->total);
@@ -58,14 +61,19 @@ static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record
                           uint64_t *result) {
   const dsm_seat *home = &group->seats[record->home];
   bool adds = record->operation == DSM_OP_ADD;
-  for (unsigned log = 0; log < group->log_count; log++)
-    record->seen[log] = dsm_seat_applied(home, log);
+  bool siblings = group->conflict == DSM_CONFLICT_SIBLINGS;
+  dsm_seat_clock(group, record->home, record->seen);
   *result = 0;
-  if (!adds && record->operation != DSM_OP_DELETE && !dsm_load_relaxed_u32(&home->state->counted))
+  if (!adds && !siblings && record->operation != DSM_OP_DELETE &&
+      !dsm_load_relaxed_u32(&home->state->counted))
     return DSM_OK;
   sight seen = {.group = group};
   DSM_TRY(dsm_put_decided(call, &record->key, group->replicas, see, &seen));
   if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
+  /* A write supersedes only what its key shows. An eventual replica can have missed an update that
+   * its vector clock covers, and a repair can bring one that the clock does not cover yet. */
+  if (siblings || (seen.counted && group->level == DSM_LEVEL_EVENTUAL))
+    memcpy(record->seen, siblings ? seen.context : seen.sums.as_of, sizeof record->seen);
   if (seen.counted || adds) memcpy(record->sums, seen.sums.sums, sizeof record->sums);
   if (adds) return prepare_sum(call, record, &seen, result);
   if (seen.counted) record->flags |= DSM_OP_COUNTED;
@@ -326,7 +334,7 @@ dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint6
     stamps[log] = 0;
     DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
     DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
-    if (DSM_LIKELY(position == tail)) continue;
+    if (DSM_LIKELY(position == tail) && !dsm_seat_resyncing(&group->seats[seat], log)) continue;
     *behind = true;
     DSM_TRY(end_of(call, group, log, &stamps[log]));
   }
@@ -345,6 +353,8 @@ dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, cons
   if (has_reached(call->space, group, seat, stamps)) return DSM_OK;
   dsm_follow all = DSM_FOLLOW_ALL;
   DSM_TRY(dsm_seat_follow(call, group, seat, &all));
+  if (call->wait_ms && !has_reached(call->space, group, seat, stamps))
+    DSM_TRY(dsm_repair_resync(call, group, seat, false));
   *due_ns = all.due_ns;
   return has_reached(call->space, group, seat, stamps)
              ? DSM_OK

@@ -1,17 +1,38 @@
 /* A horizon, and what lies behind it. */
 #include "tombstones.h"
 
+#include <stdlib.h>
+
 #include "../base/crash.h"
 #include "../mem/lock.h"
 #include "../object/scan.h"
 #include "clock.h"
-#include "merge.h"
+#include "difference.h"
+#include "digest.h"
 #include "seat.h"
 
 #define FORGET_WAIT_MS 1u /* for each seat, while writers wait for those before it */
 
-/* Whether the copies could be made equal, and have forgotten their deleted counters. */
-static bool forget(dsm_space *space, const dsm_group *group) {
+#define SWEEP_WAIT_MS 10u
+#define BLOCKED_NS                                                                                 \
+  10000000000ull /* until a blocked sweep is repeated although nothing was repaired */
+
+/* Without dropped updates, replicas that have applied the same records are equal. */
+static bool digests_agree(const dsm_space *space, const dsm_group *group) {
+  if (!dsm_load_relaxed_u64(&group->rounds->updates_dropped)) return true;
+  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    dsm_digest_settle(&group->seats[seat]);
+    if (!dsm_digest_equal(space, group, 0, seat)) return false;
+  }
+  return true;
+}
+
+static bool is_resyncing(const dsm_seat *seat) {
+  return dsm_load_acquire_u32(&seat->digest->resyncing) != 0;
+}
+
+/* Whether the replicas could be made equal, and have forgotten their deleted counters. */
+static bool forget(dsm_space *space, const dsm_group *group, bool *blocked) {
   dsm_call call = dsm_call_make(space, FORGET_WAIT_MS);
   unsigned held = 0;
   while (held < group->seat_count && dsm_sync_take(&call, &group->seats[held].sync) == DSM_OK)
@@ -20,7 +41,12 @@ static bool forget(dsm_space *space, const dsm_group *group) {
   for (unsigned seat = 0; equal && seat < held; seat++) {
     dsm_follow all = DSM_FOLLOW_ALL;
     equal = dsm_seat_is_whole(space, &group->seats[seat]) &&
-            dsm_seat_go_on(&call, group, seat, &all) == DSM_OK && !all.behind;
+            dsm_seat_go_on(&call, group, seat, &all) == DSM_OK && !all.behind &&
+            !is_resyncing(&group->seats[seat]);
+  }
+  if (equal && group->level == DSM_LEVEL_EVENTUAL && !digests_agree(space, group)) {
+    equal = false;
+    *blocked = true;
   }
   if (equal) dsm_store_release_u64(&group->seats[0].state->forgotten, dsm_clock_draw(space));
   while (held--) dsm_lock_drop(&group->seats[held].sync.record->lock);
@@ -58,6 +84,8 @@ static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const ds
       DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
       if (position == DSM_PLACE_LOST || position < self->tails[log]) return DSM_OK;
     }
+    dsm_fence_acquire();
+    if (is_resyncing(&group->seats[seat])) return DSM_OK;
   }
   *behind = true;
   return DSM_OK;
@@ -65,9 +93,13 @@ static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const ds
 
 typedef struct sweeping {
   const dsm_group *group;
-  uint16_t copy;
+  unsigned seat;
   uint64_t horizon, left;
-  bool counters; /* some that are left have sums */
+  bool locked;   /* the seat's lock is held, for the rest of a stripe */
+  bool counters; /* some tombstones that are left have sums */
+  bool blocked;  /* some are left because a replica has missed the delete */
+  bool needed;   /* the current one is among those */
+  dsm_fetched tombstone;
 } sweeping;
 
 static bool is_old(void *context, const dsm_present *object) {
@@ -78,43 +110,97 @@ static bool is_old(void *context, const dsm_present *object) {
   bool old = counter ? !dsm_seat_unless_forgotten(self->group, object)
                      : dsm_present_stamp(object) <= self->horizon;
   self->counters |= counter && !old;
-  self->left += !old;
-  return old;
+  self->blocked |= old && self->needed;
+  self->left += !old || self->needed;
+  return old && !self->needed;
+}
+
+static const dsm_value *check_other(void *context, const dsm_present *object) {
+  sweeping *self = context;
+  dsm_merged merged;
+  if (!object || object->codec == DSM_CODEC_ABSENT) return NULL;
+  self->needed |= dsm_merge_object(self->group, &self->tombstone.object, object, &merged) ||
+                  merged.outcome != DSM_OK;
+  free(merged.siblings);
+  return NULL;
+}
+
+/* Sets `needed` if another replica has a value that this replica's tombstone would change. */
+static dsm_status check_others(dsm_call *call, sweeping *self, dsm_key *key) {
+  const dsm_group *group = self->group;
+  self->needed = false;
+  if (group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
+  DSM_TRY(dsm_fetch_object(call, self->seat, key, &self->tombstone));
+  for (unsigned seat = 0; self->tombstone.found && seat < group->seat_count; seat++) {
+    if (seat == self->seat) continue;
+    dsm_key_for_seat(call->space, &group->seats[seat], key);
+    DSM_TRY(dsm_put_decided(call, key, group->replicas, check_other, self));
+  }
+  return DSM_OK;
 }
 
 static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
   sweeping *self = context;
-  key->region = self->copy;
-  key->hash = dsm_key_hash(call->space, key->bytes, key->length, key->kind, key->region);
-  dsm_status status = dsm_delete_if(call, key, self->group->replicas, is_old, self);
+  const dsm_seat *seat = &self->group->seats[self->seat];
+  if (!self->locked) DSM_TRY(dsm_sync_take(call, &seat->sync));
+  self->locked = true;
+  DSM_TRY(check_others(call, self, key));
+  dsm_key_for_seat(call->space, seat, key);
+  dsm_status status = dsm_digest_delete_if(call, self->group, self->seat, key, is_old, self);
   DSM_CRASH_POINT("tombstones.removed");
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
-static dsm_status sweep(dsm_call *call, sweeping *self) {
-  const dsm_group *group = self->group;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    dsm_atomic_u64 *tombstones = &group->seats[seat].state->tombstones;
-    uint64_t before = dsm_load_relaxed_u64(tombstones);
-    self->copy = group->seats[seat].copy;
-    self->left = 0;
-    if (!before) continue;
-    DSM_TRY(dsm_scan_region(call, self->copy, DSM_SCAN_ABSENT, sweep_key, self));
-    dsm_fetch_add_relaxed_u64(tombstones, self->left - before);
+/* Also where the count is 0: a kill can leave a tombstone uncounted, and anti-entropy would copy it
+ * back to the other replicas after every sweep. */
+static dsm_status sweep_seat(dsm_call *call, sweeping *self) {
+  const dsm_seat *seat = &self->group->seats[self->seat];
+  uint64_t before = dsm_load_relaxed_u64(&seat->state->tombstones);
+  self->left = 0;
+  for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
+    dsm_status status =
+        dsm_scan_stripes(call, seat->copy, DSM_SCAN_ABSENT, stripe, 1, sweep_key, self);
+    if (self->locked) dsm_lock_drop(&seat->sync.record->lock);
+    self->locked = false;
+    DSM_TRY(status);
   }
+  dsm_fetch_add_relaxed_u64(&seat->state->tombstones, self->left - before);
   return DSM_OK;
+}
+
+static dsm_status sweep(dsm_call *call, sweeping *self) {
+  dsm_status status = DSM_OK;
+  for (self->seat = 0; status == DSM_OK && self->seat < self->group->seat_count; self->seat++)
+    status = sweep_seat(call, self);
+  return status;
+}
+
+/* A sweep reads the whole region, so a blocked one is not repeated until something was repaired. */
+static bool is_blocked(const dsm_group *group, const dsm_tombstones *self) {
+  return self->blocked_ns && dsm_os_monotonic_ns() - self->blocked_ns < BLOCKED_NS &&
+         dsm_load_relaxed_u64(&group->rounds->keys_repaired) == self->keys_repaired;
 }
 
 dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
                                bool all) {
   uint64_t tombstones = count(group);
   bool behind;
-  if (tombstones == 0 || (!all && tombstones < DSM_TOMBSTONES_MIN)) return DSM_OK;
+  if (tombstones == 0 || (!all && tombstones < DSM_TOMBSTONES_MIN) || is_blocked(group, self))
+    return DSM_OK;
   if (self->horizon == 0) return take_horizon(call, group, self);
   DSM_TRY(is_behind_all(call, group, self, &behind));
   if (!behind) return DSM_OK;
-  sweeping all_copies = {.group = group, .horizon = self->horizon};
+  sweeping run = {.group = group, .horizon = self->horizon, .tombstone = {.group = group}};
+  dsm_call patient = dsm_call_make(call->space, SWEEP_WAIT_MS);
   self->horizon = 0;
-  DSM_TRY(sweep(call, &all_copies));
-  return all_copies.counters && forget(call->space, group) ? sweep(call, &all_copies) : DSM_OK;
+  self->keys_repaired = dsm_load_relaxed_u64(&group->rounds->keys_repaired);
+  dsm_store_release_u64(&group->rounds->sweeping, run.horizon);
+  dsm_status status = sweep(&patient, &run);
+  if (status == DSM_OK && run.counters && forget(call->space, group, &run.blocked))
+    status = sweep(&patient, &run);
+  dsm_store_release_u64(&group->rounds->sweeping, 0);
+  self->blocked_ns = run.blocked ? dsm_os_monotonic_ns() : 0;
+  free(run.tombstone.buffer);
+  if (status != DSM_OK) call->fault = patient.fault;
+  return status;
 }

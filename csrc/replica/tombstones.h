@@ -1,16 +1,19 @@
-/* Deletions that copies remember, so that an older record that comes late does not bring a key
- * back.
+/* Removing tombstones. A replica keeps one for each deleted key, so that an older record that
+ * arrives late does not bring the key back.
  *
- * One with stamp t may go when every copy has applied every record up to t. To know that: read the
- * clock (the horizon), take each log's lock once and note its tail; records that are written later
- * have later stamps. When all seats have applied the logs up to these tails, and none has lost its
- * place, the deletions up to the horizon go, one copy after the other.
+ * A tombstone with timestamp t may go when every replica has applied every record up to t. The
+ * collector reads the clock (the horizon), and then notes each log's tail under that log's lock.
+ * Later records have later timestamps. When all seats have reached these tails, the tombstones up
+ * to the horizon are removed, one replica after the other.
  *
- * A deleted counter keeps its sums, which later additions go on from, so it must go from all copies
- * at once. That is one store, `forgotten`, made while all seats are locked and have applied all
- * there is: from then on who changes a copy takes such objects for gone, until they are.
+ * An eventual replica may have missed a delete unnoticed. A tombstone therefore stays while another
+ * replica has a value that it would remove. Otherwise anti-entropy would bring that value back.
  *
- * A dsm_tombstones is the private memory of who does it; whoever comes next begins anew.
+ * A deleted counter keeps its sums, on which later additions build, so it must leave all replicas
+ * at once. One store, `forgotten`, does that while all seats are locked and have applied
+ * everything. From then on every change treats such objects as absent, until they are removed.
+ *
+ * A dsm_tombstones is private to one collector. After a kill the next collector starts again.
  */
 #ifndef DSM_REPLICA_TOMBSTONES_H
 #define DSM_REPLICA_TOMBSTONES_H
@@ -22,6 +25,8 @@
 typedef struct dsm_tombstones {
   uint64_t horizon; /* 0: none was taken */
   uint64_t tails[DSM_SEATS_MAX];
+  uint64_t blocked_ns;    /* when a sweep last found a replica that had missed a delete */
+  uint64_t keys_repaired; /* the group's count at that time */
 } dsm_tombstones;
 
 /* Takes a horizon, or removes what is behind it. `all`: however few there are. */

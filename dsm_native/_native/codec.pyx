@@ -470,17 +470,33 @@ def without_stamp(uint8_t codec, bytes data):
     return codec, data[:length], stamp
 
 
+class SiblingList(list):
+    """The (timestamp, value) pairs of a key, oldest first. `clocks` maps a timestamp to the packed
+    vector clock of its write, if that was stored."""
+
+    __slots__ = ("clocks",)
+
+    def __reduce__(self):
+        return list, (list(self),)
+
+
 cdef object decode_siblings(object buffer):
-    # Concurrent writes as [(timestamp, value)], oldest first.
+    # The layout is described in csrc/replica/merge.c.
+    cdef Py_ssize_t clock_bytes = DSM_SEATS_MAX * 8, at = clock_bytes, end
     view = memoryview(buffer)
-    found = []
-    at = DSM_SEATS_MAX * 8
+    found = SiblingList()
+    found.clocks = clocks = {}
     while at < len(view):
         stamp, codec, length = struct.unpack_from("<3Q", view, at)
         at += 24
-        found.append((stamp, decode_value(codec, bytearray(view[at:at + length]))))
-        at += length
-    return sorted(found, key=itemgetter(0))
+        end = at + length
+        if codec & 256:  # DSM_SIBLING_CLOCKED
+            clocks[stamp] = bytes(view[at:at + clock_bytes])
+            at += clock_bytes
+        found.append((stamp, decode_value(codec & 255, bytearray(view[at:end]))))
+        at = end
+    found.sort(key=itemgetter(0))
+    return found
 
 
 cdef tuple array_head(const unsigned char *text, uint64_t length):

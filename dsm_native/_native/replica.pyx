@@ -19,7 +19,7 @@ from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
-    dsm_request_withdraw, dsm_seat_is_whole, dsm_submit, dsm_submit_done, dsm_sync_party_self,
+    dsm_request_withdraw, dsm_seat_applied, dsm_seat_is_whole, dsm_submit, dsm_submit_done, dsm_sync_party_self,
     dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
@@ -177,7 +177,8 @@ cdef class ReplicaCore(ReplicaReader):
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
             self.catch_up(timeout)
         cdef uint64_t result = self.submit(record, key, timeout)
-        self.spread([record.stamp if log == record.log else record.seen[log]
+        self.spread([record.stamp if log == record.log
+                     else dsm_seat_applied(&self.group.seats[self.seat], log)
                      for log in range(self.group.log_count)],
                     key, "The change is in the log, and will be seen", timeout)
         return result

@@ -1,9 +1,9 @@
-# Reading one copy of a replicated region: that of the seat which a process, or session, calls home.
+# Reading one replica of a replicated region: the home of a process or session.
 #
-# A read is that of a strong region, on the hidden region that is the copy. Before it two words are
-# looked at: whether the copy is being made up from another, and whether this handle is owed what it
-# has seen elsewhere or was handed. Then, and only then, it waits. Reads of agreed regions are
-# linearizable, unless the call says otherwise: they wait for what was decided before them.
+# A read is a strong read of the hidden region that holds the replica. It first checks two things:
+# whether the replica is closed for a repair, and whether this handle has seen or been handed writes
+# that the replica may lack. Only then does it wait. Reads of consensus regions are linearizable
+# unless the call asks for less, so they also wait for all earlier decisions.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make,
@@ -13,7 +13,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
     DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
-    dsm_ends, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
+    dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
     dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach, dsm_read_round,
     dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_position, dsm_stamp_log,
 )
@@ -26,7 +26,16 @@ from libcpp cimport bool as cbool
 from contextvars import ContextVar
 
 from dsm_native._native.reader import LEVELS
+from dsm_native._native.vector_clock import from_stamps
 from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
+
+
+cdef extern from "replica/seat.h" nogil:
+    void dsm_seat_clock(const dsm_group *group, unsigned seat, uint64_t *clock) noexcept
+    cbool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) noexcept
+    void dsm_vector_clock_merge(uint64_t *out, const uint64_t *clock, const uint64_t *other,
+                                size_t count) noexcept
+
 
 cdef enum:
     PAUSE_US = 200
@@ -48,6 +57,13 @@ cpdef note_shown(RegionReader copy, key, version, parts):
             del known[next(iter(known))]
         known[name] = (version, parts)
         shown.set(known)
+
+
+cdef int load_clock(uint64_t *clock, stamps) except -1:
+    cdef unsigned log
+    for log in range(DSM_SEATS_MAX):
+        clock[log] = stamps[log] if log < len(stamps) else 0
+    return 0
 
 
 cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
@@ -285,15 +301,31 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         return stamp
 
+    @property
+    def vector_clock(self):
+        """The `VectorClock` of the writes that this handle's replica has applied.
+
+        A node of the clock is an origin replica, as an index into `members`. Its counter is the
+        timestamp of the latest write applied from there. A sequential or consensus region has one
+        log, and so one origin, 0.
+        """
+        cdef uint64_t clock[5]
+        home_ready(self)
+        dsm_seat_clock(&self.group, self.seat, clock)
+        return from_stamps([clock[log] for log in range(self.group.log_count)])
+
     def seen(self):
-        """Stamps, one for each log, of what calls through this handle may have seen."""
+        """Return one timestamp per log that covers all that this handle may have seen."""
+        cdef uint64_t clock[5]
         cdef unsigned log
         handle_ready(self.handle)
-        return tuple([max(self.owed[log], dsm_seat_begun(&self.group.seats[self.seat], log))
-                      for log in range(self.group.log_count)])
+        for log in range(self.group.log_count):
+            clock[log] = dsm_seat_begun(&self.group.seats[self.seat], log)
+        dsm_vector_clock_merge(clock, clock, self.owed, self.group.log_count)
+        return tuple([clock[log] for log in range(self.group.log_count)])
 
     def ends(self):
-        """The same of all that is in the logs by now, those behind a cut link left out."""
+        """Return the timestamps that the home lacks of each log, except behind a cut link."""
         cdef uint64_t stamps[5]
         cdef cbool behind = False
         handle_ready(self.handle)
@@ -315,17 +347,18 @@ cdef class ReplicaReader(RegionReader):
                 and dsm_seat_applied(&self.group.seats[self.seat], log) >= stamp)
 
     def all_have(self, stamps):
-        """Whether every copy has what they stand for."""
+        """Return True if every replica has applied the writes up to these timestamps."""
+        cdef uint64_t clock[5]
         handle_ready(self.handle)
-        return all([dsm_seat_applied(&self.group.seats[seat], log) >= stamps[log]
-                    for seat in range(self.group.seat_count)
-                    for log in range(self.group.log_count)])
+        load_clock(clock, stamps)
+        return all([dsm_seat_covers(&self.group, seat, clock)
+                    for seat in range(self.group.seat_count)])
 
     def owe(self, stamps):
-        """From the next call on the home has what they stand for, which that call waits for."""
-        cdef unsigned log
-        for log in range(min(<unsigned>len(stamps), <unsigned>DSM_SEATS_MAX)):
-            self.owed[log] = max(self.owed[log], <uint64_t>stamps[log])
+        """Make the next call wait until the home has applied the writes up to these timestamps."""
+        cdef uint64_t clock[5]
+        load_clock(clock, stamps)
+        dsm_vector_clock_merge(self.owed, self.owed, clock, DSM_SEATS_MAX)
         self.owes = True
 
     def get(self, key, default=None, *, consistency=None):

@@ -19,6 +19,7 @@ from operator import index
 from typing import Any
 
 from dsm_native._base.aliases.names import public
+from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
 from dsm_native._native.check import lost_stripes
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.groups import clock_now, open_group
@@ -68,13 +69,16 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
     for caches and the first copy of a replicated region."""
     table = []
     for name in handle.region_names():
-        _, replicas, pickles, level, copies, learners, choice, protocol = open_group(
+        number, replicas, pickles, level, copies, learners, choice, protocol = open_group(
             handle, name, 1, True, 0, (), 0, ""
         )
         entry = {"name": name, "replicas": replicas, "allow_pickle": bool(pickles)}
         if level:  # the clock is read after the snapshot: no saved stamp is later
             entry |= {"level": level, "copies": copies, "conflict": choice}
             entry |= {"protocol": protocol, "learners": learners}
+            replica = ReplicaCore(handle, name, number, replicas, bool(pickles))
+            replica.join(number, 0)
+            entry["anti_entropy_us"] = read_interval(replica) or 0
             entry["clock"] = clock_now(handle)
         table.append(entry)
     return table
@@ -90,6 +94,8 @@ def catch_up(handle: Handle) -> list[ReplicaCore]:
             copy = ReplicaCore(handle, name, number, replicas, bool(pickles))
             copy.join(number, 0)
             copy.catch_up()
+            if not copy.ordered and read_totals(copy)["updates_dropped"]:
+                run_round(copy, False, handle.lock_timeout)  # catch_up cannot see such a gap
             ordered += [copy] if copy.ordered else []
     return ordered
 

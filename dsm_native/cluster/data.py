@@ -26,6 +26,8 @@ from dsm_native.regions.region import DirectRegion, Region
 from dsm_native.regions.transaction import Result, Transaction
 
 if TYPE_CHECKING:
+    from types import EllipsisType
+
     from dsm_native.arrays.array import Array
     from dsm_native.cache.cache import Cache
     from dsm_native.health.links import Links
@@ -81,6 +83,7 @@ class Data:
         conflict: str | Callable[..., Any] | None = None,
         protocol: str | None = None,
         learners: int | None = None,
+        anti_entropy_interval: float | EllipsisType | None = ...,
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> Region:
@@ -95,13 +98,19 @@ class Data:
         "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
         that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft",
         "paxos", "two_phase_commit" or "module:Class" (see `ConsensusRegion`). learners: with
-        "raft", so many of the copies follow the log and have no vote. ttl, max_bytes:
+        "raft", so many of the copies follow the log and have no vote. anti_entropy_interval:
+        seconds between background rounds of anti-entropy at the weaker levels (default 10), or
+        None to disable them. ttl, max_bytes:
         objects expire after so many seconds, or make room for others; the region is then the
         `cache` of its name, and takes none of the other settings.
         Settings that differ from those of the existing region raise UsageError; left out, they are
         taken from it.
         """
-        settings = (consistency, replication_factor, allow_pickle, conflict, protocol, learners)
+        interval = float("inf") if anti_entropy_interval is None else anti_entropy_interval
+        settings: tuple[Any, ...] = (
+            *(consistency, replication_factor, allow_pickle, conflict, protocol, learners),
+            None if interval is ... else interval,
+        )
         handle = self._handle  # which joins the next cluster of the name, when one has ended
         region = self._regions.get(name) if type(name) is str else None
         if region is None:  # the package's own are opened by other ways, and known then

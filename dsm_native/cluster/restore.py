@@ -14,11 +14,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsm_native._base.aliases.names import public, with_aliases
+from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.frames import record_at, sorted_marks
 from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
+from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native.cache.restoring import resume_caches
 from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native.checkpoints.directory import path_of
@@ -164,6 +166,10 @@ class Loader:
             protocol,
             learners,
         )
+        entry = {"anti_entropy_us": DEFAULT_INTERVAL_US} | entry
+        replica = ReplicaReader(self._handle, name, made[0], replicas, pickles)
+        replica.join(made[0], 0)
+        set_interval(replica, reader.field(entry, "anti_entropy_us", int, 0, 1 << 63) or None)
         remake_copies(self._handle, made[0], reader.field(entry, "clock", int, 0, 1 << 63))
         return made[0]
 

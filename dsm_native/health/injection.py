@@ -136,6 +136,37 @@ class Faults:
             raise KeyNotFoundError(key)
         return place
 
+    def drop_updates(self, region: Region, node: int, count: int = 1) -> None:
+        """Make the replica at a node miss its next updates from other replicas.
+
+        An eventual replica does not notice. It shows no lag, and returns stale values until a
+        round of anti-entropy repairs it, even to sessions and strong reads. A causal, sequential or
+        consensus replica notices the gap, and is repaired before it applies later updates.
+
+        Args:
+            region: A replicated region of this cluster.
+            node: One of `region.members`.
+            count: The number of updates. It replaces the count of an earlier call, so 0 cancels.
+
+        Raises:
+            UsageError: If an argument is invalid, or the cluster does not allow faults.
+        """
+        from dsm_native._native.anti_entropy import drop_updates
+        from dsm_native.regions.replicated import ReplicatedRegion
+
+        self.check()
+        if not isinstance(region, ReplicatedRegion) or region.handle.name != self._handle.name:
+            raise UsageError(
+                f"drop_updates() takes a replicated region of cluster {self._handle.name!r}, not "
+                f"{region!r}"
+            )
+        if type(node) is not int or node not in region.members:
+            raise UsageError(
+                f"node must be one of {sorted(set(region.members))}, which hold the replicas of "
+                f"region {region.name!r}, not {node!r}"
+            )
+        drop_updates(region, region.home_of(node), check_count("count", count, 0, (1 << 63) - 1))
+
     def unlink(self, node: int) -> str:
         """Removes the name of the node's segment; who has it mapped keeps it. Returns the name."""
         self.check()

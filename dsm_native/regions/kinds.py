@@ -30,16 +30,21 @@ def open_region(
     conflict: Any = None,
     protocol: Any = None,
     learners: int | None = None,
+    interval: float | None = None,
 ) -> Region:
-    """Opens or makes the region. UsageError if it exists with other settings than those given."""
+    """Opens or makes the region. UsageError if it exists with other settings than those given.
+
+    `interval` is the `anti_entropy_interval`, with infinity for no rounds and None for not given.
+    """
     settings = consistency, replication_factor, allow_pickle, conflict, protocol, learners
-    if all(setting is None for setting in settings):  # needs none of the replication modules
+    # A region without settings needs none of the replication modules.
+    if interval is None and all(setting is None for setting in settings):
         number, copies, pickles, level, *_ = open_group(
             handle, name, handle.replicas, True, 0, (), 0, "", 0, 0
         )
         if not level:
             return DirectRegion(handle, name, number, copies, pickles)
-    return _open_with_settings(handle, name, *settings)
+    return _open_with_settings(handle, name, *settings, interval)
 
 
 def _open_with_settings(
@@ -51,7 +56,9 @@ def _open_with_settings(
     conflict: Any,
     protocol: Any,
     learners: int | None,
+    interval: float | None,
 ) -> Region:
+    from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, read_interval, set_interval
     from dsm_native.regions.agreed import (
         CUSTOM,
         ConsensusRegion,
@@ -59,7 +66,13 @@ def _open_with_settings(
         protocol_name,
         protocol_number,
     )
-    from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
+    from dsm_native.regions.replicated import (
+        LAST,
+        ReplicatedRegion,
+        chooser_name,
+        interval_microseconds,
+        open_replicated,
+    )
     from dsm_native.regions.sessions import seen_by
 
     check_level(consistency)
@@ -80,6 +93,11 @@ def _open_with_settings(
         )
     if agreed and conflict is not None:
         raise UsageError("a protocol gives all changes one order, so there are no conflicts")
+    is_new = name not in handle.region_numbers()
+    interval_us = DEFAULT_INTERVAL_US if interval is None else interval_microseconds(interval)
+    wants_rounds = interval is not None and interval_us is not None
+    if wants_rounds and (agreed or (is_new and not level)):
+        raise _no_rounds_error(name)
     if agreed == CUSTOM:
         choice = protocol
         note_path(handle, name)
@@ -105,12 +123,28 @@ def _open_with_settings(
     ):
         if asked is not None and asked != found:
             raise UsageError(f"region {name!r} exists with {label}={found!r}, not {asked!r}")
+    if wants_rounds and (has_protocol or not has_level):
+        raise _no_rounds_error(name)
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
     has_choice = "" if has_protocol else has_choice
     kind = ConsensusRegion if has_protocol else ReplicatedRegion
     region = open_replicated(handle, name, number, has_copies, pickles, seats, has_choice, kind)
+    if is_new or interval is not None:
+        set_interval(region, interval_us)
+    if interval is not None and read_interval(region) != interval_us:
+        raise UsageError(
+            f"region {name!r} exists with anti_entropy_interval={region.anti_entropy_interval!r}, "
+            f"not {None if interval_us is None else interval!r}"
+        )
     return seen_by(handle).only(region)
+
+
+def _no_rounds_error(name: str) -> UsageError:
+    return UsageError(
+        f"cannot set anti_entropy_interval for region {name!r}, which is strong; it needs "
+        f'consistency="eventual", "causal" or "sequential"'
+    )
 
 
 def seats_for(handle: Handle, count: int | None) -> tuple[int, ...]:

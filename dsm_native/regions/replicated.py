@@ -12,19 +12,25 @@ The copies and logs are native (csrc/replica/); here are the methods that are bu
 from __future__ import annotations
 
 import importlib
+import math
 import os
+import struct
 from collections.abc import Callable
+from dataclasses import dataclass
+from numbers import Real
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import NODES_MAX, check_level
-from dsm_native._native.groups import FIRST_COPY
+from dsm_native._base.validation import NODES_MAX, check_flag, check_level, check_lock_timeout
+from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
+from dsm_native._native.groups import FIRST_COPY, SEATS_MAX
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.replica_reader import note_shown
+from dsm_native._native.vector_clock import VectorClock, from_stamps
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
 from dsm_native.regions.agreed_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
@@ -32,6 +38,8 @@ from dsm_native.regions.stamped_wait import StampedWait
 
 LAST, FIRST = "last_write_wins", "first_write_wins"
 _MISSING = object()
+_PACKED_CLOCK = struct.Struct(f"<{SEATS_MAX}Q")
+_ORIGIN_MASK = 7  # The low bits of a timestamp name the replica that wrote it.
 
 
 @public
@@ -45,12 +53,58 @@ class Lag(NamedTuple):
     lost: bool
 
 
-@public
-class Sibling(NamedTuple):
-    """One of several values that were written without knowing of each other."""
-
+class _SiblingFields(NamedTuple):
     value: Any
     stamp: int
+
+
+@public
+class Sibling(_SiblingFields):
+    """One of several concurrent values of a key. It unpacks as `(value, stamp)`.
+
+    Attributes:
+        value: The value that was written.
+        stamp: The timestamp of the write, by `cluster.clock`.
+    """
+
+    _packed_clock: bytes | None = None
+
+    @property
+    def vector_clock(self) -> VectorClock:
+        """The clock of this write and of the earlier writes of the key that it replaced.
+
+        The clocks of the siblings of one key are concurrent with each other.
+        """
+        if self._packed_clock is None:
+            return VectorClock({self.stamp & _ORIGIN_MASK: self.stamp})
+        return from_stamps(_PACKED_CLOCK.unpack(self._packed_clock))
+
+
+def _as_siblings(pairs: Any) -> list[Sibling]:
+    siblings = [Sibling(value, stamp) for stamp, value in pairs]
+    for sibling in siblings:
+        sibling._packed_clock = pairs.clocks.get(sibling.stamp)
+    return siblings
+
+
+@public
+@dataclass(frozen=True)
+class AntiEntropyReport:
+    """The result of `ReplicatedRegion.anti_entropy`.
+
+    The counts include any repair that the nodes did in the background during the call.
+
+    Attributes:
+        keys_compared: Keys that were compared one by one because the digests differed.
+        keys_repaired: Keys that were changed. A key counts once for each replica that lacked it.
+        bytes_copied: Bytes of the repaired keys and their stored values.
+        pairs_skipped: Ordered pairs of replicas that were not compared because of a cut link.
+    """
+
+    keys_compared: int
+    keys_repaired: int
+    bytes_copied: int
+    pairs_skipped: int
 
 
 class ReplicatedRegion(ReplicaCore, StampedWait):
@@ -112,6 +166,51 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
     def lag(self) -> list[Lag]:
         """How far each copy is behind, as of about now."""
         return [Lag(node, *lag) for node, lag in zip(self.nodes(), self.lags(), strict=True)]
+
+    @property
+    def anti_entropy_interval(self) -> float | None:
+        """Seconds between background rounds of anti-entropy, or None if there are none."""
+        microseconds = read_interval(self)
+        return None if microseconds is None else microseconds / 1e6
+
+    def anti_entropy(
+        self, *, recompute: bool = False, timeout: float | None = None
+    ) -> AntiEntropyReport:
+        """Compare the digests of all replicas now, and repair the keys that differ.
+
+        The round uses the emulated links. It waits for a slow link and skips a cut one.
+
+        Args:
+            recompute: Rebuild the digests from the stored keys first. This reads every key.
+            timeout: Seconds that the round may wait for one lock or link. Defaults to the
+                cluster's `lock_timeout`.
+
+        Returns:
+            The numbers of keys that were compared and repaired.
+
+        Raises:
+            UsageError: If an argument is invalid.
+            ReplicaBehindError: If the timeout expires. The keys repaired so far stay repaired.
+            StoreFullError: If a replica has no space for a key. The same holds.
+        """
+        check_flag("recompute", recompute)
+        limit = self.handle.lock_timeout
+        if timeout is not None:
+            limit = check_lock_timeout(timeout, "timeout")
+        before = read_totals(self)
+        skipped = run_round(self, recompute, limit)
+        change = {name: count - before[name] for name, count in read_totals(self).items()}
+        return AntiEntropyReport(
+            change["keys_compared"], change["keys_repaired"], change["bytes_copied"], skipped
+        )
+
+    def _stats(self) -> dict[str, Any]:
+        """Return the region's entry in `cluster.stats()["replicated"]`."""
+        return {
+            "consistency": self.consistency,
+            "lag": self.lag(),
+            "anti_entropy": {"interval_s": self.anti_entropy_interval, **read_totals(self)},
+        }
 
     def get_stamped(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
         """(value, stamp) of the key, as `get_versioned`; `cluster.clock` compares stamps."""
@@ -209,21 +308,23 @@ class ResolvingRegion(ReplicatedRegion):
     conflict: str  # looked up when it is needed: who only watches a cluster imports nothing
 
     def _chosen(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
-        found = [Sibling(value, stamp) for stamp, value in siblings]
-        if len(found) == 1:
-            return found[0].value, found[0].stamp
+        if len(siblings) == 1:
+            return siblings[0][1], siblings[0][0]
+        found = _as_siblings(siblings)
         try:
-            return chooser(self.conflict)(found), found[-1].stamp
+            return chooser(self.conflict)(list(found)), found[-1].stamp
         except Exception as error:
+            clocks = ", ".join(str(sibling.vector_clock) for sibling in found)
             raise ConflictError(
                 f"{key!r} of region {self.name!r} has {len(found)} concurrent values, and choosing "
-                f"one raised {type(error).__name__}: {error}",
+                f"one raised {type(error).__name__}: {error}. Their clocks are {clocks}. Read them "
+                f"with siblings(), and put the resolved value",
                 siblings=tuple(found),
             ) from error
 
     def siblings(self, key: Any) -> list[Sibling]:
         """All values of the key that none supersedes, oldest first; empty if it is absent."""
-        return [Sibling(value, stamp) for stamp, value in super().get(key) or ()]
+        return _as_siblings(super().get(key) or ())
 
     def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
         """What the region's `conflict` makes of the key's values; `default` if it is absent."""
@@ -309,6 +410,15 @@ def chooser_name(conflict: Any) -> str:
         )
     chooser(conflict)
     return conflict
+
+
+def interval_microseconds(seconds: Any) -> int | None:
+    """Convert an `anti_entropy_interval` to its stored form. Infinity means no rounds."""
+    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not float(seconds) > 0:
+        raise UsageError(
+            f"anti_entropy_interval must be a number of seconds above 0, or None, not {seconds!r}"
+        )
+    return None if seconds == math.inf else max(1, round(min(float(seconds), 1e12) * 1e6))
 
 
 def open_replicated(

@@ -25,6 +25,7 @@ from dsm_native._native.members import sizes
 from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
+from dsm_native._native.vector_clock import merge_stamps
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LimitError,
@@ -97,7 +98,7 @@ class Seen:
                     found[number] = stamps
         for session in list(self.sessions):
             for number, stamps in session.stamps(eventual).items():
-                found[number] = _later(found.get(number, ()), stamps)
+                found[number] = merge_stamps(found.get(number, ()), stamps)
         return found
 
     def take(self, stamps: Stamps) -> None:
@@ -105,7 +106,7 @@ class Seen:
         for number, theirs in stamps.items():
             region = self._regions.get(number)
             if region is None:
-                self._waiting[number] = _later(self._waiting.get(number, ()), theirs)
+                self._waiting[number] = merge_stamps(self._waiting.get(number, ()), theirs)
             else:
                 region.owe(theirs)
         for session in list(self.sessions):
@@ -148,12 +149,6 @@ class Seen:
                 region.owe(region.ends())
         for session in list(self.sessions):
             session.take_all()
-
-
-def _later(ours: tuple[int, ...], theirs: tuple[int, ...]) -> tuple[int, ...]:
-    if not ours:
-        return theirs
-    return tuple(max(pair) for pair in zip(ours, theirs, strict=True))
 
 
 def seen_by(handle: Handle) -> Seen:
@@ -289,7 +284,7 @@ def _note(handle: Handle, by: Any, mine: Stamps) -> None:
         with contextlib.suppress(KeyNotFoundError):
             found, version = region.get_versioned(by)
             for number, row in _unpacked(handle, found).items():
-                stamps[number] = _later(stamps.get(number, ()), row)
+                stamps[number] = merge_stamps(stamps.get(number, ()), row)
         packed = _packed(handle, stamps)
         if packed == found:
             return

@@ -5,6 +5,7 @@
 #include <stdlib.h>
 
 #include "../../csrc/node/registry.h"
+#include "../../csrc/replica/anti_entropy.h"
 #include "../../csrc/replica/merge.h"
 #include "../../csrc/replica/follow.h"
 #include "../../csrc/replica/request.h"
@@ -165,11 +166,12 @@ bool replica_follow(replica_fixture *self) {
     for (unsigned seat = 0; seat < SEATS; seat++) {
       dsm_follow all = DSM_FOLLOW_ALL;
       dsm_status status = dsm_seat_follow(&self->by->call, &self->group, seat, &all);
+      if (status == DSM_OK) status = dsm_repair_resync(&self->by->call, &self->group, seat, true);
       if (status != DSM_OK)
         fprintf(stderr, "%s: %s\n", dsm_status_name(status),
                 self->by->call.fault.what ? self->by->call.fault.what : "-");
       fixture_require(status == DSM_OK, "a seat follows");
-      behind |= all.behind;
+      behind |= all.behind || dsm_load_relaxed_u32(&self->group.seats[seat].digest->resyncing);
     }
   }
   return behind;

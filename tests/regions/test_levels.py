@@ -24,7 +24,7 @@ from trace_invariants import INVARIANTS, check_trace
 
 import dsm_native as dsm
 from dsm_native.chaos import injuries
-from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level
+from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level, own_region, region_name
 
 ROUNDS = int(os.environ.get("DSM_LEVEL_ROUNDS", "200"))
 OPERATIONS = int(os.environ.get("DSM_LEVEL_OPERATIONS", "100"))
@@ -117,6 +117,38 @@ def test_histories_are_what_the_level_allows(name, tmp_path_factory, level):
         operations += one_run(name, tmp_path_factory.mktemp(level), level, draw)
         rounds += ROUNDS
     print(f"{level}: {operations:,} operations, {rounds:,} faults")
+
+
+@pytest.mark.timeout(300 + ROUNDS)
+@pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
+def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path, level):
+    print(f"DSM_KILL_SEED={SEED}")
+    draw = random.Random(f"{SEED} {level} repairs")
+    with dsm.Cluster(nodes=3, name=name, stripes=64, faults=True) as cluster:
+        region = own_region(cluster, region_name(level), consistency=level, interval=0.02)
+
+        def drop(_victim):
+            cluster.faults.drop_updates(region, draw.randrange(3), draw.choice([1, 5, 50]))
+
+        def outrun_the_log(_victim):
+            cluster.links.partition([0, 1], [2])
+            region.at(0).update((f"filler {number}", draw.random()) for number in range(1200))
+            cluster.links.heal()
+
+        faults = {drop: 10, outrun_the_log: 4, injuries.kill: 3}
+        with clients(name, tmp_path, level) as kill_client:
+            victim = injuries.Victim(cluster, draw, kill_client, 3)
+            for fault in draw.choices([*faults], [*faults.values()], k=ROUNDS // 5):
+                time.sleep(draw.random() * 0.04)
+                with contextlib.suppress(dsm.NodeLostError):
+                    fault(victim)
+        for node in region.members:
+            cluster.faults.drop_updates(region, node, 0)
+        region.anti_entropy()
+        operations, wrong = judge(cluster, tmp_path, level)
+        assert not wrong
+        assert operations
+        assert region._stats()["anti_entropy"]["keys_repaired"]
 
 
 @pytest.mark.parametrize(
