@@ -18,6 +18,7 @@ import machine
 import plot
 import table
 from agreement import agreement
+from anti_entropy import anti_entropy
 from arrays import arrays
 from caches import caches
 from checkpoint import checkpoints
@@ -41,11 +42,13 @@ from scale_out import scale_out
 from scaling import scaling
 from sync import synchronisation
 from transactions import transactions
+from vector_clocks import vector_clocks
 from workload import KEY_COUNT, Population, value_of
 
 RESULTS = Path(__file__).parent / "results"
 PARTS = (
     *("ratios", "scaling", "kill", "transactions", "replicas", "agreement", "sync", "scale_out"),
+    *("vector_clocks", "anti_entropy"),
     *("caches", "tasks"),
     *(
         "arrays",
@@ -76,6 +79,7 @@ class Effort:
     window_ms: float = 50.0
     kills: int = 120
     seen: int = 5_000
+    anti_entropy: tuple[int, int, float] = (1_000_000, 9, 5.0)
     agreement: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
     scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30
@@ -108,6 +112,7 @@ QUICK = Effort(
     window_ms=5.0,
     kills=3,
     seen=20,
+    anti_entropy=(4_000, 2, 0.1),
     agreement=(50, 2_000, 2, 0.2),
     scale_out=(2, 5, 1_000),
     sync_rounds=3,
@@ -215,6 +220,8 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "kill": killed_holders,
         "transactions": four_keys,
         "replicas": lambda effort: replicas(Population(effort.keys), effort.rounds, effort.seen),
+        "vector_clocks": lambda effort: vector_clocks(effort.rounds),
+        "anti_entropy": lambda effort: anti_entropy(*effort.anti_entropy),
         "agreement": lambda effort: agreement(*effort.agreement),
         "scale_out": lambda effort: scale_out(*effort.scale_out),
         "sync": locks_and_queues,

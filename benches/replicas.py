@@ -1,6 +1,6 @@
-"""Replicated regions beside a strong one with two copies: three copies on four nodes.
+"""Replicated regions with three replicas on four nodes, beside a strong region with two.
 
-Reads and changes of the home's copy, and how long it takes until a change is seen at another one.
+Measures reads and writes at the home replica, and the time until another replica shows a write.
 """
 
 import time

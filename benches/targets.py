@@ -171,6 +171,16 @@ TARGETS = (
         "replica_idle", "CPU use of 5 idle replicated regions, share of one CPU", None, None, "%"
     ),
     Target("replica_memory", "memory per 64 B object, all 3 replicas", None, None, "B"),
+    Target(
+        "vector_clock_merge",
+        "vector-clock merges per second, 16 nodes / dict merges",
+        5.0,
+        None,
+        at_least=True,
+    ),
+    Target("repair_scaling", "repair of 2,000 keys among 1,000,000 / among 100,000", 2.0, None),
+    Target("repair_time", "repair of 2,000 keys among 1,000,000", None, None, "ms"),
+    Target("anti_entropy_idle", "CPU use of idle anti-entropy, share of one CPU", 0.5, None, "%"),
     Target("agreed_put", "Raft put, 3 members, one at a time, p50", 250.0, None, "µs"),
     Target(
         "agreed_pysyncobj",

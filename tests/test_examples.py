@@ -24,6 +24,16 @@ PROOFS = {
     ],
     "posix_interop": [r"Python reader: the sum is 10000", r"C reader: the sum is 20000"],
     "kill_recovery": [r"2 passed in .*"],
+    "anti_entropy": [
+        r"before: \[9, 15, None\] \[10, 10, 10\]",
+        r"repaired 3 of 19,999 keys",
+        r"after: \[9, 15, None\] \[9, 15, None\]",
+    ],
+    "vector_clocks": [
+        r"replicas concurrent: True",
+        r"siblings concurrent: True",
+        r"'Plan for May' follows both: True",
+    ],
     "custom_protocol": [
         r"30 simulated runs: \d+ numbers agreed on, \d+ looks, no two differ",
         r"between processes, one of them killed: {.*'colour': 'blue'.*}",
