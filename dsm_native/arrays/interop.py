@@ -14,7 +14,7 @@ from operator import methodcaller
 from typing import Any, Literal
 
 import numpy as np
-import posix_ipc
+import posix_ipc  # type: ignore[import-not-found, unused-ignore]
 
 from dsm_native._base.aliases.names import public
 from dsm_native._native.array_notifier import Registration
