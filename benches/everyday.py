@@ -21,8 +21,8 @@ from rounds import Findings, interleave, one_round, ratio
 import dsm_native
 
 FORK = multiprocessing.get_context("fork")
-CALLS = 500
-QUEUE_ITEMS = 10_000
+# diskcache also imports Django if that is installed, which doubles its start-up time.
+HIDE_DJANGO = "import sys; sys.modules['django'] = None; "
 Contenders = tuple[Callable, Callable]  # ours and the peer's, in the form that `interleave` takes
 
 
@@ -45,10 +45,10 @@ def timed_once(call: Callable[[], float]) -> Callable:
     return lambda: (call(),) * 2
 
 
-def queues(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
+def queues(cluster: dsm_native.Cluster, opened: ExitStack, calls: int) -> Contenders:
     import faster_fifo
 
-    records = [make_record(number) for number in range(QUEUE_ITEMS)]
+    records = [make_record(number) for number in range(calls)]
 
     def produce(queue) -> None:
         for record in records:
@@ -59,18 +59,18 @@ def queues(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
         producer.start()
         queue.get(timeout=30)
         started = time.perf_counter_ns()
-        for _ in range(QUEUE_ITEMS - 1):
+        for _ in range(calls - 1):
             record = queue.get(timeout=30)
         elapsed = time.perf_counter_ns() - started
         producer.join()
         assert record == records[-1]
-        return elapsed / (QUEUE_ITEMS - 1)
+        return elapsed / (calls - 1)
 
     ours, peer = cluster.queue("records"), faster_fifo.Queue()
     return timed_once(lambda: transfer(ours)), timed_once(lambda: transfer(peer))
 
 
-def histograms(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
+def histograms(cluster: dsm_native.Cluster, opened: ExitStack, calls: int) -> Contenders:
     from unittest import mock
 
     import prometheus_client
@@ -81,7 +81,7 @@ def histograms(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
     folder = opened.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
     opened.enter_context(mock.patch.dict(os.environ, PROMETHEUS_MULTIPROC_DIR=folder))
     opened.enter_context(mock.patch.object(values, "ValueClass", values.MultiProcessValue()))
-    requests = [("GET", f"/page/{number % 20}", number % 100 / 200) for number in range(CALLS)]
+    requests = [("GET", f"/page/{number % 20}", number % 100 / 200) for number in range(calls)]
 
     def observe(histogram) -> None:
         for method, path, seconds in requests:
@@ -90,31 +90,35 @@ def histograms(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
     definition = "request_seconds", "Duration of requests.", ["method", "path"]
     ours = prometheus.Histogram(*definition, cluster=cluster.name)
     peer = prometheus_client.Histogram(*definition, registry=None)
-    return one_round(lambda: [ours], observe, CALLS), one_round(lambda: [peer], observe, CALLS)
+    return one_round(lambda: [ours], observe, calls), one_round(lambda: [peer], observe, calls)
 
 
-def lists(cluster: dsm_native.Cluster, opened: ExitStack, make_item: Callable) -> Contenders:
-    items = [make_item(number) for number in range(CALLS)]
+def lists(
+    cluster: dsm_native.Cluster, opened: ExitStack, calls: int, make_item: Callable
+) -> Contenders:
+    items = [make_item(number) for number in range(calls)]
 
     def append_and_index(shared) -> None:
         for item in items:
             shared.append(item)
-        for index in range(CALLS):
-            shared[index * 7 % CALLS]
+        for index in range(calls):
+            shared[index * 7 % calls]
 
     def contender(manager) -> Callable:
         def run() -> float:
             shared = manager.list(items)
             started = time.perf_counter_ns()
             append_and_index(shared)
-            return (time.perf_counter_ns() - started) / CALLS
+            return (time.perf_counter_ns() - started) / calls
 
         return timed_once(run)
 
     return contender(dsm_native.Manager(cluster)), contender(opened.enter_context(FORK.Manager()))
 
 
-def scripts(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
+def scripts(
+    cluster: dsm_native.Cluster, opened: ExitStack, calls: int, prelude: str = ""
+) -> Contenders:
     import diskcache
 
     folder = opened.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
@@ -127,9 +131,7 @@ def scripts(cluster: dsm_native.Cluster, opened: ExitStack) -> Contenders:
         return time.perf_counter_ns() - started
 
     ours = f"import dsm_native; dsm_native.open({cluster.name!r})['settings']"
-    # diskcache also imports Django if that is installed, which would flatter the ratio.
-    peer = "import sys; sys.modules['django'] = None; "
-    peer += f"import diskcache; diskcache.Cache({folder!r})['settings']"
+    peer = f"{prelude}import diskcache; diskcache.Cache({folder!r})['settings']"
     return timed_once(lambda: run(ours)), timed_once(lambda: run(peer))
 
 
@@ -139,10 +141,11 @@ ROWS = {  # target: (module of the peer, contenders)
     "managed_list": ("multiprocessing", functools.partial(lists, make_item=int)),
     "managed_list_records": ("multiprocessing", functools.partial(lists, make_item=make_record)),
     "startup_script": ("diskcache", scripts),
+    "startup_script_bare": ("diskcache", functools.partial(scripts, prelude=HIDE_DJANGO)),
 }
 
 
-def everyday_calls(rounds: int, names: tuple[str, ...] = tuple(ROWS)) -> Findings:
+def everyday_calls(rounds: int, queue_items: int, names: tuple[str, ...] = tuple(ROWS)) -> Findings:
     found = Findings()
     with dsm_native.open(f"everyday{os.getpid()}") as cluster:
         for name in names:
@@ -151,7 +154,9 @@ def everyday_calls(rounds: int, names: tuple[str, ...] = tuple(ROWS)) -> Finding
                 found.unmeasured[name] = f"{module} is not installed"
                 continue
             with ExitStack() as opened:
-                ours, peer = prepare(cluster, opened)
+                ours, peer = prepare(
+                    cluster, opened, queue_items if prepare is queues else queue_items // 40
+                )
                 taken = found.raw[name] = interleave({"ours": ours, "peer": peer}, rounds)
             medians = [statistics.median(taken[side]) / 1000 for side in ("ours", "peer")]
             note = "{:,.2f} µs against {:,.2f} µs".format(*medians)
@@ -160,5 +165,6 @@ def everyday_calls(rounds: int, names: tuple[str, ...] = tuple(ROWS)) -> Finding
 
 
 if __name__ == "__main__":
-    for target, figure in everyday_calls(9, tuple(sys.argv[1:] or ROWS)).figures.items():
+    found = everyday_calls(9, 10_000, tuple(sys.argv[1:] or ROWS))
+    for target, figure in found.figures.items():
         print(f"{target}: {figure.value:.3f} ({figure.note})")
