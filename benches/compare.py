@@ -23,6 +23,7 @@ from arrays import arrays
 from caches import caches
 from checkpoint import checkpoints
 from data_set import data_set
+from everyday import everyday_calls
 from executor import tasks
 from frames import frames
 from latency import latencies
@@ -61,6 +62,7 @@ PARTS = (
         "ring",
         "checkpoint",
         "records",
+        "everyday",
         "memory",
         "latency",
     ),
@@ -230,6 +232,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "rebalance": lambda effort: rebalances(*effort.rebalance),
         "ring": lambda effort: rings(effort.keys, effort.rounds),
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
+        "everyday": lambda effort: everyday_calls(effort.sync_rounds, effort.queue_items),
         "records": lambda effort: records(effort.keys, effort.rounds, effort.objects),
         "memory": a_million_objects,
         "arrays": shared_arrays,

@@ -232,6 +232,27 @@ TARGETS = (
     Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
+    Target("queue_records", "queue of records between two processes / faster-fifo", 0.5, 0.25),
+    Target(
+        "histogram_observe",
+        "labeled histogram observe / prometheus_client in multiprocess mode",
+        0.35,
+        0.15,
+    ),
+    Target("managed_list", "managed list of ints, append and index / multiprocessing", 0.15, 0.08),
+    Target(
+        "managed_list_records",
+        "managed list of records, append and index / multiprocessing",
+        0.15,
+        0.08,
+    ),
+    Target("startup_script", "script that imports, opens and reads one key / diskcache", 1.1, 0.7),
+    Target(
+        "startup_script_bare",
+        "script that imports, opens and reads one key / diskcache without Django",
+        1.1,
+        0.7,
+    ),
     Target("queue_echo", "queue round trip, 64 B / multiprocessing.Queue", None, None),
     Target(
         "queue_throughput",
