@@ -1,15 +1,19 @@
-# Verbs for people; .ci/run calls the same ones. Everything happens in a virtual environment here.
+# Targets for developers and for .ci/run. Each one installs what it needs into a virtual environment.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
+# One worker more than CPUs, because the tests spend much of their time waiting.
+PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal
 
-.PHONY: help build demo test test-all others bench microbench wheels docs lint types ctest asan tsan memcheck kill crash levels sim mutations litmus cross release-fixtures clean
+.PHONY: help build demo test test-rest test-all test-long others bench microbench wheel test-wheel \
+	wheels tools docs lint types ctest asan tsan sanitizer-programs memcheck kill crash levels sim \
+	mutations litmus cross release-fixtures clean
 
 help:
-	@echo "make demo | test | test-all | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make memcheck | levels | mutations | litmus | release-fixtures | clean"
+	@echo "make demo | test | test-all | test-long | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
+	@echo "make memcheck | levels | mutations | litmus | cross | wheel | test-wheel | release-fixtures | clean"
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -40,8 +44,8 @@ $(VENV)/test: $(VENV)/installed
 demo: build
 	$(BIN)/dsm demo
 
-# The heart of every part, within some minutes.
-HEART := tests/style tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
+# The most important tests of every part, within a few minutes.
+CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
 	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
 	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
 	tests/regions/test_transactions.py tests/protocols/test_protocol_bugs.py \
@@ -49,10 +53,29 @@ HEART := tests/style tests/test_examples.py tests/arrays/test_arrays.py tests/ca
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
 test: build $(VENV)/test
 	$(MAKE) -C tests/kill -j$(PROCESSORS) put
-	DSM_LEVEL_ROUNDS=10 $(BIN)/python -m pytest -q -n $(PROCESSORS) $(HEART)
+	$(PYTEST) $(CORE_TESTS)
 
-test-all: build $(VENV)/test ctest kill
-	$(BIN)/python -m pytest -q -n $(PROCESSORS)
+test-rest: build $(VENV)/test
+	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS))
+
+test-all: test test-rest ctest kill
+
+# Every campaign at full length, and wheels for the other Pythons. This takes hours.
+test-long: ctest crash levels sim
+	$(BIN)/python -m pip install -q --group bench
+	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
+	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14"
+
+# Builds a wheel from the source distribution for each of these Pythons, and tests it installed.
+PYTHONS ?= 3.11
+wheel:
+	.ci/packages build $(PYTHONS)
+
+test-wheel:
+	.ci/packages test $(PYTHONS)
+
+# Installs everything that the checks of CI need, so that no install runs beside a test.
+tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
 
 # Suites that others wrote: CPython's of executors, managers, pools, locks and queues, joblib's of
 # Parallel; of caches CPython's, Django's, cachelib's, cachetools', dogpile's and zict's. Some lie
@@ -74,8 +97,12 @@ bench: build $(VENV)/bench
 	$(BIN)/python benches/compare.py
 	$(BIN)/python benches/readme_table.py
 
+$(VENV)/microbench: $(VENV)/test
+	$(BIN)/python -m pip install -q --group microbench
+	@touch $@
+
 # Options go to pytest: make microbench ARGS="-k ring --benchmark-save=before"
-microbench: build $(VENV)/bench
+microbench: build $(VENV)/microbench
 	$(BIN)/python -m pytest benches/ $(ARGS)
 
 # For all supported Pythons, in the containers of cibuildwheel: needs Docker or Podman.
@@ -108,6 +135,10 @@ types: $(VENV)/lint
 ctest asan tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
+sanitizer-programs:
+	$(MAKE) -C tests/c sanitizer-programs
+	$(MAKE) -C tests/kill all
+
 # Compiles and links the C core for aarch64. Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
 CROSS_CC ?= aarch64-linux-gnu-gcc
 cross:
@@ -119,7 +150,7 @@ cross:
 memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
-# Every instruction of put and delete, and some thousands of damaged segments.
+# Kills at every instruction of the cache calls, and some thousands of corrupted segments.
 kill:
 	$(MAKE) -C tests/kill -j$(PROCESSORS) quick
 

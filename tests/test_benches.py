@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from campaigns import LONG
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
 MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "hosts_dask", "memoize_diskcache"}
 MAY_BE_ABSENT |= {"ring_lookup", "near_get", "near_seen", "etcd_put", "etcd_get"}
 MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
+BRIEF_PARTS = ["ratios", "scaling", "kill", "rebalance", "ring", "memory", "latency"]
 LMDB_ROWS = {name for name in targets.BY_NAME if "lmdb" in name or name.startswith("view")}
 
 
@@ -36,11 +38,14 @@ def quick(tmp_path_factory):
     """One quick run: its text, its JSON and its folder."""
     folder = tmp_path_factory.mktemp("results")
     command = [sys.executable, str(BENCHES / "compare.py"), "--quick", "--output", str(folder)]
+    command += [] if LONG else ["--parts", *BRIEF_PARTS]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=400)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout, json.loads((folder / "latest.json").read_text()), folder
 
 
+@pytest.mark.long
+@pytest.mark.timeout(600)
 def test_every_row_is_there_and_is_measured_or_says_why(quick):
     text, result, _ = quick
     has_lmdb = importlib.util.find_spec("lmdb") is not None
@@ -48,6 +53,8 @@ def test_every_row_is_there_and_is_measured_or_says_why(quick):
     for row in result["rows"]:
         assert row["what"] in text
         assert row["verdict"] in text
+        if not LONG and row["verdict"].endswith("was not asked for"):
+            continue
         if row["name"] in ("heat_joblib", "heat_ray"):
             assert row["measured"] is None
             assert row["verdict"].split(": ", 1)[1].split(":")[0] in ("joblib", "ray")

@@ -30,7 +30,7 @@ SIM_TESTS := $(filter test_sim_%,$(TESTS))
 LINUX_TESTS := $(filter-out test_sim_%,$(TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
-.PHONY: ctest asan tsan crash clean
+.PHONY: ctest asan tsan sanitizer-programs crash clean
 .DEFAULT_GOAL := ctest
 
 # run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
@@ -84,6 +84,8 @@ asan: $(addprefix $(OUT)/asan/,$(TESTS))
 
 tsan: $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 	$(call run,tsan,$(THREAD_TESTS))
+
+sanitizer-programs: $(addprefix $(OUT)/asan/,$(TESTS)) $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 
 CRASH_TESTS := $(filter %_crash test_crash_%,$(TESTS))
 crash: export DSM_TEST_ROUNDS := all

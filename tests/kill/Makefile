@@ -1,6 +1,6 @@
 # Kills at every instruction of the release build, and damaged segments under the sanitizers.
 #   make put     every instruction of put and delete: part of `make test`
-#   make quick   the same, a cache's evicting put, expiry and flush, and a few thousand mutations: part of `make test-all`
+#   make quick   every instruction of the cache calls, and a few thousand corruptions: `make kill`
 #   make crash   everything, within ten minutes: `make crash` of the project
 # Leaves nothing in /dev/shm and no process.
 
@@ -19,15 +19,19 @@ DAMAGE := damage_main.c damage_cases.c damage_trial.c damage_mutate.c damage_map
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
-.PHONY: all put quick crash clean
+.PHONY: all put cache corruption quick crash clean
 all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/damage
 
 put: $(BUILD)/step
 	$(BUILD)/step --quick
 
-quick: put $(BUILD)/step_cache $(BUILD)/damage
+cache: $(BUILD)/step_cache
 	$(BUILD)/step_cache --quick
+
+corruption: $(BUILD)/damage
 	$(BUILD)/damage --count 5000
+
+quick: cache corruption
 
 crash: all
 	$(BUILD)/step
