@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "../mem/file_name.h"
 #include "../base/crash.h"
 #include "../base/hash.h"
 #include "../mem/room.h"
@@ -16,8 +17,9 @@ static uint64_t page_round(uint64_t bytes) {
 
 void dsm_array_segment_name(char *out, const dsm_space *space, uint64_t number, uint32_t copy) {
   const dsm_config_shm *config = &space->config;
-  snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/dsm-%u-%.*s-a%016" PRIx64 "%" PRIx64 "-%" PRIu32,
-           dsm_os_user(), (int)sizeof config->name, config->name, config->cluster_id, number, copy);
+  dsm_file_name name = dsm_file_name_of(config->name);
+  snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/dsm-%u-%s-a%016" PRIx64 "%" PRIx64 "-%" PRIu32,
+           dsm_os_user(), name.text, config->cluster_id, number, copy);
 }
 
 uint64_t dsm_array_header_check(const dsm_array_header_shm *header, uint32_t copy) {

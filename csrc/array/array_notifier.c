@@ -4,6 +4,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "../mem/file_name.h"
 #include "../base/crash.h"
 #include "../mem/nodes.h"
 
@@ -14,9 +15,9 @@ static dsm_atomic_u64 *bits_of(const dsm_space *space, uint32_t entry) {
 /* Formats the file name for the lowest of `bits`. */
 static void format_name(char *out, const dsm_space *space, uint32_t entry, uint64_t bits) {
   const dsm_config_shm *config = &space->config;
-  snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/sem.dsm-%u-%.*s-s%016" PRIx64 "%" PRIx32 "-%d",
-           dsm_os_user(), (int)sizeof config->name, config->name, config->cluster_id, entry,
-           __builtin_ctzll(bits));
+  dsm_file_name name = dsm_file_name_of(config->name);
+  snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/sem.dsm-%u-%s-s%016" PRIx64 "%" PRIx32 "-%d",
+           dsm_os_user(), name.text, config->cluster_id, entry, __builtin_ctzll(bits));
 }
 
 static void sweep_locked(const dsm_space *space, uint32_t entry) {

@@ -6,6 +6,7 @@
 
 #include "../base/copy.h"
 #include "../base/crash.h"
+#include "file_name.h"
 #include "nodes.h"
 
 /* Every release has these words at these offsets, so that it can list and stop the clusters of any
@@ -101,8 +102,9 @@ bool dsm_headers_node_restore(const dsm_space *space, dsm_node_shm *header, uint
 
 void dsm_segment_name(char *out, const char *cluster, int node) {
   unsigned user = dsm_os_user();
+  dsm_file_name name = dsm_file_name_of(cluster);
   if (node < 0)
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s", user, cluster);
+    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s", user, name.text);
   else
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s-n%d", user, cluster, node);
+    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s-n%d", user, name.text, node);
 }

@@ -24,7 +24,7 @@ from dsm_native._native.members import (
 )
 
 FOLDER = "/dev/shm"
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.]{0,62}")
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 IDENTITY_OFFSET = 16  # of cluster_id in the control segment, docs/segment-format.md
 DETACHED_OFFSET, DETACHED = 188, 0x58E1934D
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
@@ -34,8 +34,11 @@ ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a
 
 
 def control_of(name: str) -> str:
-    """Name of a cluster's control segment, without the folder; its others begin with that."""
-    return f"dsm-{user_number()}-{name}"
+    """Return the file name of a cluster's control segment, which prefixes its other files.
+
+    A hyphen of the name becomes "+", so that it cannot start a suffix (csrc/mem/file_name.h).
+    """
+    return f"dsm-{user_number()}-{name.replace('-', '+')}"
 
 
 def segment_of(name: str, node: int) -> str:
@@ -57,7 +60,8 @@ def _semaphores() -> list[str]:
 
 def _clusters(found: list[str]) -> list[str]:
     """Names of the clusters whose control segments are among these."""
-    names = (segment.removeprefix(control_of("")) for segment in found)
+    tails = (segment.removeprefix(control_of("")) for segment in found)
+    names = (tail.replace("+", "-") for tail in tails if "-" not in tail)
     return [name for name in names if NAME.fullmatch(name)]
 
 

@@ -7,7 +7,7 @@ import argparse
 from dsm_native.exceptions import DSMError
 
 SHELLS = ["bash", "zsh", "fish", "tcsh"]
-NAMES = 'ls /dev/shm | sed -n "s/^dsm-$(id -u)-\\([^-]*\\)$/\\1/p"'
+NAMES = 'ls /dev/shm | sed -n "s/^dsm-$(id -u)-\\([^-]*\\)$/\\1/p" | tr + -'
 
 
 def script(parser: argparse.ArgumentParser, shell: str) -> str:

@@ -22,7 +22,7 @@ GRACE_S = 3.0  # for processes that are already exiting
 POLL_S = 0.02
 # `multiprocessing` and joblib start these once, and keep them until the interpreter exits.
 SERVICES = ("resource_tracker import main", "forkserver import main")
-SEGMENT = re.compile(r"dsm-\d+-(?P<cluster>[\w.]+)")
+SEGMENT = re.compile(r"dsm-\d+-(?P<cluster>[\w.+]+)")
 
 
 class LeakCheck:
@@ -79,7 +79,7 @@ class LeakCheck:
 
 
 def _parse_clusters(text: str) -> set[str]:
-    return set(SEGMENT.findall(text))
+    return {name.replace("+", "-") for name in SEGMENT.findall(text)}
 
 
 def _find_mapped_clusters(pid: int) -> set[str]:

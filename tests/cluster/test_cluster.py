@@ -35,7 +35,7 @@ STATE_OFFSET = 184  # docs/segment-format.md, which a test compares with the cod
         ({"nodes": 1, "lock_timeout": -1}, "lock_timeout"),
         ({"nodes": 1, "name": ""}, "name"),
         ({"nodes": 1, "name": "a/b"}, "name"),
-        ({"nodes": 1, "name": "a-b"}, "name"),
+        ({"nodes": 1, "name": "a+b"}, "name"),
         ({"nodes": 1, "name": ".a"}, "name"),
         ({"nodes": 1, "name": "x" * 64}, "name"),
         ({"nodes": 1, "name": b"x"}, "name"),
