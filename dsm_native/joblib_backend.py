@@ -33,8 +33,8 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
-from dsm_native._base.validation import NODES_MAX
-from dsm_native.attached import only
+from dsm_native._base.validation import NODES_MAX, check_name
+from dsm_native.attached import only, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.preparation import THREADS
@@ -159,10 +159,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     supports_inner_max_num_threads = True
     default_n_jobs = -1
 
-    def __init__(self, cluster: Cluster | None = None, **settings: Any) -> None:
+    def __init__(self, cluster: Cluster | str | None = None, **settings: Any) -> None:
         self._settings = {name: settings.pop(name) for name in SETTINGS if name in settings}
         super().__init__(**settings)
-        self._named = cluster
+        self._named = reattach(check_name(cluster)) if isinstance(cluster, str) else cluster
         self._executor: ClusterExecutor | None = None
         self._turns: Turns | None = None
         self._taken = contextlib.ExitStack()  # nodes and files, for one call or block

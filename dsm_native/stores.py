@@ -15,7 +15,9 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
+from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native.mirror import encoded_key
+from dsm_native._native.parsing import as_text, parse_path
 from dsm_native._native.reload import key_of
 from dsm_native.exceptions import UsageError
 
@@ -41,7 +43,8 @@ class SQLite(MutableMapping[Any, Any]):
     ) -> None:
         if "\0" in table or not table:
             raise UsageError(f"a table needs a name, not {table!r}")
-        self.path, self.table, self.timeout = os.path.abspath(os.fsdecode(path)), table, timeout
+        self.path, self.table = os.path.abspath(parse_path("path", path)), as_text(table)
+        self.timeout = check_lock_timeout(timeout, "timeout")
         self._name = '"' + table.replace('"', '""') + '"'
         self._idle: list[sqlite3.Connection] = []
         _tables[id(self)] = self

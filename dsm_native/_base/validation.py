@@ -1,34 +1,43 @@
-"""What clusters and regions may be asked for: every setting is checked before anything is made.
+"""Checks the ranges of settings and names before anything is created.
 
-Each check raises UsageError, which names the setting, its range and what was given.
+Each check returns the plain value (see _native/parsing.py), which the caller must use from then
+on. It raises a UsageError that names the setting, its range and the given value.
 """
 
 from __future__ import annotations
 
 import os
-import re
+import sys
 import threading
 from typing import Any
 
 from dsm_native._base import stale_segments
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
+from dsm_native._native.parsing import (
+    as_integer,
+    as_text,
+    parse_choice,
+    parse_path,
+    parse_seconds,
+    parse_size,
+)
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
 
 STRIPES = 1024
-SCRUB_BYTES_PER_S = 16 << 20  # of each node; an idle store costs nothing worth mentioning
+SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
 THREADS_MAX = 4096  # of a numeric library in one node
-QUOTA = "/sys/fs/cgroup/cpu.max"  # in a container: "microseconds of-so-many", or "max …"
-OWN_REGIONS = "\0"  # regions whose name begins so are the package's own
-SAVED_REGIONS = OWN_REGIONS + "+"  # those of them that checkpoints hold
+QUOTA = "/sys/fs/cgroup/cpu.max"  # holds "QUOTA PERIOD" in microseconds, or "max PERIOD"
+OWN_REGIONS = "\0"  # the prefix of hidden regions
+SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
-LOCK_TIMEOUT_MAX_S = 1e6  # eleven days: what fits the core's milliseconds
+LOCK_TIMEOUT_MAX_S = 1e6  # eleven days, which fit the core's 32-bit milliseconds
 
 
 def processors() -> int:
-    """Those that this process may use: `taskset`, Slurm and containers give fewer than all."""
+    """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
     allowed = len(os.sched_getaffinity(0))
     try:
         with open(QUOTA) as file:
@@ -39,105 +48,115 @@ def processors() -> int:
 
 
 def check_count(name: str, value: Any, low: int, high: int) -> int:
-    """The value, if it is an int of that range."""
-    if type(value) is not int or not low <= value <= high:
+    """Return a count from `low` to `high`."""
+    count = as_integer(value)
+    if count is None or not low <= count <= high:
         raise UsageError(f"{name} must be an int from {low} to {high}, not {value!r}")
-    return value
+    return count
+
+
+def check_size(name: str, value: Any, low: int, high: int) -> int:
+    """Return a number of bytes from `low` to `high`."""
+    size = parse_size(name, value)
+    if not low <= size <= high:
+        raise UsageError(f"{name} must be from {low} to {high} bytes, not {value!r}")
+    return size
 
 
 def check_stripes(value: Any) -> int:
-    """The number of stripes, if it is a power of two."""
-    if check_count("stripes", value, 1, 65536) & (value - 1):
-        raise UsageError(f"stripes must be a power of two, not {value}")
-    return int(value)
+    """Return the number of stripes, which must be a power of two."""
+    stripes = check_count("stripes", value, 1, 65536)
+    if stripes & (stripes - 1):
+        raise UsageError(f"stripes must be a power of two, not {stripes}")
+    return stripes
 
 
 def check_flag(name: str, value: Any) -> bool:
-    """The value, if it is True or False."""
+    """Return the value, which must be True or False."""
     if type(value) is not bool:
         raise UsageError(f"{name} must be True or False, not {value!r}")
     return value
 
 
 def scrub_pace(bytes_per_s: Any) -> int:
-    """The limit of a scrubber in the core's KiB per second, rounded up; 0: it does not scrub."""
-    return -(-check_count("scrub_bytes_per_s", bytes_per_s, 0, 1 << 40) // 1024)
+    """Return a scrubber's limit in KiB per second, rounded up. Zero turns scrubbing off."""
+    return -(-check_size("scrub_bytes_per_s", bytes_per_s, 0, 1 << 40) // 1024)
 
 
 def check_lock_timeout(seconds: Any, name: str = "lock_timeout") -> float:
-    """The seconds as a float that fits the core."""
-    if isinstance(seconds, bool) or not _is_real(seconds) or not seconds >= 0:
+    """Return a duration of zero or more seconds, capped to the core's maximum."""
+    if isinstance(seconds, bool) or not (parsed := parse_seconds(name, seconds)) >= 0:
         raise UsageError(f"{name} must be a number of seconds from 0 on, not {seconds!r}")
-    return float(min(seconds, LOCK_TIMEOUT_MAX_S))
+    return min(parsed, LOCK_TIMEOUT_MAX_S)
 
 
 def check_seconds(name: str, seconds: Any) -> float:
-    """The seconds as a float, if they are above zero."""
-    if isinstance(seconds, bool) or not _is_real(seconds) or not seconds > 0:
+    """Return a positive duration in seconds."""
+    if isinstance(seconds, bool) or not (parsed := parse_seconds(name, seconds)) > 0:
         raise UsageError(f"{name} must be a number of seconds above 0, not {seconds!r}")
-    return float(seconds)
+    return parsed
 
 
 def check_saving(interval: Any, path: Any) -> tuple[float, str] | None:
-    """The seconds between checkpoints and their directory, if they are asked for."""
+    """Return the interval and the directory of periodic checkpoints, or None if both are None."""
     if interval is None and path is None:
         return None
     if interval is None or path is None:
-        raise UsageError("checkpoint_interval and checkpoint_path go together")
-    if not isinstance(path, str | bytes | os.PathLike):
-        raise UsageError(f"checkpoint_path must be the path of a directory, not {path!r}")
-    seconds = min(check_seconds("checkpoint_interval", interval), threading.TIMEOUT_MAX)
-    return seconds, os.path.abspath(os.fsdecode(path))
+        raise UsageError(
+            "checkpoint_interval and checkpoint_path go together; pass both or neither"
+        )
+    directory = os.path.abspath(parse_path("checkpoint_path", path))
+    return min(check_seconds("checkpoint_interval", interval), threading.TIMEOUT_MAX), directory
 
 
-def check_node(handle: Handle, node: Any) -> None:
-    """Refuses what is not the id of one of the cluster's nodes."""
-    known = node_table(handle)
-    if type(node) is not int or node not in known:
-        raise UsageError(f"node must be one of {sorted(known)}, not {node!r}")
+def check_node(handle: Handle, node: Any, name: str = "node") -> int:
+    """Return the id of one of the cluster's nodes."""
+    known, number = node_table(handle), as_integer(node)
+    if number is None or number not in known:
+        raise UsageError(f"{name} must be one of {sorted(known)}, not {node!r}")
+    return number
 
 
 def _is_name(name: Any) -> bool:
     try:
-        return isinstance(name, str) and 0 < len(name.encode()) <= 64
+        return isinstance(name, str) and 0 < len(str.encode(name)) <= 64
     except UnicodeEncodeError:
         return False
 
 
-def check_region_name(name: Any, what: str = "a region") -> None:
-    """Refuses what cannot be a region's, or an array's, name."""
+def check_region_name(name: Any, what: str = "a region") -> str:
+    """Return the name of a region, an array or a cache."""
     if not _is_name(name) or name.startswith(OWN_REGIONS):
         raise UsageError(
-            f"{what}'s name is a str of 1 to 64 bytes that does not begin with NUL, so not {name!r}"
+            f"{what}'s name is a str of 1 to 64 bytes that does not begin with NUL, not {name!r}"
         )
+    return str.__str__(name)
 
 
-def check_level(consistency: str | None) -> None:
-    """UsageError unless it names a level, or none."""
-    if consistency is not None and consistency not in LEVELS:
-        raise UsageError(f"consistency must be one of {', '.join(LEVELS)}, not {consistency!r}")
+def check_level(consistency: str | None) -> str | None:
+    """Return a consistency level in lowercase, or None for None."""
+    return None if consistency is None else parse_choice("consistency", consistency, LEVELS)
 
 
 def check_object_name(name: Any) -> str:
-    """The name, if a lock, queue or the like may have it."""
+    """Return the name of a lock, a queue or another synchronization primitive."""
     if not _is_name(name):
         raise UsageError(f"a name is a str of 1 to 64 bytes, not {name!r}")
-    return str(name)
+    return str.__str__(name)
 
 
-def check_name(name: Any) -> str:
-    """The name, if a cluster may have it: it becomes part of file names."""
-    if not isinstance(name, str) or not re.fullmatch(stale_segments.NAME, name):
+def cluster_name_of(cluster: Any) -> Any:
+    """Return the name of a `Cluster`, a string's plain value, or anything else unchanged."""
+    module = sys.modules.get("dsm_native.cluster.cluster")  # a higher layer
+    return cluster.name if isinstance(cluster, getattr(module, "Cluster", ())) else as_text(cluster)
+
+
+def check_name(cluster: Any) -> str:
+    """Return a cluster's name, given the name or the cluster. It becomes part of file names."""
+    name = cluster_name_of(cluster)
+    if not isinstance(name, str) or not stale_segments.NAME.fullmatch(name):
         raise UsageError(
-            f"a cluster's name has 1 to 63 letters, digits, '_' or '.' (no '-') and begins with a "
-            f"letter or digit, so not {name!r}"
+            f"a cluster's name has 1 to 63 letters, digits, '_', '-' or '.' and begins with a "
+            f"letter or digit, not {name!r}"
         )
     return name
-
-
-def _is_real(number: object) -> bool:
-    if isinstance(number, (int, float)):
-        return True
-    import numbers  # for the scalars of numpy
-
-    return isinstance(number, numbers.Real)

@@ -15,6 +15,7 @@ from libc.string cimport memcpy
 
 import operator
 
+from dsm_native._native.parsing import as_choice
 from dsm_native.exceptions import UsageError
 
 cdef extern from "base/atomic_ordered.h" nogil:
@@ -203,6 +204,8 @@ cdef class AtomicCore(SyncCore):
 
     cdef dsm_order order_of(self, object name, str what, bint loads, bint stores) except *:
         number = order_numbers.get(name)
+        if number is None:
+            number = order_numbers.get(as_choice(name, ORDERS))
         if number is None:
             raise UsageError(f"a memory order is one of {', '.join(ORDERS)}, not {name!r}")
         cdef dsm_order order = <dsm_order><int>number

@@ -45,7 +45,10 @@ from collections import OrderedDict
 from contextvars import ContextVar
 
 from dsm_native._native.reader import missing
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import KeyTypeError, UsageError
+
+include "durations.pxi"
 
 
 cdef extern from "Python.h":
@@ -91,19 +94,21 @@ cdef inline double seconds_of(int64_t time) noexcept:
     return INFINITY if time == DSM_CACHE_NEVER else time * 1e-9
 
 
-cdef int check_timeout(object timeout) except -1:
-    if not <double>timeout >= 0:
+cdef object check_timeout(object timeout):
+    cdef double seconds = timeout_seconds(timeout)
+    if not seconds >= 0:
         raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
-    return 0
+    return timeout if type(timeout) is float or type(timeout) is int else seconds
 
 
 cdef uint64_t condition_of(object if_version) except? 1:
     if if_version is None:
         return DSM_ANY_VERSION
-    if type(if_version) is not int or not 0 <= if_version < 1 << 44:
+    version = if_version if type(if_version) is int else as_integer(if_version)
+    if version is None or not 0 <= version < 1 << 44:
         raise UsageError(f"if_version must be a version that put() returned, or 0, "
                          f"not {if_version!r}")
-    return if_version
+    return version
 
 
 cdef inline void prepare(dsm_cache_request *request, dsm_cache_operation operation,
@@ -777,7 +782,7 @@ cdef class CacheCore:
             StoreFullError: If a conditional or write-back put finds no room even after eviction.
         """
         if timeout is not None:
-            check_timeout(timeout)
+            timeout = check_timeout(timeout)
         if consistency is not None:
             level_of(consistency)
         return self.store(key, value, ttl, if_version, timeout)
@@ -829,7 +834,7 @@ cdef class CacheCore:
             ValueTypeError: If `delta` or the stored value is not an int.
         """
         if timeout is not None:
-            check_timeout(timeout)
+            timeout = check_timeout(timeout)
         if consistency is not None:
             level_of(consistency)
         return self.count(key, difference if delta is None else delta, True, ttl, timeout)
@@ -850,7 +855,7 @@ cdef class CacheCore:
             ValueTypeError: If `delta` or the stored value is not an int.
         """
         if timeout is not None:
-            check_timeout(timeout)
+            timeout = check_timeout(timeout)
         return self.count(key, delta, False, None, timeout)
 
     def _store(self, key, value, tuple times not None, if_version, timeout=None, bint dirty=False):

@@ -14,7 +14,12 @@ from dsm_native._native.sync cimport (
 
 import threading
 
+from dsm_native._native.parsing import parse_count
 from dsm_native.exceptions import ForkedError, NotOwnerError, UsageError
+
+include "durations.pxi"
+
+cdef object NO_TIMEOUT = -1
 
 
 cdef extern from "Python.h":
@@ -70,13 +75,13 @@ cdef class LockCore(SyncCore):
         is granted within about a millisecond: `previous_owner_died` tells.
         """
         cdef Attempt what
-        cdef double seconds = -1
-        if timeout != -1:
+        cdef double seconds = -1 if timeout is NO_TIMEOUT else timeout_seconds(timeout)
+        if seconds != -1:
             if not blocking:
                 raise UsageError("can't specify a timeout for a non-blocking call")
-            if timeout < 0:
+            if seconds < 0:
                 raise UsageError("timeout value must be a non-negative number")
-            if timeout > threading.TIMEOUT_MAX:
+            if seconds > threading.TIMEOUT_MAX:
                 raise OverflowError("timeout value is too large")
             seconds = seconds_of(timeout)
         what.number = thread_self()
@@ -256,6 +261,8 @@ cdef class SemaphoreCore(SyncCore):
 
         A bounded semaphore refuses what the process does not hold (UsageError, a ValueError).
         """
+        if type(n) is not int:
+            n = int(n) if type(n) is bool else parse_count("n", n)
         if n < 1:
             raise UsageError("n must be one or more")
         if n > DSM_SYNC_PERMITS_MAX:

@@ -22,6 +22,7 @@ from libcpp cimport bool as cbool
 import os
 import weakref
 
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import NodeLostError, SystemCallError, UsageError
 
 
@@ -259,8 +260,9 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     cdef dsm_os_signal number = {"kill": DSM_OS_SIGNAL_KILL, "stop": DSM_OS_SIGNAL_STOP,
                                  "continue": DSM_OS_SIGNAL_CONTINUE,
                                  "interrupt": DSM_OS_SIGNAL_INTERRUPT}[what]
-    if type(node) is not int or not 0 <= node < DSM_NODES_MAX:
+    if as_integer(node) not in range(DSM_NODES_MAX):
         raise UsageError(f"a node is an int from 0 to {DSM_NODES_MAX - 1}, not {node!r}")
+    node = as_integer(node)
     if (not dsm_participant_read(handle.space, 1 + node, &info)
             or info.kind != DSM_PARTICIPANT_NODE):
         raise NodeLostError(f"node {node} has no living process to {what}")

@@ -33,6 +33,8 @@ from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
 )
 
+include "durations.pxi"
+
 
 cdef extern from "sync/sync_queue.h" nogil:
     enum:
@@ -69,7 +71,7 @@ cdef double limit_of(bint block, object timeout) except? -1:
     # Seconds to wait: 0 if not at all, -1 without limit.
     if not block:
         return 0
-    if timeout is not None and timeout < 0:
+    if timeout is not None and timeout_seconds(timeout) < 0:
         raise UsageError("'timeout' must be a non-negative number")
     return seconds_of(timeout)
 

@@ -30,7 +30,8 @@ from libc.string cimport memcpy
 
 import warnings
 
-from dsm_native.exceptions import KeyTypeError, UsageError
+from dsm_native._native.parsing import parse_choice
+from dsm_native.exceptions import KeyTypeError
 
 
 cdef extern from "Python.h":
@@ -57,7 +58,7 @@ LEVELS = ("strong", "sequential", "causal", "eventual")
 cdef int level_of(object consistency) except -1:
     # The number of a level (csrc/replica/group.h).
     if consistency not in LEVELS:
-        raise UsageError(f"consistency must be one of {', '.join(LEVELS)}, not {consistency!r}")
+        consistency = parse_choice("consistency", consistency, LEVELS)
     return LEVELS.index(consistency)
 
 

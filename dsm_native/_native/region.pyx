@@ -22,7 +22,10 @@ from dsm_native._native.reader cimport BATCH, RegionReader, level_of
 from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, encode_record
 from dsm_native._native.waiting cimport Patience
 
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import UsageError, ValueTypeError
+
+include "durations.pxi"
 
 
 cdef extern from "stripe/prefetch.h":
@@ -343,7 +346,7 @@ cdef class RegionCore(RegionReader):
 
 
 cdef double seconds_of(object timeout) except? -1:
-    cdef double seconds = timeout
+    cdef double seconds = timeout_seconds(timeout)
     if not seconds >= 0:
         raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
     return seconds
@@ -352,7 +355,8 @@ cdef double seconds_of(object timeout) except? -1:
 cdef uint64_t condition_of(object if_version) except? 1:
     if if_version is None:
         return DSM_ANY_VERSION
-    if type(if_version) is not int or not 0 <= if_version < 1 << 44:
+    version = if_version if type(if_version) is int else as_integer(if_version)
+    if version is None or not 0 <= version < 1 << 44:
         raise UsageError(f"if_version must be a version that put() returned, or 0, "
                          f"not {if_version!r}")
-    return if_version
+    return version

@@ -28,9 +28,12 @@ from dsm_native._native.region cimport lay_parts
 from dsm_native._native.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
 
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import (
     OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError, ValueTypeError,
 )
+
+include "durations.pxi"
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -56,7 +59,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_call call
         cdef dsm_status status
         cdef uint64_t result = 0, start = dsm_os_monotonic_ns()
-        cdef double limit = self.handle.lock_timeout if timeout is None else timeout
+        cdef double limit = self.handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         cdef bint written = record.stamp != 0
         while True:
             handle_ready(self.handle)
@@ -168,7 +171,7 @@ cdef class ReplicaCore(ReplicaReader):
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0:
         # At a stronger level a change comes after all earlier ones, and reaches every copy.
-        if timeout is not None and not timeout >= 0:
+        if timeout is not None and not timeout_seconds(timeout) >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
         if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
             self.await_owed(timeout)
@@ -192,11 +195,12 @@ cdef class ReplicaCore(ReplicaReader):
             raise UsageError(
                 f"if_version= needs one order of all changes, which region {self.name!r} at level "
                 f"{self.consistency!r} does not have; use a strong or a sequential region")
-        if type(if_version) is not int or not 0 <= if_version < 1 << 64:
+        version = if_version if type(if_version) is int else as_integer(if_version)
+        if version is None or not 0 <= version < 1 << 64:
             raise UsageError(f"if_version must be a version that put() returned, or 0, "
                              f"not {if_version!r}")
         record.flags = DSM_OP_CONDITION
-        record.argument = if_version
+        record.argument = version
         return 0
 
     cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,

@@ -29,6 +29,8 @@ from dsm_native._native.reader import LEVELS
 from dsm_native._native.vector_clock import from_stamps
 from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
 
+include "durations.pxi"
+
 
 cdef extern from "replica/seat.h" nogil:
     void dsm_seat_clock(const dsm_group *group, unsigned seat, uint64_t *clock) noexcept
@@ -226,7 +228,8 @@ cdef class ReplicaReader(RegionReader):
                    str what) except -1:
         # Blocks until the seat's copy has all that the stamps stand for.
         cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
-        cdef double waited, limit = self.handle.lock_timeout if timeout is None else timeout
+        cdef double waited, limit = (
+            self.handle.lock_timeout if timeout is None else timeout_seconds(timeout))
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_cluster *cluster
         cdef dsm_status status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
@@ -267,6 +270,8 @@ cdef class ReplicaReader(RegionReader):
         lock_timeout)."""
         cdef uint64_t stamps[5]
         cdef cbool behind = False
+        if timeout is not None:
+            timeout = timeout_seconds(timeout)
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if self.group.protocol and not dsm_links_clean(self.handle.space):

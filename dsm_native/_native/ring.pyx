@@ -13,8 +13,9 @@ from dsm_native._native.codec cimport (
 from dsm_native._native.core cimport DSM_KEY_KINDS, DSM_KEY_TEXT, dsm_key
 
 from collections.abc import Mapping
-from numbers import Integral, Real
+from numbers import Real
 
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import UsageError
 
 
@@ -56,14 +57,14 @@ cdef inline uint64_t hash_key(object key) except? 0:
 
 
 cdef bint is_integer(object value) except -1:
-    return isinstance(value, Integral) and not isinstance(value, bool)
+    return as_integer(value) is not None
 
 
 cdef object check_node(object node):
     if isinstance(node, str):
         return str.__str__(node)
     if is_integer(node):
-        return int(node)
+        return as_integer(node)
     raise UsageError(f"a node of a hash ring must be a str or an int, not {node!r}")
 
 
@@ -110,11 +111,11 @@ cdef class HashRing:
     def __init__(self, nodes=(), virtual_nodes=160):
         cdef HashRing fresh = HashRing.__new__(HashRing)
         self.check_writable("initialize it again")
-        if not is_integer(virtual_nodes) or not 1 <= virtual_nodes <= VIRTUAL_NODES_MAX:
+        if not is_integer(virtual_nodes) or not 1 <= as_integer(virtual_nodes) <= VIRTUAL_NODES_MAX:
             raise UsageError(
                 f"virtual_nodes must be an int from 1 to {VIRTUAL_NODES_MAX}, "
                 f"not {virtual_nodes!r}")
-        fresh.points_per_weight = virtual_nodes
+        fresh.points_per_weight = as_integer(virtual_nodes)
         if isinstance(nodes, HashRing):
             nodes = nodes.weights
         for node in iterate(nodes, "nodes"):
@@ -224,9 +225,10 @@ cdef class HashRing:
         cdef list found = []
         cdef uint32_t member
         if count is not None:
-            if not (type(count) is int or is_integer(count)) or count < 1:
+            number = count if type(count) is int else as_integer(count)
+            if number is None or number < 1:
                 raise UsageError(f"count must be an int of at least 1, not {count!r}")
-            wanted = min(count, wanted)
+            wanted = min(number, wanted)
         cdef uint64_t position = hash_key(key)
         self.prepare()
         cdef uint32_t point = dsm_hash_ring_find(&self.ring, position)

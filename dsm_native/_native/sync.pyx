@@ -16,6 +16,8 @@ from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import UsageError
 
+include "durations.pxi"
+
 cdef extern from "sync/sync_names.h" nogil:
     dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) noexcept
     void dsm_sync_close(const dsm_space *space, uint32_t index) noexcept
@@ -39,7 +41,7 @@ cdef double seconds_of(object timeout) except? -1:
     # -1 for None; a time-out below zero has passed already, as in the standard library.
     if timeout is None:
         return -1
-    cdef double seconds = timeout
+    cdef double seconds = timeout_seconds(timeout)
     if seconds != seconds:
         raise UsageError("timeout must be a number of seconds, not nan")
     return seconds if seconds > 0 else 0

@@ -34,6 +34,8 @@ from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, TransactionAbortedError, UsageError,
 )
 
+include "durations.pxi"
+
 cdef enum:
     UNPINNED_BYTES = 4096  # copied, then validated
     UNLOCKED_GIL_BYTES = 65536  # commits and copies of this size run without the GIL
@@ -123,7 +125,7 @@ cdef class TransactionCore:
         self.participant = handle.space.participant
         self.thread = PyThread_get_thread_ident()
         self.state = "open"
-        self.limit = handle.lock_timeout if timeout is None else timeout
+        self.limit = handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         if not self.limit >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
 

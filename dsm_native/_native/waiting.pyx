@@ -15,6 +15,8 @@ from dsm_native._native.handle cimport Handle, handle_ready
 
 import os
 
+include "durations.pxi"
+
 
 cdef tuple known_self = (0, 0)
 
@@ -70,7 +72,7 @@ cdef class Patience(Call):
 
     def __init__(self, Handle handle, timeout=None):
         self.handle = handle
-        self.limit = handle.lock_timeout if timeout is None else float(timeout)
+        self.limit = handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         self.start = dsm_os_monotonic_ns()
         self.enter(DSM_LOCK_SLICE_MS)
 

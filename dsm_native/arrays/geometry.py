@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import public
 from dsm_native._native.dtypes import text_of
+from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -38,10 +39,9 @@ class Tile:
 
 
 def checked_shape(shape: int | Iterable[int]) -> tuple[int, ...]:
-    import numpy as np
-
     try:
-        sizes = (shape,) if isinstance(shape, int | np.integer) else tuple(shape)
+        given = tuple(shape) if isinstance(shape, Iterable) else (shape,)
+        sizes = [size if (count := as_integer(size)) is None else count for size in given]
         checked = tuple(int(size) for size in sizes if size == int(size))
     except (TypeError, ValueError):
         raise UsageError(f"shape must be an int or a tuple of ints, not {shape!r}") from None

@@ -25,13 +25,15 @@ def open_array(
     undo: bool | None,
 ) -> Array:
     """See `Cluster.array`."""
-    check_region_name(name, "an array")
+    name = check_region_name(name, "an array")
+    if isinstance(order, str):
+        order = str.upper(order)
     if order not in (None, "C", "F"):
         raise UsageError(f"order must be 'C' or 'F', not {order!r}")
     if tile_rows is not None:
-        check_count("tile_rows", tile_rows, 1, 1 << 40)
+        tile_rows = check_count("tile_rows", tile_rows, 1, 1 << 40)
     if replicas is not None:
-        check_count("replication_factor", replicas, 1, handle.replicas)
+        replicas = check_count("replication_factor", replicas, 1, handle.replicas)
     sizes = None if shape is None else checked_shape(shape)
     dtype = None if dtype is None else checked_dtype(dtype)
     wanted: dict[str, Any] = {

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, over
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import check_level
+from dsm_native._base.validation import check_level, check_lock_timeout
 from dsm_native._native.cache import PRESENT
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
@@ -368,6 +368,8 @@ class Cache(CacheBase, Region[Key, Value]):
             VersionConflictError: If `if_version` does not match.
             UsageError: If the cache has `save=` but no `delete=`.
         """
+        if timeout is not None:
+            timeout = check_lock_timeout(timeout, "timeout")
         check_level(consistency)
         if self._storage.saves and not self._storage.deletes:
             raise UsageError(

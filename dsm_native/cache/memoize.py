@@ -17,16 +17,21 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
+from dsm_native._base.validation import cluster_name_of
 from dsm_native._native.cache import Calls, call_key
+from dsm_native._native.parsing import as_text
 from dsm_native._native.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
 from dsm_native.cache.settings import CacheSettings
 from dsm_native.exceptions import KeyTypeError, UsageError
+
+if TYPE_CHECKING:
+    from dsm_native.cluster.cluster import Cluster
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -194,7 +199,7 @@ def memoize(
     max_bytes: int | str | None = None,
     live: bool = False,
     key: Callable[..., Any] | None = None,
-    cluster: str | None = None,
+    cluster: str | Cluster | None = None,
 ) -> Decorator:
     """Return a decorator that runs a function once per arguments, across all processes.
 
@@ -228,7 +233,11 @@ def memoize(
         raise UsageError(f'write @memoize("name of a cache"), not memoize({name!r})')
     if key is not None and not callable(key):
         raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
-    place = (name, cluster, CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live))
+    place = (
+        as_text(name),
+        cluster_name_of(cluster),
+        CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live),
+    )
     return lambda function: _memoized(function, _Place(*place), ttl, fresh, key)
 
 

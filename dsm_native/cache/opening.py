@@ -24,7 +24,7 @@ from dsm_native.sync.locks import agree
 
 def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any, Any]:
     """Open or create the cache of that name. See `Cluster.cache`."""
-    check_cache_name(name)
+    name = check_cache_name(name)
     settings = settings.validated()
     storage = Storage(settings.store, settings._asdict())
     write = "through" if settings.write is None and storage.saves else settings.write
@@ -95,7 +95,7 @@ def expiring_settings(
         "ttl": optional_seconds("ttl", ttl),
         "max_bytes": None if max_bytes is None else parse_bytes(max_bytes),
     }
-    check_cache_name(name)
+    name = check_cache_name(name)
     regions = kept_region(handle, EXPIRING)
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dsm_native._base.validation import check_count, check_flag, check_region_name, check_seconds
+from dsm_native._base.validation import (
+    check_count,
+    check_flag,
+    check_region_name,
+    check_seconds,
+    check_size,
+)
+from dsm_native._native.parsing import as_choice, parse_count
 from dsm_native.exceptions import UsageError
 
 NAME_BYTES_MAX = 56
@@ -46,14 +52,20 @@ class CacheSettings(NamedTuple):
         if self.max_bytes is not None and self.maxsize is not None:
             raise UsageError("a cache has one bound; pass either max_bytes or maxsize")
         check_flag("live", self.live)
-        if self.on_change != "invalidate" and (self.on_change != "update" or not self.live):
+        on_change = as_choice(self.on_change, ("invalidate", "update"))
+        if on_change != "invalidate" and (on_change != "update" or not self.live):
             raise UsageError(
                 f"on_change must be 'invalidate' or, with live=True, 'update', "
                 f"not {self.on_change!r}"
             )
-        if self.maxsize is not None:
-            check_count("maxsize", self.maxsize, 0, 1 << 62)
+        maxsize, replicas = self.maxsize, self.replication_factor
         return self._replace(
+            maxsize=None if maxsize is None else check_count("maxsize", maxsize, 0, 1 << 62),
+            replication_factor=None
+            if replicas is None
+            else parse_count("replication_factor", replicas),
+            write=as_choice(self.write, ("through", "back")),
+            on_change=on_change,
             max_bytes=None if self.max_bytes is None else parse_bytes(self.max_bytes),
             ttl=optional_seconds("ttl", self.ttl),
             fresh=optional_seconds("fresh", self.fresh),
@@ -71,21 +83,18 @@ class CacheSettings(NamedTuple):
 
 def optional_seconds(name: str, seconds: Any) -> float | None:
     """Return a duration in seconds, or None if it is None or infinite."""
-    return None if seconds in (None, math.inf) else check_seconds(name, seconds)
+    parsed = math.inf if seconds is None else check_seconds(name, seconds)
+    return None if parsed == math.inf else parsed
 
 
-def check_cache_name(name: str) -> None:
-    """Raise UsageError if a cache cannot have this name."""
-    check_region_name(name, "a cache")
+def check_cache_name(name: str) -> str:
+    """Return the name of a cache as a plain str. Raises UsageError."""
+    name = check_region_name(name, "a cache")
     if len(name.encode()) > NAME_BYTES_MAX:
         raise UsageError(f"a cache's name has at most {NAME_BYTES_MAX} bytes, not {name!r}")
+    return name
 
 
 def parse_bytes(size: int | str) -> int:
-    """Return the number of bytes for an int or a string such as "256M"."""
-    found = re.fullmatch(r"(\d+) ?(?:([KMG])i?)?B?", str(size))
-    if type(size) not in (int, str) or not found or int(found[1]) == 0:
-        raise UsageError(
-            f"max_bytes must be a number of bytes or a string like '64M', not {size!r}"
-        )
-    return int(found[1]) << {None: 0, "K": 10, "M": 20, "G": 30}[found[2]]
+    """Return the `max_bytes` setting as a number of bytes."""
+    return check_size("max_bytes", size, 1, 1 << 80)

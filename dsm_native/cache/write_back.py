@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from dsm_native._native.cache import Entry
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import optional_timeout
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
 from dsm_native.cache.maintenance import PAUSE_S
@@ -88,6 +89,7 @@ class WriteBackCache(Cache[Key, Value]):
 
     def flush(self, timeout: float | None = None) -> dict[Key, str]:
         """Save all dirty entries now. See `Cache.flush`."""
+        timeout = optional_timeout(timeout)
         end = time.monotonic() + (math.inf if timeout is None else timeout)
         run_locked(self._saving, timeout, lambda: self._save(self._dirty_tickets(), end))
         unsaved = self._keys_of(self._dirty_tickets())

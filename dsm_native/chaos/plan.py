@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 
 from dsm_native._base.entropy import chance
-from dsm_native._base.validation import check_count, check_seconds
+from dsm_native._base.validation import check_count, check_seconds, cluster_name_of
 from dsm_native.chaos.injuries import INJURIES
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -43,17 +44,19 @@ class Plan:
             raise UsageError(
                 f"kinds of faults are {', '.join(INJURIES)}; not {', '.join(unknown) or 'none'}"
             )
-        check_seconds("seconds", self.seconds)
-        if check_seconds("gap", self.gap) > GAP_S_MAX:
+        keep = partial(object.__setattr__, self)
+        keep("name", cluster_name_of(self.name))
+        keep("seconds", check_seconds("seconds", self.seconds))
+        keep("gap", check_seconds("gap", self.gap))
+        if self.gap > GAP_S_MAX:
             raise UsageError(f"gap must be at most {GAP_S_MAX:g} seconds, not {self.gap!r}")
-        check_count("nodes", self.nodes, 1, 32)
-        if self.replication_factor is not None:
-            check_count("replication_factor", self.replication_factor, 1, min(5, self.nodes))
-        check_count("clients", self.clients, 1, 64)
-        check_count("keys", self.keys, 4, 100_000)
-        check_count("seed", self.seed, 0, SEEDS - 1)
-        if self.rounds is not None:
-            check_count("rounds", self.rounds, 1, 1_000_000)
+        keep("nodes", check_count("nodes", self.nodes, 1, 32))
+        keep("clients", check_count("clients", self.clients, 1, 64))
+        keep("keys", check_count("keys", self.keys, 4, 100_000))
+        keep("seed", check_count("seed", self.seed, 0, SEEDS - 1))
+        for name, most in (("replication_factor", min(5, self.nodes)), ("rounds", 1_000_000)):
+            if getattr(self, name) is not None:
+                keep(name, check_count(name, getattr(self, name), 1, most))
 
 
 def check_promise(plan: Plan, cluster: Cluster) -> None:

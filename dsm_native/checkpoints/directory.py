@@ -26,6 +26,7 @@ from typing import Any
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.frames import hash64
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints.arrays import SavedArray
 from dsm_native.checkpoints.checkpoint import Before, CheckpointReport, write_checkpoint
 from dsm_native.checkpoints.file import CheckpointFile, write_all
@@ -115,12 +116,11 @@ def sync_directory(path: str) -> None:
 
 def path_of(source: Any) -> str:
     """The path that a caller gave, as a str."""
-    try:
-        return os.fsdecode(source)
-    except TypeError:
+    if not is_path(source):
         raise UsageError(
             f"a checkpoint is a path, or an object with write() or read(), so not {source!r}"
-        ) from None
+        )
+    return parse_path("the path of a checkpoint", source)
 
 
 @contextlib.contextmanager

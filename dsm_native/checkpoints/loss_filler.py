@@ -15,6 +15,7 @@ from typing import Any
 from dsm_native._native.check import counters, lost_stripes
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_unfilled
+from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints.filling import fill_lost
 from dsm_native.exceptions import (
     ClosedError,
@@ -36,9 +37,9 @@ def check_recover_from(source: Any, checkpoint_path: Any, recovery: str) -> str:
         if checkpoint_path is None:
             raise UsageError("recover_from='checkpoint' needs a checkpoint_path; pass one")
         source = checkpoint_path
-    if not isinstance(source, str | bytes | os.PathLike):
+    if not is_path(source):
         raise UsageError(f"recover_from must be 'checkpoint' or a path, not {source!r}")
-    return os.path.abspath(os.fsdecode(source))
+    return os.path.abspath(parse_path("recover_from", source))
 
 
 class LossFiller:

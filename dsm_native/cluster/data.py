@@ -11,7 +11,7 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_region_name
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.reader import RegionReader
 from dsm_native.exceptions import (
@@ -106,6 +106,8 @@ class Data:
         Settings that differ from those of the existing region raise UsageError; left out, they are
         taken from it.
         """
+        if consistency is not None:
+            consistency = check_level(consistency)
         interval = float("inf") if anti_entropy_interval is None else anti_entropy_interval
         settings: tuple[Any, ...] = (
             *(consistency, replication_factor, allow_pickle, conflict, protocol, learners),
@@ -114,7 +116,8 @@ class Data:
         handle = self._handle  # which joins the next cluster of the name, when one has ended
         region = self._regions.get(name) if type(name) is str else None
         if region is None:  # the package's own are opened by other ways, and known then
-            check_region_name(name)
+            name = check_region_name(name)
+            region = self._regions.get(name)
         expires = ttl is not None or max_bytes is not None
         if region is None or any(given is not None for given in settings):
             expires = expires or name in expiring_regions(handle)

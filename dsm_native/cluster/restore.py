@@ -18,6 +18,7 @@ from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.frames import record_at, sorted_marks
 from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import as_integer, parse_count
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
 from dsm_native._native.replica_reader import ReplicaReader
@@ -204,7 +205,11 @@ def restore(
             count = began["nodes"] if nodes is None else nodes
             factor = replication_factor
             if factor is None:
-                factor = min(began["replicas"], count) if isinstance(count, int) else None
+                factor = (
+                    min(began["replicas"], parse_count("nodes", count))
+                    if as_integer(count)
+                    else None
+                )
             return Cluster(
                 count, factor, name, stripes=began["stripes"], _seed=began["seed"],
                 _fill=loader.fill, **options,

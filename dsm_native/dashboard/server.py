@@ -68,7 +68,7 @@ class Dashboard:
     """
 
     def __init__(self, cluster: Cluster, port: int = 0) -> None:
-        check_count("port", port, 0, 65535)
+        port = check_count("port", port, 0, 65535)
         self._cluster = weakref.ref(cluster)  # a page keeps no cluster open
         self._history, self._page = History(), Page()
         self._parts: dict[str, str] = {}

@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from dsm_native._native.mirror import check_pickle, encoded_key, encoded_value
+from dsm_native._native.parsing import as_integer
 from dsm_native._native.reload import key_of, value_of
 from dsm_native.exceptions import CorruptError, LimitError, UsageError
 
@@ -98,9 +99,10 @@ def place_of(prefix: bytes, key: Any) -> str:
 
 def check_version(name: str, version: Any) -> int:
     """The version, if it can be one."""
-    if type(version) is not int or not 0 <= version < 1 << 63:
+    number = as_integer(version)
+    if number is None or not 0 <= number < 1 << 63:
         raise UsageError(f"{name} must be a version that put() returned, or 0, not {version!r}")
-    return version
+    return number
 
 
 def unchanged(place: str, version: int) -> dict[str, Any]:

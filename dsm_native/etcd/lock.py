@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._native.completion import Taken
+from dsm_native._native.parsing import parse_seconds
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, left
 from dsm_native.etcd.keyspace import coded, place_of, value_bytes
 from dsm_native.exceptions import (
@@ -169,6 +170,7 @@ class EtcdLock(Taken):
 
     def acquire_within(self, timeout: float) -> None:
         """acquire(), but LockTimeoutError, which names the holder, instead of False."""
+        timeout = parse_seconds("timeout", timeout)
         if not self.acquire(timeout=timeout):
             holder = self._region._application.locks.get(self._address, "nobody any more")
             raise LockTimeoutError(

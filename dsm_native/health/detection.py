@@ -11,6 +11,7 @@ from typing import Any
 
 from dsm_native._base.aliases.names import current_value, public
 from dsm_native._base.validation import check_count, check_flag
+from dsm_native._native.parsing import as_choice, as_milliseconds
 from dsm_native.exceptions import UsageError
 
 RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
@@ -50,13 +51,18 @@ class Detection:
     pause_ms: int = 500
 
     def __post_init__(self) -> None:
-        beat = check_count("heartbeat_ms", self.heartbeat_ms, 1, 60_000)
-        suspect = check_count("suspect_ms", self.suspect_ms, 2 * beat, _MS_MAX)
-        check_count("timeout_ms", self.timeout_ms, suspect + beat, _MS_MAX)
-        check_count("pause_ms", self.pause_ms, 0, _MS_MAX)
+        beat = self._set_milliseconds("heartbeat_ms", 1, 60_000)
+        suspect = self._set_milliseconds("suspect_ms", 2 * beat, _MS_MAX)
+        self._set_milliseconds("timeout_ms", suspect + beat, _MS_MAX)
+        self._set_milliseconds("pause_ms", 0, _MS_MAX)
         check_flag("accrual", self.accrual)
         _check_phi("phi_suspect", self.phi_suspect, 100)
         _check_phi("phi_dead", self.phi_dead, _thousandths(self.phi_suspect) + 100)
+
+    def _set_milliseconds(self, name: str, low: int, high: int) -> int:
+        milliseconds = check_count(name, as_milliseconds(name, getattr(self, name)), low, high)
+        object.__setattr__(self, name, milliseconds)
+        return milliseconds
 
     def _effective(self) -> tuple[float, ...]:
         """The settings that have an effect, which decide equality."""
@@ -94,6 +100,7 @@ def check_detection(value: Any) -> Detection:
     """Return the settings for a preset's name or a Detection, or raise UsageError."""
     if isinstance(value, Detection):
         return value
+    value = as_choice(value, PRESETS)
     if isinstance(value, str) and value in PRESETS:
         return PRESETS[value]
     names = ", ".join(map(repr, PRESETS))
@@ -102,7 +109,7 @@ def check_detection(value: Any) -> Detection:
 
 def check_recovery(value: Any) -> str:
     """Return the current name of a recovery strategy, or raise UsageError."""
-    value = current_value(value)
+    value = current_value(as_choice(value, RECOVERIES))
     if isinstance(value, str) and value in RECOVERIES:
         return value
     raise UsageError(f"recovery must be {', '.join(map(repr, RECOVERIES))}, not {value!r}")

@@ -18,6 +18,7 @@ from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import areas, place_of, signal_node, watching
+from dsm_native._native.parsing import as_choice, as_integer, parse_count, parse_size
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
 from dsm_native.regions.region import Region
 
@@ -80,11 +81,13 @@ class Faults:
         The same seed damages the same places while the segment has the same memory.
         """
         self.check()
-        area = current_value(area)
+        area = current_value(as_choice(area, AREAS))
         if area not in AREAS:
             raise UsageError(f"area must be one of {', '.join(map(repr, AREAS))}, not {area!r}")
+        node, size = check_node(self._handle, node), parse_size("size", size)
+        flips, seed = parse_count("flips", flips), parse_count("seed", seed)
         for name, value, low in (("flips", flips, 1), ("size", size, 1), ("seed", seed, 0)):
-            if type(value) is not int or value < low:
+            if value < low:
                 raise UsageError(f"{name} must be an int from {low} on, not {value!r}")
         check_flag("zero", zero)
         end = areas(self._handle)["end"]
@@ -93,6 +96,7 @@ class Faults:
         if offset is not None:
             if not zero:
                 raise UsageError("offset is where to zero: it needs zero=True; flips choose places")
+            offset = parse_count("offset", offset)
             _check_range(offset, size, end)
         chance = random.Random(seed)
         with self._opened(node) as file:
@@ -122,7 +126,7 @@ class Faults:
 
         KeyNotFoundError.
         """
-        check_count("flips", flips, 1, 1 << 30)
+        flips = check_count("flips", flips, 1, 1 << 30)
         node, offset, size = self._place(region, key)
         chance = random.Random(seed)
         with self._opened(node) as file:
@@ -160,12 +164,16 @@ class Faults:
                 f"drop_updates() takes a replicated region of cluster {self._handle.name!r}, not "
                 f"{region!r}"
             )
-        if type(node) is not int or node not in region.members:
+        if as_integer(node) not in region.members:
             raise UsageError(
                 f"node must be one of {sorted(set(region.members))}, which hold the replicas of "
                 f"region {region.name!r}, not {node!r}"
             )
-        drop_updates(region, region.home_of(node), check_count("count", count, 0, (1 << 63) - 1))
+        drop_updates(
+            region,
+            region.home_of(parse_count("node", node)),
+            check_count("count", count, 0, (1 << 63) - 1),
+        )
 
     def unlink(self, node: int) -> str:
         """Removes the name of the node's segment; who has it mapped keeps it. Returns the name."""
@@ -185,7 +193,7 @@ class Faults:
 
     @contextlib.contextmanager
     def _path(self, node: int) -> Iterator[str]:
-        check_node(self._handle, node)
+        node = check_node(self._handle, node)
         name = segment_of(self._handle.name, node)
         try:
             yield f"{FOLDER}/{name}"
@@ -235,7 +243,7 @@ def _place(ranges: list[tuple[int, int]], number: int) -> int:
 
 
 def _check_range(first: Any, size: int, end: int) -> None:
-    if type(first) is not int or not 0 <= first <= end - size:
+    if not 0 <= first <= end - size:
         raise UsageError(
             f"offset must be an int from 0 to {end - size:,} for {size:,} bytes, not {first!r}"
         )

@@ -16,6 +16,7 @@ from dsm_native._base.validation import check_node
 from dsm_native._native.groups import DELAY_US_MAX, heal_links, link_of, set_link
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
+from dsm_native._native.parsing import as_milliseconds, parse_size
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
 
@@ -52,9 +53,7 @@ class Links:
 
     def __getitem__(self, nodes: tuple[int, int]) -> Link:
         """The link from the first node to the second: `cluster.links[0, 1]`."""
-        for node in nodes:
-            check_node(self._handle, node)
-        return self._found(*nodes)
+        return self._found(*(check_node(self._handle, node) for node in nodes))
 
     def _found(self, *nodes: int) -> Link:
         delay, jitter, kib, loss, repeat, cut = link_of(self._handle, *nodes)
@@ -65,13 +64,16 @@ class Links:
     ) -> None:
         """What is sent arrives `ms` milliseconds later, and up to `jitter_ms` more, in its
         order."""
+        ms, jitter_ms = as_milliseconds("ms", ms), as_milliseconds("jitter_ms", jitter_ms)
         for name, value in (("ms", ms), ("jitter_ms", jitter_ms)):
             if not 0 <= value <= DELAY_US_MAX / 1000:
                 raise UsageError(f"{name} must be 0 to {DELAY_US_MAX // 1000:,}, not {value!r}")
         self._change(a, b, one_way, delay=ms / 1000, jitter=jitter_ms / 1000)
 
-    def limit(self, a: int, b: int, bytes_per_s: float, *, one_way: bool = False) -> None:
+    def limit(self, a: int, b: int, bytes_per_s: float | str, *, one_way: bool = False) -> None:
         """Lets so many bytes pass in a second (in steps of 1,024); 0: as many as come."""
+        if not isinstance(bytes_per_s, float):
+            bytes_per_s = parse_size("bytes_per_s", bytes_per_s)
         if not 0 <= bytes_per_s < 1 << 42:
             raise UsageError(f"bytes_per_s must be 0 to {1 << 42:,}, not {bytes_per_s!r}")
         self._change(a, b, one_way, bandwidth=bytes_per_s)
@@ -116,6 +118,7 @@ class Links:
 
     def _change(self, a: int, b: int, one_way: bool, **settings: Any) -> None:
         Faults(self._handle).check()
+        a, b = check_node(self._handle, a), check_node(self._handle, b)
         if a == b:
             raise UsageError(f"node {a} has no link to itself")
         for pair in ((a, b),) if one_way else ((a, b), (b, a)):

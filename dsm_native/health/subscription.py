@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
+from dsm_native._native.parsing import parse_count
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class Subscription:
     ) -> None:
         if not callable(callback):
             raise UsageError(f"callback must be callable, not {callback!r}")
-        if since is not None and (type(since) is not int or not 1 <= since < 1 << 63):
+        if since is not None and not 1 <= (since := parse_count("since", since)) < 1 << 63:
             raise UsageError(f"since must be the sequence number of an event, not {since!r}")
         self._import_event_types()
         self._callback = callback

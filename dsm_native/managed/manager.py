@@ -6,12 +6,14 @@ processes access them directly and concurrently. A killed process loses no compl
 
 from __future__ import annotations
 
+import operator
 import os
 import secrets
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from dsm_native.attached import PRIVATE
+from dsm_native._base.validation import check_name
+from dsm_native.attached import PRIVATE, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.managed.dicts import DictProxy
@@ -40,7 +42,9 @@ class Manager:
             and no other process uses it.
     """
 
-    def __init__(self, cluster: Cluster | None = None) -> None:
+    def __init__(self, cluster: Cluster | str | None = None) -> None:
+        if isinstance(cluster, str):
+            cluster = reattach(check_name(cluster))
         self._given = cluster
         self._cluster = cluster or open_cluster(f"manager{os.getpid()}.{_RUN}{PRIVATE}")
         self._region = managed_region(self._cluster._handle)
@@ -70,7 +74,7 @@ class Manager:
 
     def Queue(self, maxsize: int = 0) -> queues.Queue:
         """Create a queue with the interface of `queue.Queue`."""
-        return self._cluster.queue(_name(), maxsize if maxsize > 0 else None)
+        return self._cluster.queue(_name(), maxsize if operator.index(maxsize) > 0 else None)
 
     JoinableQueue = Queue
 

@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from dsm_native._base.validation import NODES_MAX, check_count, processors
+from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
+from dsm_native._native.parsing import parse_count
+from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
 from dsm_native.managed.workers import Preparation
@@ -45,14 +47,16 @@ class Pool:
         initargs: Iterable[Any] = (),
         maxtasksperchild: int | None = None,
         *,
-        cluster: Cluster | None = None,
+        cluster: Cluster | str | None = None,
     ) -> None:
         if maxtasksperchild is not None:
-            check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
-        if processes is not None and processes < 1:
+            maxtasksperchild = check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
+        if processes is not None and (processes := parse_count("processes", processes)) < 1:
             raise ValueError("Number of processes must be at least 1")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
+        if isinstance(cluster, str):
+            cluster = reattach(check_name(cluster))
         self._own = None
         first, arguments = initializer, () if initializer is None else tuple(initargs)
         if cluster is None:
@@ -150,6 +154,7 @@ class Pool:
         callback: Told = None,
         error_callback: Told = None,
     ) -> AsyncResult:
+        chunksize = None if chunksize is None else parse_count("chunksize", chunksize)
         self._check()
         rows = list(rows)
         size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
@@ -160,7 +165,7 @@ class Pool:
         self, func: Call, iterable: Iterable[Any], chunksize: int, ordered: bool
     ) -> ResultIterator:
         self._check()
-        if chunksize < 1:
+        if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         submit = self._submitter(func)
         return self._noted(ResultIterator(submit, _chunks(_rows(iterable), chunksize), ordered))

@@ -17,14 +17,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import Any
 
+from dsm_native._native.parsing import deadline_of
+
 AHEAD = 1024  # tasks of an iterator that are submitted before their results are taken
 SLICE_S = 0.05  # a signal that another thread has got wakes nobody
 
 Parts = list["Future[Any]"]
-
-
-def _end_of(timeout: float | None) -> float | None:
-    return None if timeout is None else time.monotonic() + timeout
 
 
 @contextlib.contextmanager
@@ -93,7 +91,7 @@ class AsyncResult:
 
     def wait(self, timeout: float | None = None) -> None:
         """Returns when the call has ended, or after `timeout` seconds."""
-        end = _end_of(timeout)
+        end = deadline_of(timeout)
         with _over(end):
             for part in self._parts:
                 with contextlib.suppress(CancelledError):
@@ -183,7 +181,7 @@ class ResultIterator:
 
     def next(self, timeout: float | None = None) -> Any:
         """The next result, or what its call has raised; multiprocessing.TimeoutError."""
-        end = _end_of(timeout)
+        end = deadline_of(timeout)
         while True:
             for value in self._ready:
                 return value

@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
+from dsm_native._base.validation import cluster_name_of
 from dsm_native._native.region import RegionCore
 from dsm_native._native.series import SeriesCore
 from dsm_native.exceptions import KeyTooLongError, StoreFullError, UsageError
@@ -61,7 +62,7 @@ class _Metric(SeriesCore):
         labels = [labelnames] if isinstance(labelnames, str) else list(labelnames)
         _check_labels(name, labels, self._reserved_labels(name, options))
         fields = [str(documentation), self.kind, labels, options]
-        self._set_up(Definition(name, fields, time.time()), cluster, ())
+        self._set_up(Definition(name, fields, time.time()), cluster_name_of(cluster), ())
         registries.defined_here.add(self)
         if isinstance(registry, registries.CollectorRegistry) and not registry._reports_all:
             registry.register(self)

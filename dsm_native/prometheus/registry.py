@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native import attached
+from dsm_native._base.validation import check_name, cluster_name_of
 from dsm_native.exceptions import LockTimeoutError, StoreFullError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
@@ -40,8 +41,10 @@ class CollectorRegistry:
             the one that this process has open.
     """
 
-    def __init__(self, auto_describe: bool = False, *, cluster: str | None = None) -> None:
-        self._cluster = cluster
+    def __init__(
+        self, auto_describe: bool = False, *, cluster: str | Cluster | None = None
+    ) -> None:
+        self._cluster: str | None = cluster_name_of(cluster)
         self._reports_all = False
         self._metrics: dict[str, Any] = {}
         self._collectors: list[Collector] = []
@@ -111,7 +114,7 @@ def publish_local_state(cluster: Cluster) -> None:
 
 
 def generate_latest(
-    cluster: Cluster | Collector | None = None, *, registry: Collector | None = None
+    cluster: Cluster | str | Collector | None = None, *, registry: Collector | None = None
 ) -> bytes:
     """Return a scrape in the Prometheus text format. Serve it as `CONTENT_TYPE_LATEST`.
 
@@ -123,6 +126,8 @@ def generate_latest(
     Raises:
         UsageError: If no cluster is given, and this process has none or several open.
     """
+    if isinstance(cluster, str):
+        cluster = attached.only(check_name(cluster), "generate_latest()")
     source: Any = registry or cluster or REGISTRY
     if source is REGISTRY:
         source = cluster if registry and cluster else attached.only(None, "generate_latest()")

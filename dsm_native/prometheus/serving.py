@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.parsing import parse_path
 from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus.registry import REGISTRY, Collector, generate_latest
 
@@ -105,8 +106,9 @@ start_wsgi_server = start_http_server
 
 def write_to_textfile(path: str | os.PathLike[str], registry: Collector = REGISTRY) -> None:
     """Replace a file with a scrape atomically, for the node exporter's textfile collector."""
+    path = parse_path("path", path)
     page = generate_latest(registry=registry)
-    temporary = f"{os.fspath(path)}.{os.getpid()}.{threading.get_ident()}"
+    temporary = f"{path}.{os.getpid()}.{threading.get_ident()}"
     try:
         with open(temporary, "wb") as file:
             file.write(page)

@@ -16,6 +16,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import optional_timeout, parse_count, parse_seconds
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -127,6 +128,7 @@ class ConsensusRegion(ReplicatedRegion):
         """
         from dsm_native.regions.group_commit import put_grouped  # it imports asyncio
 
+        timeout = optional_timeout(timeout)
         await put_grouped(self, key, value, timeout)
 
     def transaction(  # type: ignore[override]
@@ -203,6 +205,7 @@ class ConsensusRegion(ReplicatedRegion):
         Returns:
             An iterator of messages. A slow caller misses some.
         """
+        seconds = None if seconds is None else parse_seconds("seconds", seconds)
         return listen(self.handle, self, seconds)
 
     def transfer(self, node: int, timeout: float | None = None) -> None:
@@ -216,6 +219,7 @@ class ConsensusRegion(ReplicatedRegion):
             UsageError: If the protocol is not "raft", or the node has no vote.
             LockTimeoutError: If the node does not lead within `timeout`. It may still do so later.
         """
+        node = parse_count("node", node)
         if self.protocol != "raft":
             raise UsageError(
                 f"cannot transfer the lead of region {self.name!r}: protocol {self.protocol!r} "
@@ -252,6 +256,7 @@ class ConsensusRegion(ReplicatedRegion):
     def _watch(
         self, timeout: float | None, operation: str, cause: str
     ) -> Iterator[ConsensusStatus]:
+        timeout = optional_timeout(timeout)
         limit = self.handle.lock_timeout if timeout is None else timeout
         end = time.monotonic() + limit
         while True:

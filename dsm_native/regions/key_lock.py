@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.completion import Taken
+from dsm_native._native.parsing import optional_timeout, parse_seconds
 from dsm_native._native.sync import give_by, take_by
 from dsm_native._native.waiting import (
     Awaited,
@@ -81,6 +82,8 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
 
 def limit_of(blocking: bool, timeout: float) -> float:
     """How many seconds an `acquire` with these arguments may take, as `threading.Lock` has them."""
+    if type(timeout) is not int:
+        timeout = parse_seconds("timeout", timeout)
     if not blocking and timeout != -1:
         raise UsageError("a time-out makes sense for a blocking acquire only")
     if timeout != -1 and not timeout >= 0:
@@ -120,6 +123,7 @@ class KeyLock(Taken):
 
         The loop's thread becomes the owner, and still the loop's tasks exclude each other.
         """
+        timeout = optional_timeout(timeout)
         locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
         end = math.inf if timeout is None else time.monotonic() + timeout
         while self._take(0.0, among_tasks=True) is not None:
@@ -220,7 +224,8 @@ class KeyLock(Taken):
 
         Blocks for at most `timeout` seconds.
         """
-        holder = self._take(time.monotonic() + check_lock_timeout(timeout, "timeout"))
+        timeout = check_lock_timeout(timeout, "timeout")
+        holder = self._take(time.monotonic() + timeout)
         if holder is not None:
             raise LockTimeoutError(
                 f"the lock of {self._key!r} was not granted within {timeout} s; it is held by "

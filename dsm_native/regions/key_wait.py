@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native.parsing import optional_timeout, parse_count
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
 from dsm_native.regions.shared_wait import wait_version_async
@@ -25,7 +26,7 @@ def _start(region: Region, key: Any, newer_than: int | None, timeout: float | No
         check_lock_timeout(timeout, "timeout")
     if newer_than is None:
         return version_of(region, key)
-    if type(newer_than) is not int or not 0 <= newer_than < 1 << 44:
+    if not 0 <= (newer_than := parse_count("newer_than", newer_than)) < 1 << 44:
         raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")
     return newer_than
 
@@ -48,6 +49,7 @@ def wait_for(
     region: Region, key: Any, newer_than: int | None, timeout: float | None
 ) -> tuple[Any, int]:
     """See Region.wait."""
+    timeout = optional_timeout(timeout)
     base = version = _start(region, key, newer_than, timeout)
     end = math.inf if timeout is None else time.monotonic() + timeout
     while True:
@@ -63,6 +65,7 @@ async def wait_for_async(
     region: Region, key: Any, newer_than: int | None, timeout: float | None
 ) -> tuple[Any, int]:
     """See Region.wait_async."""
+    timeout = optional_timeout(timeout)
     base = version = _start(region, key, newer_than, timeout)
     end = math.inf if timeout is None else time.monotonic() + timeout
     while True:

@@ -14,6 +14,7 @@ from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.groups import SEATS_MAX, open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
+from dsm_native._native.parsing import as_choice, as_text, parse_count
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import DirectRegion, Region
@@ -61,6 +62,7 @@ def _open_with_settings(
     from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, read_interval, set_interval
     from dsm_native.regions.agreed import (
         CUSTOM,
+        PROTOCOLS,
         ConsensusRegion,
         note_path,
         protocol_name,
@@ -75,7 +77,11 @@ def _open_with_settings(
     )
     from dsm_native.regions.sessions import seen_by
 
-    check_level(consistency)
+    consistency, protocol = check_level(consistency), as_text(as_choice(protocol, PROTOCOLS))
+    if replication_factor is not None:
+        replication_factor = parse_count("replication_factor", replication_factor)
+    if learners is not None:
+        learners = parse_count("learners", learners)
     agreed = protocol_number(protocol)
     if agreed and consistency not in (None, "strong"):
         raise UsageError(
@@ -99,7 +105,7 @@ def _open_with_settings(
     if wants_rounds and (agreed or (is_new and not level)):
         raise _no_rounds_error(name)
     if agreed == CUSTOM:
-        choice = protocol
+        choice = str(protocol)
         note_path(handle, name)
     nodes = seats_for(handle, replication_factor) if level else ()
     copies = handle.replicas if level or replication_factor is None else replication_factor

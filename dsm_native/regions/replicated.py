@@ -17,15 +17,21 @@ import os
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from numbers import Real
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import NODES_MAX, check_flag, check_level, check_lock_timeout
+from dsm_native._base.validation import (
+    NODES_MAX,
+    check_flag,
+    check_level,
+    check_lock_timeout,
+    check_node,
+    check_seconds,
+)
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
 from dsm_native._native.groups import FIRST_COPY, SEATS_MAX
 from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.parsing import as_choice, as_text
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
@@ -140,10 +146,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
         UsageError if the cluster has no such node.
         """
-        known = node_table(self.handle)
-        if type(node) is not int or node not in known:
-            raise UsageError(f"node must be one of {sorted(known)}, not {node!r}")
-        return self.from_node(node)
+        return self.from_node(check_node(self.handle, node))
 
     def from_node(self, node: int) -> ReplicatedRegion:
         """The same for one that the cluster has or had: others have taken over what it did."""
@@ -228,7 +231,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             )
 
     def _is_stronger(self, level: str | None) -> bool:
-        check_level(level)
+        level = check_level(level)
         return level is not None and LEVELS.index(level) < LEVELS.index(self.consistency)
 
     def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
@@ -398,6 +401,7 @@ def chooser(name: str) -> Callable[[list[Sibling]], Any]:
 
 def chooser_name(conflict: Any) -> str:
     """How a region's record names a `conflict`; "" for the last write. UsageError."""
+    conflict = as_text(as_choice(conflict, (LAST, FIRST)))
     if conflict is None or conflict == LAST:
         return ""
     if callable(conflict):
@@ -414,11 +418,8 @@ def chooser_name(conflict: Any) -> str:
 
 def interval_microseconds(seconds: Any) -> int | None:
     """Convert an `anti_entropy_interval` to its stored form. Infinity means no rounds."""
-    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not float(seconds) > 0:
-        raise UsageError(
-            f"anti_entropy_interval must be a number of seconds above 0, or None, not {seconds!r}"
-        )
-    return None if seconds == math.inf else max(1, round(min(float(seconds), 1e12) * 1e6))
+    seconds = check_seconds("anti_entropy_interval", seconds)
+    return None if seconds == math.inf else max(1, round(min(seconds, 1e12) * 1e6))
 
 
 def open_replicated(

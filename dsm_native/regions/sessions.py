@@ -17,12 +17,11 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.entropy import chance
-from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._base.validation import OWN_REGIONS, check_node
 from dsm_native._native.groups import any_stamps, open_group
 from dsm_native._native.handle import Handle, handles
 from dsm_native._native.mailbox import SEEN
 from dsm_native._native.members import sizes
-from dsm_native._native.nodes import node_table
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
 from dsm_native._native.vector_clock import merge_stamps
@@ -203,8 +202,8 @@ class Session:
     """
 
     def __init__(self, cluster: Cluster, home: int | None, after: bytes | None) -> None:
-        if home is not None and home not in (known := node_table(cluster._handle)):
-            raise UsageError(f"home must be one of {sorted(known)}, not {home!r}")
+        if home is not None:
+            home = check_node(cluster._handle, home, "home")
         self._cluster, self._home = cluster, home  # if that node goes, others do what it did
         self._process = seen_by(cluster._handle)
         self._seen = self._process if home is None else Seen()

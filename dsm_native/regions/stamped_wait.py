@@ -12,6 +12,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native.parsing import optional_timeout, parse_count
 from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, UsageError, WaitTimeoutError
@@ -70,7 +71,7 @@ class StampedWait(Region):
             _, version, parts = self._look(key, 0, level, end)[1] or (None, 0, None)
             note_shown(self, key, version, parts)
             return version
-        if type(newer_than) is not int or not 0 <= newer_than < 1 << 64:
+        if not 0 <= (newer_than := parse_count("newer_than", newer_than)) < 1 << 64:
             raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")
         return newer_than
 
@@ -89,6 +90,7 @@ class StampedWait(Region):
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """As in a strong region: until the home's copy has a version above `newer_than`."""
+        timeout = optional_timeout(timeout)
         if timeout is not None:
             check_lock_timeout(timeout, "timeout")
         end = math.inf if timeout is None else time.monotonic() + timeout
@@ -113,6 +115,7 @@ class StampedWait(Region):
         """wait() for asyncio. A thread of the loop's executor looks, and none sleeps there."""
         import asyncio  # here, so that whoever never awaits does not pay for it
 
+        timeout = optional_timeout(timeout)
         end = math.inf if timeout is None else time.monotonic() + timeout
         try:
             self._await_copy(consistency, 0)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from dsm_native._native.parsing import deadline_of, parse_count
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
 from dsm_native.exceptions import (
@@ -237,9 +238,11 @@ def transact(
     begin: Callable[..., Any] | None = None,
 ) -> Result:
     """Runs function(transaction) and commits, again and again until a commit succeeds."""
-    if type(retries) is not int or retries < 0:
+    if type(retries) is not int:
+        retries = parse_count("retries", retries)
+    if retries < 0:
         raise UsageError(f"retries must be an int from 0 on, not {retries!r}")
-    end = None if timeout is None else time.monotonic() + timeout
+    end = None if timeout is None else deadline_of(timeout)
     for attempt in range(retries + 1):
         left = None if end is None else max(0.0, end - time.monotonic())
         transaction = (begin or Transaction)(region, timeout=left)

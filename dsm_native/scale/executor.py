@@ -21,6 +21,7 @@ from typing import Any
 from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.mirror import encoded_key
+from dsm_native._native.parsing import deadline_of
 from dsm_native.etcd.application import revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
@@ -58,15 +59,16 @@ class HostsExecutor(futures.Executor):
         initargs: tuple[Any, ...] = (),
         **options: Any,
     ) -> None:
+        retries = check_count("retries", retries, 0, 1_000_000)
+        if task_timeout is not None:
+            task_timeout = check_seconds("task_timeout", task_timeout)
         self._given = {
             "cluster": check_name(cluster),
-            "retries": check_count("retries", retries, 0, 1_000_000),
+            "retries": retries,
             "task_timeout": task_timeout,
             "initializer": initializer,
             "initargs": initargs,
         }
-        if task_timeout is not None:
-            check_seconds("task_timeout", task_timeout)
         self._client, self._options, self._retries = client, options, retries
         self._engine = engine_of(client)
         began = None if initializer is None else pickled((initializer, initargs))
@@ -173,13 +175,13 @@ class HostsExecutor(futures.Executor):
             known = len(rows)
         if chunksize is None:
             chunksize = min(max(known // (SHARE * max(1, self._engine.slots())), 1), CALLS_MAX)
-        check_count("chunksize", chunksize, 1, 1 << 30)
+        chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
         if buffersize is not None:
-            check_count("buffersize", buffersize, 1, 1 << 30)
+            buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
         function = self._engine.share(pickled(fn))
         chunks = (self._begin(None, function, calls) for calls in _cut(rows, chunksize))
         begun = deque(itertools.islice(chunks, buffersize))
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         if progress is True:
             return self._shown(begun, chunks, end, known)
         return self._results(begun, chunks, end, progress or None)

@@ -11,6 +11,7 @@ from typing import Any
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.atomics import DTYPES, NDIM_MAX, AtomicCore, CounterCore
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import parse_count
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import UsageError
 from dsm_native.sync.locks import agree
@@ -51,8 +52,8 @@ def open_atomic(
     described = numpy.dtype("int64" if dtype is None else dtype)
     if described.name not in DTYPES or not described.isnative:
         raise UsageError(f"dtype must be one of {', '.join(DTYPES)}, not {dtype!r}")
-    asked = () if shape is None else shape
-    lengths = (asked,) if isinstance(asked, int) else tuple(asked)
+    given = () if shape is None else shape if hasattr(shape, "__iter__") else (shape,)
+    lengths = tuple(parse_count("shape", length) for length in given)
     if len(lengths) > NDIM_MAX:
         raise UsageError(f"shape has {len(lengths)} dimensions; at most {NDIM_MAX} are possible")
     elements = 1

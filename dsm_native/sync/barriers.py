@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import deadline_of, optional_timeout
 from dsm_native._native.rendezvous import BarrierCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import BrokenBarrierError
@@ -39,7 +40,7 @@ class Barrier(BarrierCore):
         timeout: float | None = None,
     ) -> None:
         super().__init__(handle, name, parties)
-        self.action, self.timeout = action, timeout
+        self.action, self.timeout = action, optional_timeout(timeout)
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait until all parties have arrived.
@@ -86,7 +87,7 @@ class Barrier(BarrierCore):
 
     def _end(self, timeout: float | None) -> float | None:
         timeout = self.timeout if timeout is None else timeout
-        return None if timeout is None else time.monotonic() + timeout
+        return deadline_of(timeout)
 
     @staticmethod
     def _left(end: float | None) -> float | None:

@@ -15,6 +15,7 @@ from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import deadline_of
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -69,7 +70,7 @@ class Channel:
             MessagesLostError: If the reader fell behind by more than the history. `lost` is the
                 number of missed messages, and the next call returns the oldest retained one.
         """
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         while not isinstance(found := self._next(), tuple):
             left = 0.0 if not block else None if end is None else max(0.0, end - time.monotonic())
             try:
@@ -80,7 +81,7 @@ class Channel:
 
     async def get_async(self, timeout: float | None = None) -> Any:
         """Return the next message without blocking the event loop. See `get`."""
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         while not isinstance(found := self._next(), tuple):
             left = None if end is None else max(0.0, end - time.monotonic())
             try:
@@ -167,8 +168,8 @@ class Channel:
 def open_channel(handle: Handle, name: str, history: int | None, read: int | None) -> Channel:
     """Open or create a channel. Raises UsageError if it exists with another history."""
     asked = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
-    check_object_name(name)
+    name = check_object_name(name)
     region = DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
     has: int = region.setdefault((name, "history"), asked)
-    agree("channel", name, history=(history, has))
+    agree("channel", name, history=(None if history is None else asked, has))
     return Channel(region, name, has, region.get((name,), 0) if read is None else read)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.aliases.names import public
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
+from dsm_native._native.parsing import deadline_of, optional_timeout, parse_count
 from dsm_native._native.rendezvous import ConditionCore, EventCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import NotOwnerError, UsageError
@@ -206,6 +207,7 @@ class Condition(Guarded):
             NotOwnerError: If the thread does not hold the lock. This is a `RuntimeError`.
             LimitError: If 1,024 threads are waiting already.
         """
+        timeout = optional_timeout(timeout)
         self._owned("wait")
         entry = self._list.enlist()
         try:
@@ -221,7 +223,7 @@ class Condition(Guarded):
 
     def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait at most `timeout` seconds until `predicate()` is true; return its last result."""
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         result = predicate()
         while not result:
             left = None if end is None else end - time.monotonic()
@@ -236,6 +238,7 @@ class Condition(Guarded):
 
         The lock must not be reentrant. It is acquired again even if the task is cancelled.
         """
+        timeout = optional_timeout(timeout)
         self._owned("wait")
         entry = self._list.enlist()
         try:
@@ -267,7 +270,7 @@ class Condition(Guarded):
         self, predicate: Callable[[], Any], timeout: float | None = None
     ) -> Any:
         """Wait until `predicate()` is true, without blocking the event loop. See `wait_for`."""
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         result = predicate()
         while not result:
             left = None if end is None else end - time.monotonic()
@@ -287,6 +290,8 @@ class Condition(Guarded):
         Raises:
             NotOwnerError: If the thread does not hold the lock.
         """
+        if type(n) is not int:
+            n = parse_count("n", n)
         self._owned("notify")
         self._list.wake(min(max(n, 0), EVERYONE))
 

@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Callable
 
+from dsm_native._native.parsing import deadline_of
 from dsm_native._native.sync import SyncCore
 from dsm_native.regions.shared_wait import SLICE_S, sleep
 
@@ -36,7 +37,7 @@ async def until(
     """Repeat `attempt` until it succeeds. Return False if `timeout` seconds pass first."""
     import asyncio  # here: a node that starts again has no time for what few tasks need
 
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline = deadline_of(timeout)
     while True:
         prepared = core.prepare(which)
         if attempt():

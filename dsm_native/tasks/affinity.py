@@ -6,6 +6,7 @@ from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
+from dsm_native._native.parsing import parse_count
 from dsm_native._native.payload import primary_node
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import Region
@@ -20,10 +21,12 @@ def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) 
     if node is not None:
         if near is not None:
             raise UsageError("node= and near= exclude each other")
-        if type(node) is not int or node_state(handle, node) != "up":
+        if type(node) is not int:
+            node = parse_count("node", node)
+        if node_state(handle, node) != "up":
             table = node_table(handle)
             serving = sorted(known for known, entry in table.items() if entry[0] == "up")
-            parting = ", which is being removed" if type(node) is int and node in table else ""
+            parting = ", which is being removed" if node in table else ""
             raise UsageError(f"node must be one of {serving}, not {node!r}{parting}")
         return node
     if near is None:

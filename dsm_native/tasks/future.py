@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.threads import guarded
 from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
+from dsm_native._native.parsing import optional_timeout
 from dsm_native._native.worker_channel import Task
 from dsm_native.tasks.callbacks import tellings
 
@@ -95,7 +96,7 @@ class TaskFuture(futures.Future[Any]):
         if not self.done():
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
-                if not self._backend.wait_until(self.done, timeout, sleepers):
+                if not self._backend.wait_until(self.done, optional_timeout(timeout), sleepers):
                     raise TimeoutError
             except KeyboardInterrupt:
                 self._backend.abandon(self)

@@ -15,11 +15,14 @@ All functions are pure or touch only the file they are given; they may be called
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
+from dsm_native._native.parsing import parse_path
 from dsm_native.exceptions import DSMError
 
 Plain: TypeAlias = Any  # None, bool, int, float, str, bytes, or a tuple of these
@@ -195,7 +198,7 @@ def decode_plain(value: Plain) -> Plain:
 
 def write_history(path: str | os.PathLike[str], operations: Iterable[Operation]) -> None:
     """Write one JSON object per operation and line, replacing the file."""
-    with open(path, "w", encoding="utf-8") as lines:
+    with open(parse_path("path", path), "w", encoding="utf-8") as lines:
         for operation in operations:
             fields = {
                 name: encode_plain(value)
@@ -205,14 +208,31 @@ def write_history(path: str | os.PathLike[str], operations: Iterable[Operation])
             lines.write(json.dumps(fields) + "\n")
 
 
+def numbered_lines(path: str | os.PathLike[str], *, torn: bool = False) -> list[tuple[int, str]]:
+    """Return the lines of a history file that are not blank, with their numbers.
+
+    The file may have a byte-order mark and any line ending. With `torn`, text after the last line
+    ending is dropped, because a kill may have cut that record short.
+    """
+    with open(parse_path("path", path), "rb") as file:
+        data = file.read()
+    encoding = json.detect_encoding(data)
+    try:
+        text = codecs.getincrementaldecoder(encoding)().decode(data, final=not torn)
+    except UnicodeError as error:
+        raise HistoryError(f"{os.fspath(path)}: {error}; save the file as UTF-8") from error
+    lines = re.split(r"\r*\n|\r", text)[: -1 if torn else None]
+    cleaned = (line.lstrip("\ufeff").strip() for line in lines)  # files may have been concatenated
+    return [(number, line) for number, line in enumerate(cleaned, start=1) if line]
+
+
 def read_history(path: str | os.PathLike[str]) -> list[Operation]:
     """Read what ``write_history`` wrote; HistoryError names the line that cannot be read."""
     operations = []
-    with open(path, encoding="utf-8") as lines:
-        for number, line in enumerate(lines, start=1):
-            try:
-                fields = {name: decode_plain(value) for name, value in json.loads(line).items()}
-                operations.append(Operation(**fields))
-            except (ValueError, TypeError, AttributeError) as error:
-                raise HistoryError(f"{os.fspath(path)}, line {number}: {error}") from error
+    for number, line in numbered_lines(path):
+        try:
+            fields = {name: decode_plain(value) for name, value in json.loads(line).items()}
+            operations.append(Operation(**fields))
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+            raise HistoryError(f"{os.fspath(path)}, line {number}: {error}") from error
     return history(operations)

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
+from dsm_native._native.parsing import as_text, parse_path
 from dsm_native.testing.history import (
     KINDS,
     HistoryError,
@@ -32,6 +33,7 @@ from dsm_native.testing.history import (
     decode_plain,
     encode_plain,
     history,
+    numbered_lines,
 )
 
 _SUFFIX = ".session.jsonl"
@@ -64,10 +66,10 @@ class Recorder:
     """
 
     def __init__(self, directory: str | os.PathLike[str], session: Session) -> None:
-        name = str(session)
+        name = str(as_text(session))
         if not name or "/" in name or name.startswith("."):
             raise HistoryError(f"the session name {name!r} is not usable as a file name")
-        self.path = Path(directory) / f"{name}{_SUFFIX}"
+        self.path = Path(parse_path("directory", directory)) / f"{name}{_SUFFIX}"
         self._session = session
         self._pid = os.getpid()
         self._serial = 0
@@ -170,17 +172,15 @@ def merge(directory: str | os.PathLike[str]) -> list[Operation]:
     A torn last line of a file is dropped; damage anywhere else raises HistoryError.
     """
     operations: list[Operation] = []
-    for path in sorted(Path(directory).glob(f"*{_SUFFIX}")):
+    for path in sorted(Path(parse_path("directory", directory)).glob(f"*{_SUFFIX}")):
         operations.extend(_read_session(path))
     return history(operations)
 
 
 def _read_session(path: Path) -> list[Operation]:
-    # What follows the last newline is a record that a kill tore, or nothing.
-    lines = path.read_bytes().split(b"\n")[:-1]
     session: Session | None = None
     invoked: dict[int, Operation] = {}
-    for number, line in enumerate(lines, start=1):
+    for number, line in numbered_lines(path, torn=True):
         try:
             record = {name: decode_plain(value) for name, value in json.loads(line).items()}
             if "session" in record:
@@ -193,7 +193,7 @@ def _read_session(path: Path) -> list[Operation]:
             else:
                 serial = record.pop("serial")
                 invoked[serial] = invoked[serial]._replace(**record)
-        except (ValueError, TypeError, AttributeError, KeyError) as error:
+        except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
             raise HistoryError(f"{path}, line {number}: {error!r}") from error
     return _split_at_open(list(invoked.values()))
 
