@@ -6,6 +6,7 @@
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from cpython.object cimport PyTypeObject
 from dsm_native._native.codec cimport (
     CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
     encode_ascii_key, encode_sought_key, has_view, strip_stamp,
@@ -29,6 +30,7 @@ from dsm_native._native.waiting cimport Patience
 from libc.string cimport memcpy
 
 import warnings
+from types import MethodDescriptorType
 
 from dsm_native._native.parsing import parse_choice
 from dsm_native.exceptions import KeyTypeError
@@ -36,6 +38,10 @@ from dsm_native.exceptions import KeyTypeError
 
 cdef extern from "Python.h":
     void Py_SET_SIZE(object sized, Py_ssize_t size) noexcept
+    ctypedef struct PyMethodDef
+    ctypedef struct PyMethodDescrObject:
+        PyMethodDef *d_method
+    object PyDescr_NewMethod(PyTypeObject *owner, PyMethodDef *method)
 
 cdef enum:
     SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
@@ -43,7 +49,7 @@ cdef enum:
 
 
 class Missing:
-    """What stands for an absent value: one object, also where a function that names it arrives."""
+    """The sentinel for an absent value. Unpickling it gives the same object."""
 
     def __reduce__(self):
         return missing, ()
@@ -51,7 +57,7 @@ class Missing:
 
 cdef object MISSING = Missing()
 cdef str NO_PIN = ("view() returns a copy: this process has 131,072 views, or shared memory is "
-                   "full; drop views that are done with, or store fewer and larger values")
+                   "full; release unused views, or store fewer and larger values")
 LEVELS = ("strong", "sequential", "causal", "eventual")
 
 
@@ -63,8 +69,23 @@ cdef int level_of(object consistency) except -1:
 
 
 def missing():
-    """What `fetch` returns for an absent key; for the skins that call it."""
+    """Return the sentinel that `fetch` gives for an absent key."""
     return MISSING
+
+
+def adopt_native_methods(owner, *names):
+    """Redeclare inherited native methods on a Python subclass, which makes their calls faster.
+
+    The interpreter calls a native method directly only if the object's exact type declares it.
+    """
+    if not isinstance(owner, type):
+        raise TypeError(f"cannot adopt methods for {owner!r}: it is no class")
+    for name in names:
+        method = getattr(owner, name)
+        if type(method) is not MethodDescriptorType or not issubclass(owner, method.__objclass__):
+            raise TypeError(f"cannot adopt {owner.__name__}.{name}: no inherited native method")
+        adopted = PyDescr_NewMethod(<PyTypeObject *>owner, (<PyMethodDescrObject *>method).d_method)
+        setattr(owner, name, adopted)
 
 
 cdef struct FastRead:
@@ -74,7 +95,7 @@ cdef struct FastRead:
 
 
 cdef inline void cut_stamp(object fresh, uint64_t length, uint64_t *version) noexcept:
-    # Bytes that nobody else has yet end after `length`, where their stamp begins: no second copy.
+    # Shortens a new, unshared bytes object to remove its timestamp without a second copy.
     memcpy(version, PyBytes_AS_STRING(fresh) + length, sizeof(uint64_t))
     PyBytes_AS_STRING(fresh)[length] = 0
     Py_SET_SIZE(fresh, <Py_ssize_t>length)
@@ -140,7 +161,7 @@ cdef class RegionReader:
 
     @property
     def number(self):
-        """The region's place in its cluster, by which locks of its keys go."""
+        """The region's index in its cluster, which identifies the locks of its keys."""
         return self.index
 
     cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
@@ -244,10 +265,22 @@ cdef class RegionReader:
                 raise fault_error(status, &call.fault, key, 0)
 
     def get(self, key, default=None, *, consistency=None):
-        """The value of the key, or `default`. A private copy; never blocks on a writer.
+        """Return a private copy of the key's value, without waiting for writers.
 
-        Raises KeyTypeError, CorruptError, ClosedError. The value of the latest put that returned
-        before the call, or of one that runs beside it, whichever `consistency` is asked for.
+        The value is that of the latest completed put, or of a concurrent one.
+
+        Args:
+            key: The key.
+            default: The result if the key is absent.
+            consistency: Any level. Every read of this region is strong.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            KeyTypeError: If the key is not hashable.
+            CorruptError: If no replica of the value is intact.
+            ClosedError: If the cluster is closed.
         """
         if consistency is not None:
             level_of(consistency)
@@ -268,7 +301,18 @@ cdef class RegionReader:
         return default if value is MISSING else value
 
     def get_versioned(self, key, *, consistency=None):
-        """(value, version) of the key at one instant; KeyNotFoundError if it is absent."""
+        """Return the key's value and its version, read atomically.
+
+        Args:
+            key: The key.
+            consistency: Any level. Every read of this region is strong.
+
+        Returns:
+            A tuple of the value and its version.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef uint64_t version = 0
@@ -316,9 +360,15 @@ cdef class RegionReader:
         return <Py_ssize_t>length
 
     def get_many(self, keys, default=None, *, consistency=None):
-        """Values of the keys, in the order asked, `default` where absent. Each item is atomic.
+        """Read several keys, faster than one by one. Each key is read atomically.
 
-        `keys` is any iterable; the look-ups of a batch overlap in the memory system.
+        Args:
+            keys: Any iterable of keys.
+            default: The result for an absent key.
+            consistency: Any level. Every read of this region is strong.
+
+        Returns:
+            A list of the values, in the order of `keys`.
         """
         cdef list asked = list(keys)
         cdef Py_ssize_t count = len(asked), first
@@ -373,14 +423,23 @@ cdef class RegionReader:
         return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
 
     def view(self, key, *, consistency=None):
-        """The value where it lies, read-only, without a copy: `bytes` as a memoryview, an array, a
-        data frame, or whatever else pickles with buffers, on which its parts then lie.
+        """Return a read-only view of the value in shared memory, without copying it.
 
-        It shows the object as it is now and stays valid and unchanged after overwrite, delete,
-        close() and the death of the node. It pins the memory as long as anything of it lives;
-        values below a page are copies, as are, with a RuntimeWarning, views beyond the 131,072nd.
-        What has no buffers (numbers, text, a list) is what get() returns. Checksums are compared
-        but for the buffers (get() does). Raises KeyNotFoundError.
+        The view stays valid and unchanged after an overwrite, a delete, `close()` and the death of
+        the node. It pins its memory as long as any part of it is alive. Values of up to 4 KiB are
+        copied. So are views beyond a process's 131,072nd, with a `RuntimeWarning`. Unlike `get`,
+        a view does not verify the checksum of its buffers.
+
+        Args:
+            key: The key.
+            consistency: Any level. Every read of this region is strong.
+
+        Returns:
+            A `memoryview` for `bytes`. An array, a data frame or another object that pickles with
+            buffers is built on those buffers. For any other value, the result of `get`.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
         """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]

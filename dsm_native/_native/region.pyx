@@ -201,13 +201,26 @@ cdef class RegionCore(RegionReader):
         return 0
 
     def put(self, key, value, *, if_version=None, timeout=None, consistency=None):
-        """Stores the value under the key and returns its version (int, never reused for the key).
+        """Store a value atomically. The call returns once every replica has it.
 
-        Acknowledged once every replica has it. `if_version`: only if the object has that version
-        (0: only if absent), else VersionConflictError. Blocks while another process changes the
-        same stripe, at most `timeout` seconds (default: the cluster's lock_timeout), then
-        LockTimeoutError. StoreFullError, ValueTypeError, KeyTypeError: nothing was changed.
-        It is strong, whichever `consistency` is asked for.
+        Args:
+            key: The key.
+            value: The value, which is copied.
+            if_version: Store only if the key has this version. 0 means that it must be absent.
+            timeout: Seconds to wait for another writer of the same stripe. Defaults to the
+                cluster's `lock_timeout`.
+            consistency: Any level. Every write to this region is strong.
+
+        Returns:
+            The new version, which is never reused for the key.
+
+        Raises:
+            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
+            LockTimeoutError: If the timeout expires. Nothing is changed.
+            StoreFullError: If shared memory has no space for the value. Nothing is changed.
+            KeyTypeError: If the object cannot be a key.
+            ValueTypeError: If the value needs pickle, and the region refuses it.
+            NestingTooDeepError: If the key or the value is nested too deeply.
         """
         if timeout is not None:
             seconds_of(timeout)
@@ -254,9 +267,14 @@ cdef class RegionCore(RegionReader):
         return 0
 
     def put_many(self, items, *, timeout=None, consistency=None):
-        """Stores many objects: a mapping, or an iterable of (key, value). Each item is atomic.
+        """Store several values. Each item is atomic, but the call as a whole is not.
 
-        If one fails, the ones before it are stored and its error is raised.
+        If an item fails, the items before it stay stored and its error is raised.
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs.
+            timeout: Seconds to wait for each item, as in `put`.
+            consistency: Any level. Every write to this region is strong.
         """
         cdef list keys, values
         cdef Py_ssize_t first
@@ -295,9 +313,20 @@ cdef class RegionCore(RegionReader):
             raise failure
 
     def delete(self, key, *, if_version=None, timeout=None, consistency=None):
-        """Removes the key and returns the version at which it ended. KeyNotFoundError if absent.
+        """Remove a key.
 
-        `if_version`, `timeout`: as for put().
+        Args:
+            key: The key.
+            if_version: Remove the key only if it has this version.
+            timeout: Seconds to wait for other writers, as in `put`.
+            consistency: Any level. Every write to this region is strong.
+
+        Returns:
+            The version of the deletion.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
         """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
@@ -318,10 +347,21 @@ cdef class RegionCore(RegionReader):
         self.delete(key)
 
     def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
-        """Adds to the counter under the key, atomically, and returns its new value.
+        """Add to a counter atomically. A missing key starts at 0.
 
-        A missing key starts at 0. CounterOverflowError beyond 64 signed bits and ValueTypeError if
-        the object is no such int: nothing was changed.
+        Args:
+            key: The key of the counter.
+            difference: The amount to add.
+            delta: Another name for `difference`.
+            timeout: Seconds to wait for other writers, as in `put`.
+            consistency: Any level. Every write to this region is strong.
+
+        Returns:
+            The new value.
+
+        Raises:
+            CounterOverflowError: If the result does not fit 64 signed bits. Nothing is changed.
+            ValueTypeError: If the stored value is no such integer. Nothing is changed.
         """
         if delta is not None:
             difference = delta
@@ -333,7 +373,7 @@ cdef class RegionCore(RegionReader):
         if type(difference) is not int:
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"{difference} does not fit a signed 64-bit counter")
+            raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
         handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
         change.kind = OP_ADD
@@ -348,7 +388,7 @@ cdef class RegionCore(RegionReader):
 cdef double seconds_of(object timeout) except? -1:
     cdef double seconds = timeout_seconds(timeout)
     if not seconds >= 0:
-        raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
+        raise UsageError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
     return seconds
 
 

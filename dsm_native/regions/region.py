@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
 from dsm_native._native.nodes import locate_key
+from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -496,3 +497,6 @@ class DirectRegion(RegionCore, Region):
     __slots__ = ()
 
     __reduce__ = Region.__reduce__  # the native type has one that refuses
+
+
+adopt_native_methods(DirectRegion, "get", "put", "add", "delete", "view")

@@ -32,6 +32,21 @@ while not cluster.closed:
 """
 
 
+def test_items_are_read_when_they_are_reached(region):
+    values = [b"", 7, {"a": [1]}, {1, 2}, bytes(3000), bytes(9000)]
+    keys = [key for n in range(200) for key in (f"k{n}", (n, None), n + 0.5)]
+    stored = {key: values[n % len(values)] for n, key in enumerate([*keys, True])}
+    region.put_many(stored)
+    assert dict(region.items()) == stored
+    items = iter(region.items())
+    del stored[next(items)[0]]
+    changed = dict.fromkeys(list(stored)[::2], "new")
+    region.put_many(changed)
+    for key in stored.keys() - changed.keys():
+        del region[key]
+    assert dict(items) == changed
+
+
 def test_every_key_that_is_present_throughout_appears_exactly_once(cluster):
     region = cluster.region("churned")
     permanent = {("permanent", number) for number in range(2000)}
