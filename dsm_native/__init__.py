@@ -18,6 +18,7 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
 
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
 from dsm_native._base.stale_segments import clean
+from dsm_native._native import hooks as _hooks
 from dsm_native.attached import current
 from dsm_native.cluster.cluster import Cluster, attach
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
@@ -258,6 +259,15 @@ _LATE = {
     "verify": "cluster.restore",
 }
 _LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync", "tasks")
+
+_hooks.register("attach", lambda: attach)
+_hooks.register("pickle_with_main", lambda: _import("tasks.definitions").pickled)
+_hooks.register("publish_main_names", lambda: _import("tasks.definitions").tell)
+_hooks.register("message_class", lambda: _import("testing.protocol").Message)
+
+
+def _import(module: str) -> typing.Any:
+    return importlib.import_module(f"{__name__}.{module}")
 
 
 def __getattr__(name: str) -> typing.Any:

@@ -1,7 +1,7 @@
 """The clusters that this process has open, and where pickled handles find theirs.
 
 Regions, arrays and locks know a handle and not the class `Cluster`, which stands above them: they
-ask here. `dsm_native.cluster` says how one attaches; whoever imports the package has that.
+ask here. New attachments are created through a hook (`_native/hooks.py`).
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
 
-attach: Callable[[str], Cluster] | None = None  # set by dsm_native.cluster
 open_again: Callable[..., Any] | None = None  # dsm_native.open, set there
 _all: weakref.WeakSet[Cluster] = weakref.WeakSet()
 opened = 0  # how often one was added to them
@@ -133,13 +133,18 @@ def reattach(name: str) -> Cluster:
     known = find(name)
     if known is not None:
         return known
-    assert attach is not None
-    return attach(name)
+    attachment: Cluster = resolve("attach")(name)
+    return attachment
 
 
 def reattach_object(cluster: str, kind: str, *arguments: Any) -> Any:
     """Where a pickled lock, queue or the like arrives: what that method of the cluster returns."""
     return getattr(keep(reattach(cluster)), kind)(*arguments)
+
+
+def reattach_scheduler(cluster: str) -> Any:
+    """Return this process's task scheduler for the cluster, attaching to it if necessary."""
+    return keep(reattach(cluster))._backend()
 
 
 def reattach_region(cluster: str, region: str) -> Any:

@@ -14,8 +14,8 @@ from libc.string cimport memcpy
 import heapq
 import os
 import pickle
-from importlib import import_module
 
+from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import ClosedError
 
 cdef extern from "agreement/member.h" nogil:
@@ -205,7 +205,7 @@ cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with g
     cdef Speaker self = Speaker()
     self.member = member
     try:
-        Message = import_module("dsm_native.testing.protocol").Message
+        Message = resolve("message_class")
         self.begin(now_us)
         hold(member, self)
         member.wake_us = now_us

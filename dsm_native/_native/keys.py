@@ -16,6 +16,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import CorruptError, DSMError, KeyTypeError
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ def _member(key: enum.Enum) -> bytes:
     kind = type(key)
     module, name = kind.__module__, kind.__qualname__
     if module in ("__main__", "__mp_main__"):  # nodes are to know it
-        import_module("dsm_native.tasks.definitions").tell({name.partition(".")[0]})
+        resolve("publish_main_names")({name.partition(".")[0]})
         module = "__main__"
     if _attribute(module, name) is not kind:
         raise KeyTypeError(f"{key!r} cannot be a key: no other process finds {module}.{name}")

@@ -1,11 +1,11 @@
-# Values that are pickled. Their buffers (arrays, columns of data frames) are left out of the pickle
-# (protocol 5) and lie behind it, each at a multiple of 64 bytes, so that a view uses them in place.
+# Pickles values. Their buffers (arrays, columns of data frames) are out of band (protocol 5). Each
+# follows the pickle at a multiple of 64 bytes, so that a view can use it in place:
 #
 #   number of buffers (4), checksum (4), bytes of the pickle and of each buffer (8 each),
 #   the pickle, the buffers
 #
-# The checksum covers what stands before the buffers: who looks at a value in place compares no more
-# of it, and a damaged pickle could do anything. 0: it was stored before there was one.
+# The checksum covers everything before the buffers. A view verifies no more than that, and a
+# corrupted pickle could run anything. A checksum of 0 marks a value that was stored without one.
 cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
@@ -18,9 +18,10 @@ import pickle
 import struct
 import sys
 from functools import partial
-from importlib import import_module
 
-cdef object pickled_by_name = None  # of definitions.py, once a class of `__main__` was met
+from dsm_native._native.hooks import resolve
+
+cdef object pickled_by_name = None  # set once a value has used a class of `__main__`
 
 
 cdef extern from "base/hash.h" nogil:
@@ -141,8 +142,8 @@ cdef bytes pickled_with(object value, list buffers, dict table):
             pickled = file.getvalue()
         if b"main__" not in pickled:
             return pickled
-        # What it names of the script is to be known on nodes. From now on each is looked through.
-        pickled_by_name = import_module("dsm_native.tasks.definitions").pickled
+        # Nodes must learn the script's classes. From now on, every value is searched for them.
+        pickled_by_name = resolve("pickle_with_main")
         buffers.clear()
     return pickled_by_name(value, keep, table)
 

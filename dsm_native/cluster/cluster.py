@@ -398,9 +398,6 @@ def visit(name: str) -> Cluster:
     return cluster
 
 
-attached.attach = attach
-
-
 def _close_all() -> None:
     end_with_interpreter()
     for cluster in attached.clusters():

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
-from dsm_native.attached import reattach_object
+from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError
 from dsm_native.regions.region import Region
 from dsm_native.tasks.callbacks import Calls
@@ -140,7 +140,7 @@ class ClusterExecutor(futures.Executor):
         if self._backend.foreign:
             with self._lock:
                 if self._backend.foreign:
-                    self._begin(reattach_object(self._backend.name, "_backend"))
+                    self._begin(reattach_scheduler(self._backend.name))
         if self._broken is not None:
             raise InitializerError(str(self._broken)) from self._broken
         if self._shut:
@@ -274,7 +274,7 @@ class ClusterExecutor(futures.Executor):
 
 
 def _reattach_object(cluster: str, *settings: Any) -> ClusterExecutor:
-    return ClusterExecutor(reattach_object(cluster, "_backend"), *settings)
+    return ClusterExecutor(reattach_scheduler(cluster), *settings)
 
 
 class Placed:

@@ -45,7 +45,7 @@ C_HEADERS = {
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high: each imports only what stands before it.
 PYTHON_ORDER = [
-    "exceptions", "_native", "_base", "testing", "attached",
+    "_checkout", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
     "etcd", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
     "multiprocessing", "django", "cachelib", "dogpile", "chaos", "cli", "__main__", "__init__",
@@ -91,6 +91,11 @@ def test_skins_import_only_what_is_below(path):
             module, rest = match.groups()
             below = module.startswith("dsm_native._native") or module == "dsm_native.exceptions"
             assert below or (module == "dsm_native" and rest.strip() == "import exceptions"), line
+
+
+@each([path for path in [*skins(), *python()] if path.parent.name == "_native"])
+def test_the_bindings_call_upward_only_through_hooks(path):
+    assert not re.search(r"""import_module\(\s*f?["'](?:dsm_native|\.)""", text(path))
 
 
 def test_python_imports_run_one_way():

@@ -1,0 +1,32 @@
+"""The only way for a lower layer to use something that is defined above it.
+
+The package root registers a loader for each hook. A loader runs at the hook's first use, so a
+process imports only the modules that it needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal, TypeAlias
+
+Hook: TypeAlias = Literal[
+    "attach",  # dsm_native.attach
+    "pickle_with_main",  # pickles a value, and publishes the classes of `__main__` that it uses
+    "publish_main_names",  # publishes definitions of `__main__` to the nodes
+    "message_class",  # the type of the messages that a user's protocol receives
+]
+
+_loaders: dict[Hook, Callable[[], Any]] = {}
+_loaded: dict[Hook, Any] = {}
+
+
+def register(hook: Hook, loader: Callable[[], Any]) -> None:
+    """Set the function that returns the hook's object."""
+    _loaders[hook] = loader
+
+
+def resolve(hook: Hook) -> Any:
+    """Return the hook's object, loading it if necessary."""
+    if hook not in _loaded:
+        _loaded[hook] = _loaders[hook]()
+    return _loaded[hook]
