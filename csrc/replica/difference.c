@@ -216,7 +216,7 @@ static bool was_swept(const key_merge *self) {
   dsm_sums_shm sums;
   return self->difference->digested && theirs->codec == DSM_CODEC_ABSENT &&
          !dsm_present_sums(theirs, &sums) &&
-         dsm_present_stamp(theirs) <= dsm_load_acquire_u64(&self->theirs.group->rounds->sweeping);
+         dsm_present_stamp(theirs) <= dsm_load_acquire_u64(&self->theirs.group->rounds->swept);
 }
 
 static const dsm_value *decide_merge(void *context, const dsm_present *old) {

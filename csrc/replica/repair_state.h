@@ -23,7 +23,7 @@ typedef struct dsm_rounds_shm {
   dsm_atomic_u64 interval_us;  /* between background rounds; 0: not set, so the default applies */
   dsm_atomic_u64 scheduled_ns; /* CLOCK_MONOTONIC of the latest background round */
   dsm_atomic_u64 audit_cursor; /* the next block to audit, counted over all seats */
-  dsm_atomic_u64 sweeping;     /* tombstones up to this timestamp are being removed */
+  dsm_atomic_u64 swept;        /* tombstones up to this timestamp are removed, and not copied */
   dsm_atomic_u64 rounds, keys_compared, keys_repaired, bytes_copied, updates_dropped;
   uint64_t reserved[7];
 } dsm_rounds_shm;

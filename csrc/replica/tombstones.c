@@ -194,11 +194,12 @@ dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombs
   dsm_call patient = dsm_call_make(call->space, SWEEP_WAIT_MS);
   self->horizon = 0;
   self->keys_repaired = dsm_load_relaxed_u64(&group->rounds->keys_repaired);
-  dsm_store_release_u64(&group->rounds->sweeping, run.horizon);
+  if (run.horizon > dsm_load_relaxed_u64(&group->rounds->swept))
+    dsm_store_release_u64(&group->rounds->swept, run.horizon);
   dsm_status status = sweep(&patient, &run);
   if (status == DSM_OK && run.counters && forget(call->space, group, &run.blocked))
     status = sweep(&patient, &run);
-  dsm_store_release_u64(&group->rounds->sweeping, 0);
+  if (run.blocked) dsm_store_release_u64(&group->rounds->swept, 0); /* they must still spread */
   self->blocked_ns = run.blocked ? dsm_os_monotonic_ns() : 0;
   free(run.tombstone.buffer);
   if (status != DSM_OK) call->fault = patient.fault;

@@ -1,4 +1,4 @@
-"""The cluster's clock, by which replicated regions stamp what is written."""
+"""The cluster's clock, which gives the writes of replicated regions their timestamps."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ LOGICAL_BITS = 12
 
 
 class Clock:
-    """`cluster.clock`: a hybrid logical clock, one for all processes.
+    """`cluster.clock`: one hybrid logical clock for all processes.
 
-    A stamp is an int: microseconds since 1970, above 12 bits that count within one. A write that
-    follows another has the greater stamp, whatever is done to the machine's clock.
+    A timestamp is an int: the microseconds since 1970, followed by a counter of 12 bits. A later
+    write has a greater timestamp, even if the machine's clock is set back.
     """
 
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
 
     def now(self) -> int:
-        """A stamp no less than that of any write that has returned, and less than any later
-        one's."""
+        """Return a timestamp that is at least that of every write that has returned."""
         return int(clock_now(self._handle))
 
     @staticmethod
     def time(stamp: int) -> datetime:
-        """The stamp's time of day, in UTC."""
+        """Convert a timestamp to a UTC datetime."""
         return datetime.fromtimestamp((stamp >> LOGICAL_BITS) / 1e6, UTC)

@@ -127,6 +127,29 @@ static void a_tombstone_waits_for_a_replica_that_missed_it(uint8_t conflict, boo
   end(&owner);
 }
 
+static bool always(void *context, const dsm_present *object) {
+  (void)context, (void)object;
+  return true;
+}
+
+/* A round that meets a sweep halfway does not undo its work. */
+static void swept_tombstones_are_not_copied_back(void) {
+  fixture owner = begin(4), home = owner;
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
+  fixture_key key;
+  put_keys(&feed, 0, 1, 1);
+  CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
+  replica_follow(&feed);
+  dsm_store_release_u64(&feed.group.rounds->swept, dsm_seat_applied(&feed.group.seats[0], 0));
+  home.region = feed.group.seats[0].copy;
+  fixture_key_make(&home, &key, 0);
+  CHECK_EQUAL(dsm_digest_delete_if(&owner.call, &feed.group, 0, &key.key, always, NULL), DSM_OK);
+  round_result round = divergence_round(&feed, false);
+  CHECK(round.compared > 0);
+  CHECK_EQUAL(round.repaired, 0);
+  end(&owner);
+}
+
 static void an_eventual_replica_stays_open(void) {
   static const dsm_link cut = {.cut = true};
   fixture owner = begin(4);
@@ -165,6 +188,7 @@ int main(void) {
   a_tombstone_waits_for_a_replica_that_missed_it(0, false);
   a_tombstone_waits_for_a_replica_that_missed_it(0, true);
   a_tombstone_waits_for_a_replica_that_missed_it(1, false);
+  swept_tombstones_are_not_copied_back();
   an_eventual_replica_stays_open();
   return check_result("test_sim_anti_entropy");
 }

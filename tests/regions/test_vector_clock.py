@@ -34,7 +34,8 @@ def test_operations_match_a_dict_model():
         assert dict(a | b) == nonzero({node: max(pair) for node, pair in pairs.items()})
         assert a.merge(b) == b.merge(left) == a | b
         assert (a <= b, a >= b, a == b) == (below, above, below and above)
-        assert (a < b, a > b, a != b) == (below and not above, above and not below, not a == b)  # noqa: SIM201
+        assert (a < b, a > b) == (below and not above, above and not below)
+        assert (a != b) == (not below or not above)
         assert a.concurrent_with(b) == (not below and not above)
         assert hash(a | b) == hash(b | a)
         node = chance.choice(NODES)
