@@ -24,7 +24,7 @@ from dsm_native._native.check import lost_stripes
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.groups import clock_now, open_group
 from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.nodes import get_virtual_nodes, node_table
 from dsm_native._native.replica import ReplicaCore
 from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter
@@ -135,6 +135,7 @@ def write_checkpoint(
             "stripes": handle.stripes,
             "nodes": sum(state == "up" for state, _, _ in node_table(handle).values()),
             "replicas": handle.replicas,
+            "virtual_nodes": get_virtual_nodes(handle),
             "number": number,
             "before": f"{before.file:016x}" if before else "",
             "taken_at": time.time(),

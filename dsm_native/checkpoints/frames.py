@@ -27,6 +27,7 @@ from dsm_native._native.frames import (
     random_number,
     record_at,
 )
+from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX
 from dsm_native.exceptions import CorruptError, NewerFormatError
 
 FORMAT = 2
@@ -266,6 +267,8 @@ def begin_of(reader: FrameReader) -> dict[str, Any]:
     stripes = reader.field(content, "stripes", int, 1, 1 << 16)
     nodes = reader.field(content, "nodes", int, 1, 63)
     reader.field(content, "replicas", int, 1, min(5, nodes))
+    content.setdefault("virtual_nodes", VIRTUAL_NODES)  # format 1 has none
+    reader.field(content, "virtual_nodes", int, 1, VIRTUAL_NODES_MAX)
     reader.field(content, "cluster", str)
     reader.field(content, "before", str)
     try:

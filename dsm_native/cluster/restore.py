@@ -189,7 +189,8 @@ def restore(
     source: a directory of `Cluster.checkpoint`, or a file or anything with read(size) that holds a
     stream; it need not be seekable. nodes, replication_factor: any; default: as saved. Regions and
     arrays that had the saved factor get the new one, others keep theirs, at most the new one.
-    options: as for `Cluster`, but for `stripes`, which are the saved ones.
+    options: as for `Cluster`, but for `stripes`, which are the saved ones. `virtual_nodes`
+    defaults to the saved value.
 
     CorruptError, which names file and offset, if anything does not verify: then no cluster is
     left. allow_previous: of a directory, the newest checkpoint before that restores is taken then.
@@ -212,7 +213,7 @@ def restore(
                 )
             return Cluster(
                 count, factor, name, stripes=began["stripes"], _seed=began["seed"],
-                _fill=loader.fill, **options,
+                _fill=loader.fill, **{"virtual_nodes": began["virtual_nodes"], **options},
             )  # fmt: skip
 
     older = 0

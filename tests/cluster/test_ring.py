@@ -184,3 +184,13 @@ def test_invalid_virtual_nodes_create_no_cluster(name, bad):
     for create in (dsm.Cluster, dsm.open):
         with pytest.raises(dsm.UsageError, match="virtual_nodes"):
             create(name=name, virtual_nodes=bad)
+
+
+def test_restore_keeps_virtual_nodes(tmp_path):
+    with dsm.Cluster(nodes=2, virtual_nodes=7) as cluster:
+        cluster.checkpoint(tmp_path)
+        ring = cluster.ring
+    with dsm.restore(tmp_path) as restored:
+        assert restored.ring == ring
+    with dsm.restore(tmp_path, nodes=1, virtual_nodes=9) as restored:
+        assert restored.ring.virtual_nodes == 9
