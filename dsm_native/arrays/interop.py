@@ -122,6 +122,7 @@ class Notifier:
         except OSError as error:
             registration.close()
             raise SystemCallError(f"cannot open notifier {self.name!r}: {error}") from error
+        self.semaphore._registration = registration  # the caller may keep only the semaphore
 
     def close(self) -> None:
         """Stop the posts and remove the name. Calling it again does nothing.

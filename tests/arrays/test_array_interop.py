@@ -168,3 +168,12 @@ def test_copy_from_by_pages_equals_assignment(shared, label, order, dtype):
     array.copy_from(source)
     array.copy_from(np.asarray(array)[:-1], slice(1, None))  # overlapping
     assert (array.snapshot()[1:] == source[:-1]).all()
+
+
+def test_a_semaphore_keeps_its_notifier_open(shared, label):
+    array = shared.array(label, 8)
+    changed = array.notifier().semaphore
+    increment(array)
+    assert changed.value == 1
+    del changed
+    assert semaphores(shared.name) == []
