@@ -67,13 +67,20 @@ class Tree:
         return found
 
     def delete(self, numbers: Iterable[int]) -> None:
-        """Delete objects that no root refers to any more."""
+        """Delete objects that no root refers to any more.
+
+        An object that cannot be deleted now stays unreferenced, as it would after a kill. An error
+        would make the caller treat a committed change as refused.
+        """
+        timeout = None
         for number in numbers:
             self.cache.pop(number, None)
-            try:  # noqa: SIM105 - `suppress` would cost more than the deletion
-                self.region.delete(number)
-            except KeyNotFoundError:
+            try:
+                self.region.delete(number, timeout=timeout)
+            except (KeyNotFoundError, StoreFullError):
                 pass
+            except LockTimeoutError:
+                timeout = 0  # wait for a stopped process only once
 
     def inner_node(self, number: int) -> tuple[list[int], list[int], list[int]]:
         """Return the children of an inner node, their counts, and the running totals."""
@@ -116,7 +123,8 @@ class Tree:
             return self._run_reserved(operation)
         finally:
             if locked:
-                lock.release()
+                with suppress(LockTimeoutError, StoreFullError):  # the change may be committed
+                    lock.release()
 
     def _run_reserved(self, operation: Callable[[Snapshot], Result]) -> Result:
         reserve = False  # not at first, or two busy writers would keep each other in the lock

@@ -377,3 +377,16 @@ def test_an_interrupt_after_the_commit_leaves_the_list_whole(manager, monkeypatc
         with pytest.raises(KeyboardInterrupt):
             some.extend([LARGE])
     assert some[:] == [LARGE]
+
+
+@pytest.mark.parametrize("error", [dsm.LockTimeoutError, dsm.StoreFullError])
+def test_a_failed_cleanup_does_not_undo_or_hide_a_committed_change(manager, error):
+    class BlockedRegion(type(manager.list()._region)):
+        def delete(self, key, **options):
+            raise error("a stopped process holds the stripe, or the store is full")
+
+    some = manager.list([LARGE, *range(100)])
+    blocked = reopened(some, BlockedRegion)
+    blocked[1] = LARGE
+    assert blocked.pop(0) == LARGE
+    assert some[:] == [LARGE, *range(1, 100)]
