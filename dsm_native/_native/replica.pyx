@@ -19,8 +19,8 @@ from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
-    dsm_request_withdraw, dsm_seat_applied, dsm_seat_is_whole, dsm_submit, dsm_submit_done, dsm_sync_party_self,
-    dsm_write_shm,
+    dsm_request_withdraw, dsm_seat_applied, dsm_seat_is_whole, dsm_submit, dsm_submit_done,
+    dsm_sync_party_self, dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
@@ -59,7 +59,8 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_call call
         cdef dsm_status status
         cdef uint64_t result = 0, start = dsm_os_monotonic_ns()
-        cdef double limit = self.handle.lock_timeout if timeout is None else timeout_seconds(timeout)
+        cdef double limit = (self.handle.lock_timeout if timeout is None
+                             else timeout_seconds(timeout))
         cdef bint written = record.stamp != 0
         while True:
             handle_ready(self.handle)

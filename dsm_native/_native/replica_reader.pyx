@@ -13,9 +13,10 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
     DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
-    dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag, dsm_link_get,
-    dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach, dsm_read_round,
-    dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_position, dsm_stamp_log,
+    dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag,
+    dsm_link_get, dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach,
+    dsm_read_round, dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_position,
+    dsm_stamp_log,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader, level_of
@@ -255,10 +256,10 @@ cdef class ReplicaReader(RegionReader):
         """The error that tells who keeps whom waiting. holder: pid of who has the copy in hand."""
         node = self.nodes()[seat]
         records, seconds, lost = self.lags()[seat]
-        state = ("it is to be made up from another, and none can be reached" if lost else
+        state = ("it awaits a repair from a replica that is cut off or still sending" if lost else
                  f"{records:,} records are missing, the oldest for {seconds:.3g} s")
         if holder:
-            state = f"pid {holder} has it in hand, and may be stopped"
+            state = f"pid {holder} holds its lock, and may be stopped"
         return ReplicaBehindError(
             f"{subject!r}: the copy of region {self.name!r} at node {node} did not catch up within "
             f"{limit:.3g} s: {state}. {what}; see cluster.links and region.lag()",

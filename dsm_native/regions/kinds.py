@@ -8,7 +8,7 @@ strong, by a protocol           ConsensusRegion       the same; a majority agree
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.groups import SEATS_MAX, open_group
@@ -18,6 +18,9 @@ from dsm_native._native.parsing import as_choice, as_text, parse_count
 from dsm_native._native.reader import LEVELS
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import DirectRegion, Region
+
+if TYPE_CHECKING:
+    from dsm_native.regions.replicated import ReplicatedRegion
 
 SEATS = 3  # fewer cannot show all that the weaker levels allow
 
@@ -59,7 +62,6 @@ def _open_with_settings(
     learners: int | None,
     interval: float | None,
 ) -> Region:
-    from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, read_interval, set_interval
     from dsm_native.regions.agreed import (
         CUSTOM,
         PROTOCOLS,
@@ -68,13 +70,7 @@ def _open_with_settings(
         protocol_name,
         protocol_number,
     )
-    from dsm_native.regions.replicated import (
-        LAST,
-        ReplicatedRegion,
-        chooser_name,
-        interval_microseconds,
-        open_replicated,
-    )
+    from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
     from dsm_native.regions.sessions import seen_by
 
     consistency, protocol = check_level(consistency), as_text(as_choice(protocol, PROTOCOLS))
@@ -89,18 +85,8 @@ def _open_with_settings(
         )
     level = LEVELS.index("sequential" if agreed else consistency or "strong")
     choice = chooser_name(conflict)
-    if conflict is not None and consistency not in (None, "eventual", "causal"):
-        raise UsageError(f"a {consistency} region has one order of all changes, and no conflicts")
-    if choice and consistency is None and not agreed and name not in handle.region_numbers():
-        raise UsageError(f'conflict={conflict!r} is for regions with consistency="eventual"')
-    if choice and consistency == "causal":
-        raise UsageError(
-            f"conflict={conflict!r} is for eventual regions; causal ones have {LAST!r}"
-        )
-    if agreed and conflict is not None:
-        raise UsageError("a protocol gives all changes one order, so there are no conflicts")
-    is_new = name not in handle.region_numbers()
-    interval_us = DEFAULT_INTERVAL_US if interval is None else interval_microseconds(interval)
+    is_new, interval_us = name not in handle.region_numbers(), _interval_microseconds(interval)
+    _check_conflict(conflict, bool(choice), consistency, bool(agreed), is_new)
     wants_rounds = interval is not None and interval_us is not None
     if wants_rounds and (agreed or (is_new and not level)):
         raise _no_rounds_error(name)
@@ -111,10 +97,7 @@ def _open_with_settings(
     copies = handle.replicas if level or replication_factor is None else replication_factor
     if not level:
         check_count("replication_factor", copies, 1, handle.replicas)
-    if learners and protocol != "raft":
-        raise UsageError('learners are for regions with protocol="raft"')
-    if learners is not None:
-        check_count("learners", learners, 0, len(nodes[1:]))
+    _check_learners(learners, protocol, len(nodes))
     number, has_copies, pickles, has_level, seats, voteless, has_choice, has_protocol = open_group(
         handle, name, copies, allow_pickle is not False, level, nodes,
         int(bool(choice) and not agreed), choice, agreed, learners or 0,
@@ -133,17 +116,53 @@ def _open_with_settings(
         raise _no_rounds_error(name)
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
-    has_choice = "" if has_protocol else has_choice
-    kind = ConsensusRegion if has_protocol else ReplicatedRegion
-    region = open_replicated(handle, name, number, has_copies, pickles, seats, has_choice, kind)
+    kind, choice = (ConsensusRegion, "") if has_protocol else (ReplicatedRegion, has_choice)
+    region = open_replicated(handle, name, number, has_copies, pickles, seats, choice, kind)
     if is_new or interval is not None:
-        set_interval(region, interval_us)
-    if interval is not None and read_interval(region) != interval_us:
-        raise UsageError(
-            f"region {name!r} exists with anti_entropy_interval={region.anti_entropy_interval!r}, "
-            f"not {None if interval_us is None else interval!r}"
-        )
+        _set_interval(region, interval_us, interval is not None)
     return seen_by(handle).only(region)
+
+
+def _check_conflict(
+    conflict: Any, choice: bool, consistency: str | None, agreed: bool, is_new: bool
+) -> None:
+    from dsm_native.regions.replicated import LAST
+
+    if conflict is not None and consistency not in (None, "eventual", "causal"):
+        raise UsageError(f"a {consistency} region has one order of all changes, and no conflicts")
+    if choice and consistency is None and not agreed and is_new:
+        raise UsageError(f'conflict={conflict!r} is for regions with consistency="eventual"')
+    if choice and consistency == "causal":
+        raise UsageError(
+            f"conflict={conflict!r} is for eventual regions; causal ones have {LAST!r}"
+        )
+    if agreed and conflict is not None:
+        raise UsageError("a protocol gives all changes one order, so there are no conflicts")
+
+
+def _check_learners(learners: int | None, protocol: Any, replicas: int) -> None:
+    if learners and protocol != "raft":
+        raise UsageError('learners are for regions with protocol="raft"')
+    if learners is not None:
+        check_count("learners", learners, 0, max(replicas - 1, 0))
+
+
+def _interval_microseconds(interval: float | None) -> int | None:
+    from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US
+    from dsm_native.regions.replicated import interval_microseconds
+
+    return DEFAULT_INTERVAL_US if interval is None else interval_microseconds(interval)
+
+
+def _set_interval(region: ReplicatedRegion, interval_us: int | None, given: bool) -> None:
+    from dsm_native._native.anti_entropy import read_interval, set_interval
+
+    set_interval(region, interval_us)
+    if given and read_interval(region) != interval_us:
+        raise UsageError(
+            f"region {region.name!r} exists with anti_entropy_interval="
+            f"{region.anti_entropy_interval!r}, not {interval_us and interval_us / 1e6!r}"
+        )
 
 
 def _no_rounds_error(name: str) -> UsageError:

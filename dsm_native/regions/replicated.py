@@ -1,12 +1,12 @@
-"""Replicated regions: copies at several nodes that follow each other, at a level one chooses.
+"""Replicated regions: a replica at each of several nodes, at a chosen consistency level.
 
-Every process reads and changes one copy, its home. The levels, strongest first:
+Every process reads and writes one replica, its home. The levels, strongest first:
 
-    sequential   all copies go through the same states, one order for all; a copy may be late
-    causal       nobody sees an answer without its question; concurrent writes may differ a while
-    eventual     once writes stop, the copies agree
+    sequential   all replicas go through the same states in the same order, but may be late
+    causal       no replica shows a write without the writes that its writer had seen
+    eventual     the replicas converge when writes stop
 
-The copies and logs are native (csrc/replica/); here are the methods that are built from those.
+The replicas and logs are native (csrc/replica/). This module adds the methods built on them.
 """
 
 from __future__ import annotations
@@ -50,8 +50,14 @@ _ORIGIN_MASK = 7  # The low bits of a timestamp name the replica that wrote it.
 
 @public
 class Lag(NamedTuple):
-    """How far the copy at a node is behind: records that it has not applied, seconds since the
-    first of them was written, and whether it is to be made up from another copy."""
+    """How far one replica is behind.
+
+    Attributes:
+        node: The node that holds the replica.
+        records: The number of log records that it has not applied.
+        seconds: The age of the oldest of those records.
+        lost: True if it has missed more than a log holds, and anti-entropy has yet to repair it.
+    """
 
     node: int
     records: int
@@ -114,12 +120,11 @@ class AntiEntropyReport:
 
 
 class ReplicatedRegion(ReplicaCore, StampedWait):
-    """Objects under keys, with a copy at each of several nodes. Made by `Cluster.region`.
+    """A region with a replica at each of several nodes. `Cluster.region` creates it.
 
-    `get` and its like read the home's copy and never wait; a change returns when that copy has it,
-    and the others follow within about 0.1 ms, or when a slow or cut link lets it pass. A version is
-    the write's stamp by the cluster's clock, the same at every copy. docs/guarantees.md has a table
-    of what each method means at each level.
+    Reads use the home replica and take no lock. A write returns when the home has applied it. The
+    other replicas follow as soon as their links allow. A version is the timestamp of the write, and
+    is the same at every replica. docs/guarantees.md lists what each method means at each level.
     """
 
     __slots__ = ()
@@ -128,12 +133,12 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The nodes that hold a copy; another one takes the place of a node that was removed."""
+        """The node of each replica. Another node takes the place of one that was removed."""
         return tuple(self.nodes())
 
     @property
     def home(self) -> int:
-        """The node whose copy is read and changed through this handle."""
+        """The node whose replica this handle reads and writes."""
         return int(self.nodes()[self.seat])
 
     def nodes_for(self, key: Any) -> list[int]:
@@ -142,14 +147,15 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return list(dict.fromkeys((self.home, *self.members)))
 
     def at(self, node: int) -> ReplicatedRegion:
-        """The same region, read and changed at the copy that processes of that node call home.
+        """Return a handle that reads and writes the home replica of a node.
 
-        UsageError if the cluster has no such node.
+        Raises:
+            UsageError: If the cluster has no such node.
         """
         return self.from_node(check_node(self.handle, node))
 
     def from_node(self, node: int) -> ReplicatedRegion:
-        """The same for one that the cluster has or had: others have taken over what it did."""
+        """Return the handle that `at` would, even if the node has been removed."""
         made = type(self)(
             self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
         )
@@ -159,7 +165,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return made
 
     def copies(self) -> list[RegionCore]:
-        """The copies as the strong regions that they are; for repairs."""
+        """Return the hidden strong regions that hold the replicas, for use in repairs."""
         first, kept = self.number + FIRST_COPY, self.replication_factor
         return [
             RegionCore(self.handle, self.name, first + seat, kept, True)
@@ -167,7 +173,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         ]
 
     def lag(self) -> list[Lag]:
-        """How far each copy is behind, as of about now."""
+        """Return how far each replica is behind, in the order of `members`."""
         return [Lag(node, *lag) for node, lag in zip(self.nodes(), self.lags(), strict=True)]
 
     @property
@@ -216,7 +222,11 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         }
 
     def get_stamped(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
-        """(value, stamp) of the key, as `get_versioned`; `cluster.clock` compares stamps."""
+        """Return the value of a key and the timestamp of its write, by `cluster.clock`.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
         pair: tuple[Any, int] = self.get_versioned(key, consistency=consistency)
         return pair
 
@@ -235,9 +245,14 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return level is not None and LEVELS.index(level) < LEVELS.index(self.consistency)
 
     def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
-        """Removes the key and returns its value; `default`, or KeyNotFoundError.
+        """Remove a key and return its value.
 
-        Atomic at level sequential. Else it is a read and a delete: two may pop the same.
+        This is atomic in a sequential region. At the other levels it is a read and a delete, so two
+        processes can pop the same value.
+
+        Raises:
+            KeyNotFoundError: If the key is absent and no `default` is given.
+            UsageError: If a causal or eventual region is asked for a stronger `consistency`.
         """
         if self.ordered or self._is_stronger(consistency):
             self._ordered(f"pop(consistency={consistency!r})")
@@ -256,9 +271,13 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return value
 
     def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
-        """The value of the key; if it is absent, stores and returns `default`.
+        """Return the value of a key. If the key is absent, store and return `default`.
 
-        Atomic at level sequential. Else it is a read and a write: two may both store theirs.
+        This is atomic in a sequential region. At the other levels it is a read and a write, so two
+        processes can each store their own default.
+
+        Raises:
+            UsageError: If a causal or eventual region is asked for a stronger `consistency`.
         """
         if self.ordered or self._is_stronger(consistency):
             self._ordered(f"setdefault(consistency={consistency!r})")
@@ -270,15 +289,22 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return value
 
     def apply(self, key: Any, function: Callable[[Any], Any], **options: Any) -> tuple[Any, int]:
-        """As in a strong region; at level sequential only (UsageError)."""
+        """Replace the value of a key with `function(value)` atomically, like `Region.apply`.
+
+        Raises:
+            UsageError: If the region is causal or eventual.
+        """
         self._ordered("apply()")
         return super().apply(key, function, **options)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
-        """A transaction over keys of this region, and of other sequential or agreed ones by its
-        `region(other)`; at level sequential only (UsageError).
+        """Start a strictly serializable transaction.
 
-        Strictly serialisable: its reads are strong ones. While it commits, other writers wait.
+        Its `region(other)` adds other sequential or consensus regions. Its reads are strong, and
+        other writers wait while it commits.
+
+        Raises:
+            UsageError: If the region is causal or eventual.
         """
         self._ordered("a transaction")
         return ConsensusTransaction(self, timeout)
@@ -300,10 +326,10 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
 
 class ResolvingRegion(ReplicatedRegion):
-    """A replicated region whose copies keep all writes that none supersedes.
+    """An eventual region that retains all concurrent values of a key, its siblings.
 
-    Which of them counts is decided by who reads, in his process: by a function of the user's, or
-    for the first one. What is put next replaces those that its writer's home had.
+    The reading process resolves them with the region's `conflict` rule. A write replaces the
+    siblings that its home replica had.
     """
 
     __slots__ = ("conflict",)
@@ -326,16 +352,20 @@ class ResolvingRegion(ReplicatedRegion):
             ) from error
 
     def siblings(self, key: Any) -> list[Sibling]:
-        """All values of the key that none supersedes, oldest first; empty if it is absent."""
+        """Return the concurrent values of a key, oldest first. An absent key has none."""
         return _as_siblings(super().get(key) or ())
 
     def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
-        """What the region's `conflict` makes of the key's values; `default` if it is absent."""
+        """Return the resolved value of a key, or `default` if the key is absent.
+
+        Raises:
+            ConflictError: If the conflict function cannot be imported, or raises.
+        """
         found = super().get(key, consistency=consistency)
         return default if found is None else self._chosen(key, found)[0]
 
     def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
-        """The same, and the stamp of the latest of the writes that it was made of."""
+        """Return the resolved value of a key and the timestamp of its latest sibling."""
         value, version, parts = self._merged(key, consistency)
         note_shown(self, key, version, parts)
         return value, version
@@ -350,7 +380,7 @@ class ResolvingRegion(ReplicatedRegion):
     def get_many(
         self, keys: Any, default: Any = None, *, consistency: str | None = None
     ) -> list[Any]:
-        """As `get`, for many keys."""
+        """Return the resolved value of each key, or `default` where a key is absent."""
         asked = list(keys)
         found = zip(asked, super().get_many(asked, consistency=consistency), strict=True)
         return [default if each is None else self._chosen(key, each)[0] for key, each in found]
@@ -364,23 +394,23 @@ class ResolvingRegion(ReplicatedRegion):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """UsageError: concurrent additions are for regions where the last write wins."""
+        """Raise `UsageError`, because counters need a region in which the last write wins."""
         raise UsageError(
             f"region {self.name!r} keeps concurrent values; count in one with conflict={LAST!r}"
         )
 
     def view(self, key: Any, *, consistency: str | None = None) -> Any:
-        """UsageError: what is read is made of several values."""
+        """Raise `UsageError`, because a resolved value is not stored in shared memory."""
         raise UsageError(f"region {self.name!r} keeps concurrent values; use get()")
 
 
 def first_written(siblings: list[Sibling]) -> Any:
-    """What "first_write_wins" stands for."""
+    """Resolve a conflict for "first_write_wins"."""
     return siblings[0].value
 
 
 def named(setting: str, name: str) -> Callable[..., Any]:
-    """The function or class of that name, "module:name". UsageError."""
+    """Import the function or class "module:name" for a setting, or raise `UsageError`."""
     module, _, path = name.partition(":")
     try:
         found: Any = importlib.import_module(module)
@@ -395,12 +425,12 @@ def named(setting: str, name: str) -> Callable[..., Any]:
 
 
 def chooser(name: str) -> Callable[[list[Sibling]], Any]:
-    """The function that chooses among siblings. UsageError."""
+    """Return the conflict function of that name, or raise `UsageError`."""
     return first_written if name == FIRST else named("conflict", name)
 
 
 def chooser_name(conflict: Any) -> str:
-    """How a region's record names a `conflict`; "" for the last write. UsageError."""
+    """Validate a `conflict` setting and return its stored name, which is "" for the default."""
     conflict = as_text(as_choice(conflict, (LAST, FIRST)))
     if conflict is None or conflict == LAST:
         return ""
@@ -432,9 +462,9 @@ def open_replicated(
     choice: str,
     kind: type[ReplicatedRegion] = ReplicatedRegion,
 ) -> ReplicatedRegion:
-    """The region of that number as it was made, read at this process's home.
+    """Open an existing replicated region at this process's home.
 
-    That is the copy of its own node; of other processes each draws one.
+    A node's home is its own replica. Any other process picks one by its pid.
     """
     region = (ResolvingRegion if choice else kind)(handle, name, number, copies, pickles)
     region.join(number, os.getpid() % seats)

@@ -1,11 +1,11 @@
-"""Sessions: calls that see what came before them, from whichever copy they read.
+"""Sessions: calls that see their own past, whichever replica they read.
 
-What a session has seen of a region is a stamp for each of the region's logs. A copy has applied up
-to some stamp of each log too, so it is told at once whether the copy has what the session has seen.
-Threads of a process share their home and what they were handed.
+A session has a vector clock for each region, stored as a tuple with one timestamp per log. A
+replica has such a clock too, so one comparison shows whether it has all that the session has seen.
+The threads of a process share their home and the clocks that the process has received.
 
-    a token             what was seen of all regions, to be taken elsewhere by whatever way
-    handed(), give()    the same, along with tasks, results, items, locks and their like
+    a token             the clocks of all regions, which the application passes on itself
+    handed(), give()    the clocks that go along with tasks, results, queue items and locks
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _SEAL_BYTES = 8
 
 
 class Copy(Protocol):
-    """What is followed from elsewhere: a `ReplicatedRegion`, or an application in etcd."""
+    """A replica that sessions track: a `ReplicatedRegion`, or an application in etcd."""
 
     @property
     def number(self) -> int: ...
@@ -63,7 +63,7 @@ class Copy(Protocol):
 
 
 class Seen:
-    """What calls through some handles of regions have seen, or were handed."""
+    """The vector clocks that a set of region handles has seen or received."""
 
     def __init__(self) -> None:
         self._regions: dict[int, Copy] = {}
@@ -72,14 +72,14 @@ class Seen:
         self.sessions: list[Seen] = []  # with homes of their own, which give and take with us
 
     def only(self, region: ReplicatedRegion) -> ReplicatedRegion:
-        """The first handle of that region: what is owed is kept there, so there is no second."""
+        """Return the first handle opened for this region, which holds the pending clock."""
         first = cast(ReplicatedRegion, self._regions.setdefault(region.number, region))
         if first is region:
             self.add(region)
         return first
 
     def add(self, region: Copy) -> None:
-        """A region was opened."""
+        """Track a region that was just opened."""
         self._regions[region.number] = region
         stamps = self._waiting.pop(region.number, None)
         if stamps is not None:
@@ -88,7 +88,7 @@ class Seen:
             region.owe(region.ends())
 
     def stamps(self, eventual: bool) -> Stamps:
-        """All of it. eventual: regions of that level too, where a hand-over promises nothing."""
+        """Return the clocks by region. Handovers leave out `eventual` regions; tokens do not."""
         found = dict(self._waiting)
         for number, region in list(self._regions.items()):
             if eventual or region.consistency != "eventual":
@@ -101,7 +101,7 @@ class Seen:
         return found
 
     def take(self, stamps: Stamps) -> None:
-        """The next call on each region waits until its home has this as well."""
+        """Make the next call on each region wait until its home covers these clocks."""
         for number, theirs in stamps.items():
             region = self._regions.get(number)
             if region is None:
@@ -112,7 +112,7 @@ class Seen:
             session.take(stamps)
 
     def open_all(self, handle: Handle) -> None:
-        """Opens the regions that hand-overs concern, where the program has not."""
+        """Open every causal and sequential region that the program has not opened."""
         for number, name in enumerate(handle.region_names()):
             if number not in self._regions:
                 _, copies, pickles, level, seats, *_, agreed = open_group(
@@ -124,7 +124,7 @@ class Seen:
                     self.only(made)
 
     def is_everywhere(self, handle: Handle, stamps: Stamps) -> bool:
-        """Whether all copies have it, so that nobody need be told."""
+        """Return True if every replica covers these clocks."""
         if stamps.keys() - self._regions.keys():
             self.open_all(handle)
         return all(
@@ -134,14 +134,14 @@ class Seen:
         )
 
     def spread(self, handle: Handle, stamps: Stamps) -> None:
-        """Blocks until all copies have it."""
+        """Wait until every replica covers these clocks."""
         self.open_all(handle)
         for number, row in stamps.items():
             if isinstance(region := self._regions.get(number), ReplicatedRegion):
                 region.spread(row, "a hand-over", "No note of it could be stored either")
 
     def take_all(self) -> None:
-        """Whatever is in the logs by now, and not behind a cut link."""
+        """Treat every record in the logs as seen, unless it is behind a cut link."""
         self._all = True
         for region in list(self._regions.values()):
             if region.consistency != "eventual":
@@ -151,7 +151,7 @@ class Seen:
 
 
 def seen_by(handle: Handle) -> Seen:
-    """What this process has seen, through the regions that it has opened without a session."""
+    """Return the clocks of the regions that this process opened without a session."""
     found: Seen | None = handle.kept.get(SEEN)
     if found is None:
         found = handle.kept.setdefault(SEEN, Seen())
@@ -159,7 +159,7 @@ def seen_by(handle: Handle) -> Seen:
 
 
 def _sealed(handle: Handle, body: bytes) -> bytes:
-    """Tokens come back as cookies, and a stamp that never was would be waited for for ever."""
+    """Add a keyed hash. Tokens return as cookies, and a false timestamp would never be reached."""
     key = sizes(handle)["identity"].to_bytes(8, "little")
     return blake2b(body, digest_size=_SEAL_BYTES, key=key).digest() + body
 
@@ -188,17 +188,19 @@ def _unpacked(handle: Handle, token: bytes) -> Stamps:
 
 
 class Session:
-    """Calls that see what came before them. Made by `Cluster.session`.
+    """A sequence of calls in which every read reflects all earlier writes and reads.
+
+    `Cluster.session` creates it::
 
         with cluster.session(home=2) as session:
-            feed = session.region("feed")   # reads and changes the copy at node 2
+            feed = session.region("feed")  # uses the replica at node 2
             token = session.token()
         with cluster.session(after=token):
-            ...                             # whatever is read here is no older
+            ...  # reads here are no older
 
-    Within one session every read shows at least what the session wrote, read, or was handed.
-    One with a home takes part in its process's hand-overs for the time of its `with` block. One
-    without is its process's: all threads wait for its `after`, also when the block has ended.
+    A session with a home takes part in the handovers of its process inside its `with` block. A
+    session without one belongs to the whole process. All threads then wait for its `after` token,
+    even after the block has ended.
     """
 
     def __init__(self, cluster: Cluster, home: int | None, after: bytes | None) -> None:
@@ -211,9 +213,9 @@ class Session:
             self._seen.take(_unpacked(cluster._handle, after))
 
     def region(self, name: str, **settings: Any) -> Region:
-        """What `Cluster.region` opens or makes, as this session sees it.
+        """Open or create a region, like `Cluster.region`, at the home of this session.
 
-        A strong region is the same everywhere.
+        A strong region is the same in every session.
         """
         region = self._cluster.region(name, **settings)
         if self._home is None or not isinstance(region, ReplicatedRegion):
@@ -221,7 +223,7 @@ class Session:
         return self._seen.only(region.from_node(self._home))
 
     def token(self) -> bytes:
-        """What the session has seen of all replicated regions, for `session(after=)` anywhere."""
+        """Return a token of all that the session has seen, for `session(after=)` in any process."""
         return _packed(self._cluster._handle, self._seen.stamps(eventual=True))
 
     def __enter__(self) -> Session:
@@ -238,8 +240,7 @@ class Session:
 
 
 class _Handed:
-    """A value and what its sender has seen: whoever unpickles it gets the value, and owes the
-    rest."""
+    """A value with its sender's clocks. Unpickling returns the value and receives the clocks."""
 
     __slots__ = ("parts",)
 
@@ -259,14 +260,14 @@ def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
 
 
 def handed(handle: Handle, value: Any) -> Any:
-    """What to pickle in the value's place, for a process of the same cluster."""
+    """Return the object to pickle in place of a value sent to a process of the same cluster."""
     seen: Seen | None = handle.kept.get(SEEN)
     stamps = seen.stamps(eventual=False) if seen is not None and any_stamps(handle) else None
     return _Handed(handle.name, stamps, value) if stamps else value
 
 
 def give(handle: Handle, *by: Any) -> None:
-    """Before others go on by what `by` names (a lock that is released, an event that is set, …)."""
+    """Record the clocks of this process before it releases the lock or event that `by` names."""
     seen: Seen | None = handle.kept.get(SEEN)
     mine = seen.stamps(eventual=False) if seen is not None else None
     if mine:
@@ -298,7 +299,7 @@ def _note(handle: Handle, by: Any, mine: Stamps) -> None:
 
 
 def _sweep(handle: Handle) -> None:
-    """Drops the notes of some stripe that tell nothing any more: locks come and go by millions."""
+    """Delete the handover records of one stripe that every replica covers."""
     region = kept_region(handle, REGION)
     for by in region.stripe_keys(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
@@ -308,8 +309,11 @@ def _sweep(handle: Handle) -> None:
 
 
 def take(handle: Handle, died: bool, *by: Any) -> None:
-    """After one could go on by it. died: who had it was killed, and gave nothing; then whatever is
-    in the logs and can be reached counts as seen."""
+    """Receive the clocks recorded for the lock or event that `by` names.
+
+    `died` means that the previous holder was killed and recorded nothing. Every reachable record in
+    the logs then counts as seen.
+    """
     try:
         found = kept_region(handle, REGION).get(by)
     except (StoreFullError, LimitError):  # nobody could make the region, so there are no notes
