@@ -1,8 +1,8 @@
-"""The command `dsm`: look at clusters, change single objects, end clusters, sweep up, show off.
+"""The `dsm` command: its parser, its exit statuses and the smaller subcommands.
 
-Every command exits with 0 if all is well, 1 if it found a problem, 2 for wrong usage, 130 if Ctrl-C
-ended it before its time, 141 if whoever read its output has gone. With several names it goes on
-after an error, and exits with the worst status. `--json` prints one JSON value per line.
+The exit status is 0 on success, 1 if a problem was found, 2 for invalid usage, 130 after Ctrl-C and
+141 if the output pipe was closed. A command with several names continues after an error and exits
+with the highest status. `--json` prints one JSON value per line.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dsm_native._base.printable import escape_controls
+from dsm_native._native.parsing import parse_path
 from dsm_native.cli import checkpoints, completion, inspection, objects
-from dsm_native.cli.output import tell
+from dsm_native.cli.output import emit, emit_error
+from dsm_native.cli.syntax import parse_duration
 from dsm_native.cluster.cluster import Cluster, visit
 from dsm_native.exceptions import DSMError, UsageError
 
-INTERRUPTED = 130  # as shells have it: 128 and SIGINT
-PIPE_CLOSED = 141  # … and SIGPIPE
+INTERRUPTED = 130  # 128 + SIGINT, as in shells
+PIPE_CLOSED = 141  # 128 + SIGPIPE
 
 
 def _stop(arguments: argparse.Namespace) -> int:
@@ -29,7 +32,7 @@ def _stop(arguments: argparse.Namespace) -> int:
 
     left = service.stop(arguments.name)
     lines = [f"{arguments.name}: node process {pid} did not exit within 5 s" for pid in left]
-    tell(
+    emit(
         arguments, {"stopped": arguments.name, "left": left}, lines or [f"{arguments.name} stopped"]
     )
     return 1 if left else 0
@@ -39,10 +42,12 @@ def _start(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import service
 
     if arguments.foreground and len(arguments.names) > 1:
-        raise UsageError(f"{arguments.name} is not started: --foreground takes one name")
+        raise UsageError(
+            f"cannot start {arguments.name}: --foreground takes one name; run it once per cluster"
+        )
 
     def ready(name: str) -> None:
-        tell(arguments, {"ready": name}, [f"READY {name}"])
+        emit(arguments, {"ready": name}, [f"READY {name}"])
 
     settings = (arguments.nodes, arguments.replication_factor, arguments.foreground)
     service.start(arguments.name, *settings, ready)
@@ -55,22 +60,25 @@ def _trace(arguments: argparse.Namespace) -> int:
 
     with visit(arguments.name) as cluster:
         if arguments.region not in cluster.regions:
-            raise UsageError(f"the cluster has no region {arguments.region!r}")
+            raise UsageError(
+                f"cluster {cluster.name!r} has no region {arguments.region!r}; see `dsm stat`"
+            )
         region = cluster.region(arguments.region)
         if not isinstance(region, ConsensusRegion):
             raise UsageError(
-                f"region {arguments.region!r} has no protocol, so there are no messages"
+                f"cannot trace region {arguments.region!r}: it has no protocol and thus no "
+                f"messages; name a consensus region"
             )
         seen = []
         try:
             for message in region.trace(arguments.seconds):
-                tell(arguments, message, [str(message)])
+                emit(arguments, message, [str(message)])
                 if arguments.svg:
                     seen.append(message)
         except KeyboardInterrupt:
             print(file=sys.stderr)
     if arguments.svg:
-        with open(arguments.svg, "w", encoding="utf-8") as file:
+        with open(parse_path("--svg", arguments.svg), "w", encoding="utf-8") as file:
             file.write(chart(seen, f"{arguments.name}, region {arguments.region}"))
     return 0
 
@@ -89,7 +97,7 @@ def _top(arguments: argparse.Namespace) -> int:
 def _dashboard(arguments: argparse.Namespace) -> int:
     with visit(arguments.name) as cluster:
         url = cluster.dashboard(arguments.port).url
-        tell(arguments, {"url": url}, [url])
+        emit(arguments, {"url": url}, [url])
         try:
             while not cluster.closed:
                 time.sleep(0.2)
@@ -104,7 +112,9 @@ def _metrics(arguments: argparse.Namespace) -> int:
     with visit(arguments.name) as cluster:
         lines = generate_latest(cluster).decode().split("\n")[:-1]  # a label may contain "\r"
     samples = [line.rpartition(" ") for line in lines if not line.startswith("#")]
-    tell(arguments, {name: float(value) for name, _, value in samples}, lines)
+    # The text format has no escapes for control characters, so their backslash is escaped too.
+    escaped = (escape_controls(line, "\\\\") for line in lines)
+    emit(arguments, {name: float(value) for name, _, value in samples}, escaped)
     return 0
 
 
@@ -115,12 +125,12 @@ def _demo(arguments: argparse.Namespace) -> int:
 
 
 def _bench(arguments: argparse.Namespace) -> int:
-    """The most telling figures; `make bench` measures them beside the peers."""
+    """Print a few quick measurements. `make bench` compares with other libraries."""
     from dsm_native.cli import costs
 
     with Cluster(nodes=arguments.nodes) as cluster:
         for call, ns in costs.figures(cluster):
-            tell(arguments, {"call": call, "ns": ns}, [f"{call:24}{ns:10,.0f} ns"])
+            emit(arguments, {"call": call, "ns": ns}, [f"{call:24}{ns:10,.0f} ns"])
     return 0
 
 
@@ -136,45 +146,51 @@ def _chaos(arguments: argparse.Namespace) -> int:
     if asked:
         settings["kinds"] = tuple(asked)
     plan = chaos.Plan(name=arguments.name, **settings)
-    report = chaos.run(plan, lambda line: tell(arguments, {"fault": line}, [line]))
-    tell(arguments, report, report.lines())
+    report = chaos.run(plan, lambda line: emit(arguments, {"fault": line}, [line]))
+    emit(arguments, report, report.lines())
     return 1 if not report.good else INTERRUPTED if report.interrupted else 0
 
 
 def _completion(arguments: argparse.Namespace) -> int:
     text = completion.script(_parser(), arguments.shell)
-    tell(arguments, text, [text])
+    emit(arguments, text, [text])
     return 0
 
 
 def _add_chaos(commands: Any, common: argparse.ArgumentParser) -> None:
     chaos = commands.add_parser(
-        "chaos", parents=[common], help="inject faults under a recorded load, and judge"
+        "chaos", parents=[common], help="inject faults under load and check the results"
     )
-    chaos.add_argument("name", nargs="?", help="a cluster made with faults=True; default: its own")
-    chaos.add_argument("--seconds", type=float, help="of load and faults, default 10")
+    chaos.add_argument(
+        "name", nargs="?", help="a cluster created with faults=True (default: a new one)"
+    )
+    chaos.add_argument("--seconds", type=parse_duration, help="how long to run (default: 10)")
     for kind, text in (
-        ("kill", "SIGKILL of nodes and clients"),
-        ("stop", "SIGSTOP of nodes, for a moment or until they are found"),
+        ("kill", "kill nodes and clients with SIGKILL"),
+        ("stop", "pause nodes with SIGSTOP, briefly or until they are detected"),
         ("corrupt", "flip bits in segments"),
-        ("unlink", "remove segments' files"),
+        ("unlink", "delete segment files"),
         ("add", "add nodes"),
         ("remove", "remove nodes"),
-        ("links", "cut and slow links; each region is judged by its own level"),
+        ("links", "cut and slow links; each region is checked at its consistency level"),
     ):
         chaos.add_argument(f"--{kind}", action="store_true", help=text)
-    chaos.add_argument("--rounds", type=int, help="end after so many faults")
-    chaos.add_argument("--gap", type=float, help="mean seconds between faults, default 0.15")
-    chaos.add_argument("--nodes", type=int, help="of its own cluster, default 3")
+    chaos.add_argument("--rounds", type=int, help="stop after this number of faults")
     chaos.add_argument(
-        "--replication-factor", type=int, help="of its own cluster, default 2, or 1 with one node"
+        "--gap", type=parse_duration, help="mean seconds between faults (default: 0.15)"
     )
-    chaos.add_argument("--seed", type=int, help="repeats a run's draws")
+    chaos.add_argument("--nodes", type=int, help="nodes of a new cluster (default: 3)")
+    chaos.add_argument(
+        "--replication-factor",
+        type=int,
+        help="replicas in a new cluster (default: 2, or 1 with one node)",
+    )
+    chaos.add_argument("--seed", type=int, help="repeat the random choices of an earlier run")
     chaos.set_defaults(run=_chaos)
 
 
 class _Version(argparse.Action):
-    """The package is imported when it is asked for."""
+    """Prints the version, which is looked up only on request."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         import dsm_native
@@ -185,11 +201,11 @@ class _Version(argparse.Action):
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="dsm", description="Clusters of shared objects on this machine."
+        prog="dsm", description="Inspect and manage the dsm_native clusters on this machine."
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="print the version and end")
+    parser.add_argument("--version", action=_Version, nargs=0, help="print the version and exit")
     common = argparse.ArgumentParser(add_help=False)
-    for each, default in ((parser, False), (common, argparse.SUPPRESS)):  # before it, or after
+    for each, default in ((parser, False), (common, argparse.SUPPRESS)):  # either position
         each.add_argument(
             "--json", action="store_true", default=default, help="print one JSON value per line"
         )
@@ -198,64 +214,99 @@ def _parser() -> argparse.ArgumentParser:
     def add(
         name: str, run: Callable[[argparse.Namespace], int], text: str, names: str | None = None
     ) -> argparse.ArgumentParser:
-        command: argparse.ArgumentParser = commands.add_parser(name, parents=[common], help=text)
+        command: argparse.ArgumentParser = commands.add_parser(
+            name, parents=[common], help=text, description=text
+        )
         command.set_defaults(run=run)
         if names:
             plural = names == "+"
             command.add_argument("names" if plural else "name", nargs="+" if plural else None,
-                                 metavar="name")  # fmt: skip
+                                 metavar="name", help="the name of a cluster")  # fmt: skip
         return command
 
-    add("ls", inspection.ls, "running clusters of this user")
-    add("stat", inspection.stat, "nodes, regions, queues, locks and processes of a cluster", "+")
+    add("ls", inspection.ls, "list this user's clusters")
+    add("stat", inspection.stat, "show nodes, regions, queues, locks and processes", "+")
     objects.add_commands(commands, common)
-    top = add("top", _top, "nodes, tasks, rates, pins, memory, live", "1")
-    top.add_argument("--once", action="store_true", help="print one table and end")
-    top.add_argument("--interval", type=float, default=1.0, metavar="SECONDS")
-    dashboard = add("dashboard", _dashboard, "a live page on 127.0.0.1; prints its link", "1")
-    dashboard.add_argument("--port", type=int, help="default: any free one")
-    add("metrics", _metrics, "all figures in Prometheus' text format", "1")
-    start = add("start", _start, "make clusters that stay until they are stopped", "+")
-    start.add_argument("--nodes", type=int, help="node processes; default: when tasks come")
-    start.add_argument("--replication-factor", type=int)
-    start.add_argument("--foreground", action="store_true", help="end it with this process")
-    add("stop", _stop, "end clusters, detached or not", "+")
+    top = add("top", _top, "show nodes, tasks, pins and memory, live", "1")
+    top.add_argument("--once", action="store_true", help="print one table and exit")
+    top.add_argument(
+        "--interval",
+        type=parse_duration,
+        default=1.0,
+        metavar="SECONDS",
+        help="time between updates (default: 1)",
+    )
+    dashboard = add(
+        "dashboard", _dashboard, "serve the dashboard on 127.0.0.1 and print its link", "1"
+    )
+    dashboard.add_argument(
+        "--port", type=int, help="the port to listen on (default: any free port)"
+    )
+    add("metrics", _metrics, "print all metrics in the Prometheus text format", "1")
+    start = add("start", _start, "start clusters that run until they are stopped", "+")
+    start.add_argument(
+        "--nodes",
+        type=int,
+        help="start this many node processes now (default: start them with the first task)",
+    )
+    start.add_argument("--replication-factor", type=int, help="replicas of each object")
+    start.add_argument(
+        "--foreground",
+        action="store_true",
+        help="keep running, and stop the cluster on SIGTERM or Ctrl-C",
+    )
+    add("stop", _stop, "stop clusters and delete their data", "+")
     add("clean", inspection.clean, "delete all clusters that no process is attached to")
-    check = add("check", inspection.check, "verify clusters' segments while they run", "+")
-    check.add_argument("--repair", action="store_true", help="repair what replicas still tell")
+    check = add("check", inspection.check, "verify the data of running clusters", "+")
+    check.add_argument(
+        "--repair", action="store_true", help="repair corrupt data from intact replicas"
+    )
     checkpoints.add_commands(commands, common)
-    verify = add("verify", inspection.verify, "read a checkpoint and check every byte of it")
-    verify.add_argument("path", help="a directory of checkpoints, or a file with a stream")
-    trace = add("trace", _trace, "messages of an agreed region's members", "1")
-    trace.add_argument("region")
-    trace.add_argument("--seconds", type=float, help="default: until Ctrl-C")
-    trace.add_argument("--svg", metavar="FILE", help="draw them as a message-sequence chart")
-    demo = add("demo", _demo, "a job on all processors, a worker killed on the way")
-    demo.add_argument("--nodes", type=int, default=4)
-    demo.add_argument("--height", type=int, default=1600, help="lines of its picture")
-    demo.add_argument("--files", type=int, help="index so many source files instead of drawing")
-    bench = add("bench", _bench, "a few figures of this machine")
-    bench.add_argument("--nodes", type=int, default=4)
+    verify = add("verify", inspection.verify, "verify every byte of a checkpoint")
+    verify.add_argument("path", help="a checkpoint directory or file")
+    trace = add(
+        "trace", _trace, "print the messages between the members of a consensus region", "1"
+    )
+    trace.add_argument("region", help="the name of a consensus region")
+    trace.add_argument(
+        "--seconds", type=parse_duration, help="how long to listen (default: until Ctrl-C)"
+    )
+    trace.add_argument("--svg", metavar="FILE", help="write a message-sequence chart to this file")
+    demo = add("demo", _demo, "run a parallel job and kill one of its nodes")
+    demo.add_argument("--nodes", type=int, default=4, help="number of nodes (default: 4)")
+    demo.add_argument(
+        "--height", type=int, default=1600, help="height of the picture in pixels (default: 1600)"
+    )
+    demo.add_argument("--files", type=int, help="index this many source files instead of drawing")
+    bench = add("bench", _bench, "measure common calls on this machine")
+    bench.add_argument("--nodes", type=int, default=4, help="number of nodes (default: 4)")
     _add_chaos(commands, common)
-    shell = add("completion", _completion, "a script that completes commands in your shell")
-    shell.add_argument("shell", choices=completion.SHELLS)
+    shell = add("completion", _completion, "print a completion script for a shell")
+    shell.add_argument("shell", type=str.lower, choices=completion.SHELLS)
     return parser
 
 
 def _run(parsed: argparse.Namespace) -> int:
-    """One command for one name; what is wrong is a line on standard error."""
+    """Run the command for one cluster, and report an error on standard error."""
     try:
         return int(parsed.run(parsed))
     except BrokenPipeError:
         raise
     except (DSMError, OSError) as error:
         text = error.args[0] if isinstance(error, KeyError) and error.args else error
-        print(f"dsm {parsed.command}: {text}", file=sys.stderr)
+        emit_error(parsed, text)
         return 2 if isinstance(error, UsageError) else 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Entry point of the command; returns the exit status."""
+    """Run the `dsm` command.
+
+    Args:
+        arguments: The words after `dsm`. Defaults to those of this process.
+
+    Returns:
+        The exit status.
+    """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
     parsed = argparse.Namespace(command="")
@@ -269,10 +320,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         return PIPE_CLOSED
     except KeyboardInterrupt:
-        print(f"dsm {parsed.command}: interrupted", file=sys.stderr)
+        emit_error(parsed, "interrupted")
         return INTERRUPTED
     finally:
         try:
             print(end="", flush=True)
-        except OSError:  # Python would complain once more as it ends
+        except OSError:  # Python would report the error again at exit
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from dsm_native._base import stale_segments
-from dsm_native.cli.output import tell
+from dsm_native.cli.output import emit
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import ClusterExistsError
 from dsm_native.health.figures import size
@@ -21,7 +21,7 @@ def checkpoint(arguments: argparse.Namespace) -> int:
         f"{arguments.name} saved to {arguments.directory}: {kind} checkpoint, "
         f"{report.objects:,} objects, {size(report.bytes)}"
     )
-    tell(arguments, report, [line])
+    emit(arguments, report, [line])
     return 0
 
 
@@ -44,7 +44,7 @@ def restore(arguments: argparse.Namespace) -> int:
     ) as cluster:
         nodes = cluster.node_count
     line = f"{arguments.name} restored from {arguments.directory} on {nodes} nodes"
-    tell(arguments, {"restored": arguments.name, "nodes": nodes}, [line])
+    emit(arguments, {"restored": arguments.name, "nodes": nodes}, [line])
     return 0
 
 
@@ -53,18 +53,20 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
     saving = commands.add_parser(
         "checkpoint", parents=[common], help="save a running cluster to a directory"
     )
-    saving.add_argument("name")
-    saving.add_argument("directory", help="created if it does not exist")
+    saving.add_argument("name", help="the name of the cluster")
+    saving.add_argument("directory", help="the checkpoint directory; created if it is missing")
     saving.add_argument("--full", action="store_true", help="write everything, not only changes")
     saving.set_defaults(run=checkpoint)
 
     loading = commands.add_parser(
         "restore", parents=[common], help="start a cluster from a checkpoint; it runs until stopped"
     )
-    loading.add_argument("directory", help="a checkpoint directory, or a file with a stream")
-    loading.add_argument("name")
-    loading.add_argument("--nodes", type=int, help="default: as saved")
-    loading.add_argument("--replication-factor", type=int, help="default: as saved")
+    loading.add_argument("directory", help="a checkpoint directory or file")
+    loading.add_argument("name", help="the name of the cluster")
+    loading.add_argument("--nodes", type=int, help="number of nodes (default: as saved)")
+    loading.add_argument(
+        "--replication-factor", type=int, help="replicas of each object (default: as saved)"
+    )
     loading.add_argument(
         "--allow-previous",
         action="store_true",

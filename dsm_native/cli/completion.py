@@ -1,4 +1,4 @@
-"""Completion of commands, options and names of clusters, made by shtab from the parser."""
+"""Shell completion of commands, options and cluster names. shtab generates it from the parser."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NAMES = 'ls /dev/shm | sed -n "s/^dsm-$(id -u)-\\([^-]*\\)$/\\1/p" | tr + -'
 
 
 def script(parser: argparse.ArgumentParser, shell: str) -> str:
-    """What the shell is to read, for example by `eval "$(dsm completion bash)"`."""
+    """Return the completion script for a shell."""
     try:
         import shtab
     except ImportError:

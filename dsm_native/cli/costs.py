@@ -1,4 +1,4 @@
-"""`dsm bench`: what the common calls cost on this machine, beside a dict's."""
+"""`dsm bench`: measures common calls on this machine, with `dict.get` for comparison."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _time(repeat: int, run: Any) -> float:
 
 
 def figures(cluster: Cluster) -> Iterator[tuple[str, float]]:
-    """Calls, and the nanoseconds that one takes."""
+    """Yield the name of each call and its median time in nanoseconds."""
     region = cluster.region("bench")
     keys = [f"key:{number:06d}" for number in range(10_000)]
     value = b"x" * 64

@@ -1,9 +1,8 @@
-"""The main job: a picture drawn by four nodes into one shared array, one of them killed on the way.
+"""`dsm demo`: the nodes draw a picture into one shared array while one of them is killed.
 
-Each task draws a band of the Mandelbrot set. The killed node had begun a band: what it wrote is
-undone and the band drawn again, by whichever node is free. At the end the picture is compared, bit
-by bit, with what one process draws alone, and both times are told beside what this machine's
-processors allow.
+Each task draws a band of the Mandelbrot set. The killed node's unfinished write is undone, and
+another node draws that band again. The result is compared bit by bit with that of a single process,
+and both times are printed.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ import numpy as np
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
 from dsm_native.attached import current
-from dsm_native.cli.output import tell
+from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside
 BAND = 8  # lines of a task
 INK = " .:-=+*#%@"
-COLOURS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # of a terminal with 256
+COLORS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # of a terminal with 256
 
 
 def band(top: int, height: int) -> Any:
-    """How many steps each point of these lines takes to leave the circle of radius 2."""
+    """Return the steps that each point of a band takes to leave the circle of radius 2."""
     lines = np.arange(top, min(top + BAND, height))
     x = np.linspace(-2.1, 0.9, height * 3 // 2)
     c = x[None, :] + 1j * (2.0 * lines / height - 1.0)[:, None]
@@ -46,7 +45,7 @@ def band(top: int, height: int) -> Any:
 
 
 def draw(task: tuple[int, int]) -> None:
-    """The task: draws a band into the shared picture. Runs on a node, perhaps twice."""
+    """Draw a band into the shared picture. This task runs on a node and may be retried."""
     top, height = task
     steps = band(top, height)
     with current().array(PICTURE).writing(slice(top, top + BAND)) as lines:
@@ -73,30 +72,30 @@ class Killer:
 
 def _expected(nodes: int, height: int) -> Iterator[str]:
     started = time.perf_counter()
-    for top in range(0, height, height // 10):  # bands differ: some of everywhere
+    for top in range(0, height, height // 10):  # bands differ in cost, so sample all regions
         band(top, height)
     alone = (time.perf_counter() - started) / 10 * height / BAND
     at_once = min(nodes, processors())
     points = f"{height * 3 // 2} x {height} points"
     yield f"{nodes} nodes draw a picture of {points} into one shared array."
-    yield "One of them is killed on the way. Then one process draws the same alone, to compare."
+    yield "One of them is killed on the way. A single process then draws the same picture."
     yield f"On {processors()} processors: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
     if at_once < nodes:
         yield f"(With {nodes} processors, {nodes} nodes would be up to {nodes} times as fast.)"
 
 
-def shown(picture: Any, colours: bool) -> Iterator[str]:
-    """The picture as lines of a terminal: two points in each character, or shades of ink."""
+def render(picture: Any, colors: bool) -> Iterator[str]:
+    """Render the picture for a terminal, in color or in ASCII shades."""
     width = min(shutil.get_terminal_size().columns, 96)
     rows = width * 2 // 3 // 2 * 2
     lines = np.linspace(0, picture.shape[0] - 1, rows).astype(int)
     columns = np.linspace(0, picture.shape[1] - 1, width).astype(int)
     shades = np.log(picture[np.ix_(lines, columns)]) / np.log(ROUNDS)
-    if not colours:
+    if not colors:
         for line in (shades[::2] * (len(INK) - 1)).astype(int):
             yield "".join(INK[shade] for shade in line).rstrip()
         return
-    numbers = np.where(shades >= 1, 16, np.take(COLOURS, (shades * 11.99).astype(int), mode="clip"))
+    numbers = np.where(shades >= 1, 16, np.take(COLORS, (shades * 11.99).astype(int), mode="clip"))
     for upper, lower in zip(numbers[::2], numbers[1::2], strict=True):
         cells = (f"\x1b[38;5;{a};48;5;{b}m▀" for a, b in zip(upper, lower, strict=True))
         yield "".join(cells) + "\x1b[0m"
@@ -109,7 +108,7 @@ def _bars(times: dict[str, float]) -> Iterator[str]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Runs the demo and prints its report; 0 only if everything matched and nothing was left."""
+    """Run the demo and print its report. Return 0 if everything matched and nothing was left."""
     nodes = check_count("--nodes", arguments.nodes, 1, NODES_MAX)
     if arguments.files is not None:
         from dsm_native.cli.demo_index import run_index
@@ -133,11 +132,11 @@ def run(arguments: argparse.Namespace) -> int:
     same = np.array_equal(drawn, np.concatenate([band(top, height) for top, _ in tasks]))
     alone = time.perf_counter() - started
     if sys.stderr.isatty():
-        print("\r\x1b[K", end="", file=sys.stderr, flush=True)  # the count of bands goes
+        print("\r\x1b[K", end="", file=sys.stderr, flush=True)  # erase the progress count
     left = [segment for segment in stale_segments.segments() if name in segment]
     good = same and not problems and not left and killer.pid is not None
     lines = [
-        *shown(drawn, sys.stdout.isatty()),
+        *render(drawn, sys.stdout.isatty()),
         *_bars({"one process": alone, f"{nodes} nodes": together}),
         f"  killed on the way: pid {killer.pid}; its work was done again by another process",
         f"  the same picture as one process draws: {'yes' if same else 'NO'}",
@@ -145,5 +144,5 @@ def run(arguments: argparse.Namespace) -> int:
         "all matched" if good else "FAILED",
     ]
     times = {"one_process_s": alone, "nodes_s": together}
-    tell(arguments, {"good": good, "nodes": nodes, "killed": killer.pid, **times}, lines)
+    emit(arguments, {"good": good, "nodes": nodes, "killed": killer.pid, **times}, lines, raw=True)
     return 0 if good else 1

@@ -18,12 +18,12 @@ from typing import Any
 
 from dsm_native._base import stale_segments
 from dsm_native.attached import current
-from dsm_native.cli.output import tell
+from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 
 SOURCES, POSTINGS = "demo.sources", "demo.postings"
 
-# Comments and strings are skipped, what is left of letters and digits are identifiers and keywords.
+# Skips comments and strings, and captures identifiers and keywords.
 _TOKENS = re.compile(
     rb"#[^\n]*"
     rb"|\"\"\"(?:[^\\]|\\.)*?\"\"\"|'''(?:[^\\]|\\.)*?'''"
@@ -34,13 +34,13 @@ _TOKENS = re.compile(
 
 
 def identifiers(source: bytes) -> dict[str, int]:
-    """How often each identifier (ASCII) occurs in a Python source, outside comments and strings."""
+    """Count the ASCII identifiers of a Python source, outside comments and strings."""
     names = (match.group(1) for match in _TOKENS.finditer(source))
     return dict(Counter(name.decode() for name in names if name))
 
 
 def index_file(path: str) -> int:
-    """The task: postings of one file. Runs on a node."""
+    """Store the postings of one file. This task runs on a node."""
     cluster = current()
     source = cluster.region(SOURCES)[path]
     counts = identifiers(source)
@@ -49,7 +49,7 @@ def index_file(path: str) -> int:
 
 
 def library_files(limit: int | None) -> list[str]:
-    """Python files of the running interpreter's standard library, without site-packages."""
+    """List the Python files of this interpreter's standard library, without site-packages."""
     root = sysconfig.get_paths()["stdlib"]
     found = []
     for folder, folders, names in os.walk(root):
@@ -88,5 +88,5 @@ def run_index(
         "All matched" if good else "FAILED",
     ]
     times = {"one_process_s": alone, "nodes_s": together}
-    tell(arguments, {"good": good, "nodes": nodes, "killed": killer.pid, **times}, lines)
+    emit(arguments, {"good": good, "nodes": nodes, "killed": killer.pid, **times}, lines)
     return 0 if good else 1

@@ -1,4 +1,4 @@
-"""`dsm ls`, `stat`, `check`, `verify` and `clean`: what there is, and whether it is whole."""
+"""`dsm ls`, `stat`, `check`, `verify` and `clean`: list and verify clusters and checkpoints."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base import other_releases, stale_segments
-from dsm_native.cli.output import tell
+from dsm_native._native.parsing import parse_path
+from dsm_native.cli.output import emit
 from dsm_native.cli.top import lock_lines, region_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
@@ -20,7 +21,7 @@ FAILURES_SHOWN = 8
 
 
 def ls(arguments: argparse.Namespace) -> int:
-    """Running clusters, and what is left of others."""
+    """List the running clusters and the remains of dead ones."""
     found: list[dict[str, Any]] = []
     lines = []
     for name in stale_segments.running():
@@ -61,16 +62,16 @@ def ls(arguments: argparse.Namespace) -> int:
         if not stale_segments.belongs(segment, left)
     ]
     if dead:
-        lines.append(f"{len(dead)} segments belong to nobody; `dsm clean` removes them")
-    tell(arguments, {"clusters": found, "left": left, "dead_segments": dead}, lines)
+        lines.append(f"{len(dead)} segments are unused; `dsm clean` removes them")
+    emit(arguments, {"clusters": found, "left": left, "dead_segments": dead}, lines)
     return 0
 
 
 def stat(arguments: argparse.Namespace) -> int:
-    """Everything that a cluster tells of itself."""
+    """Print a cluster's statistics and recent failures."""
     with visit(arguments.name) as cluster:
         stats, failures = cluster.stats(), cluster.failures()
-    tell(arguments, {**stats, "failures": failures}, _stat_lines(stats, failures))
+    emit(arguments, {**stats, "failures": failures}, _stat_lines(stats, failures))
     return 0
 
 
@@ -94,19 +95,19 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
     for line in lock_lines(stats):
         yield f"  {line}"
     for failure in failures[-FAILURES_SHOWN:]:
-        yield f"  {_told(failure)}"
+        yield f"  {_failure_line(failure)}"
     for entry in stats["participants"]:
         if entry["kind"] != "node" and entry["pid"] != os.getpid():
             yield f"  {entry['kind']}: pid {entry['pid']}, {entry['pins']} pins"
 
 
-def _told(failure: Failure) -> str:
+def _failure_line(failure: Failure) -> str:
     when = time.strftime("%H:%M:%S", time.localtime(failure.when))
     return f"failure at {when}: {failure}"
 
 
 def check(arguments: argparse.Namespace) -> int:
-    """Verifies a cluster's segments while it runs; 1 if something was wrong."""
+    """Verify a running cluster. Return 1 if a problem was found."""
     with visit(arguments.name) as cluster:
         report = cluster.check(repair=arguments.repair)
     problems = [f"problem: {text}" for text in report.messages]
@@ -115,15 +116,15 @@ def check(arguments: argparse.Namespace) -> int:
         f"{report.stripes:,} stripes, {report.objects:,} objects, {size(report.value_bytes)}: "
         f"{report.problems} problems, {report.repaired} repaired"
     )
-    tell(arguments, report, [*problems, *repairs, summary])
+    emit(arguments, report, [*problems, *repairs, summary])
     return 0 if report.clean else 1
 
 
 def verify(arguments: argparse.Namespace) -> int:
-    """Reads a checkpoint; 1 if it is damaged."""
+    """Verify a checkpoint. Return 1 if it is corrupt."""
     from dsm_native.cluster.restore import verify as verified
 
-    if not os.path.exists(arguments.path):
+    if not os.path.exists(parse_path("the path", arguments.path)):
         raise DSMError(f"{arguments.path}: there is no such file or directory")
     report = verified(arguments.path)
     summary = (
@@ -131,13 +132,13 @@ def verify(arguments: argparse.Namespace) -> int:
         f"{len(report.problems)} problems"
     )
     lines = [text if text in report.newer else f"damaged: {text}" for text in report.problems]
-    tell(arguments, report, [*lines, summary])
+    emit(arguments, report, [*lines, summary])
     return 0 if report.ok else 1
 
 
 def clean(arguments: argparse.Namespace) -> int:
-    """Removes what no process is attached to."""
+    """Remove the clusters that no process is attached to."""
     removed = stale_segments.clean()
     lines = [*(f"removed {segment}" for segment in removed), f"{len(removed)} segments removed"]
-    tell(arguments, {"removed": removed}, lines)
+    emit(arguments, {"removed": removed}, lines)
     return 0

@@ -1,19 +1,31 @@
-"""What a command prints: lines for people, or with --json one JSON value per line."""
+"""Prints the results and errors of commands. Control characters in users' text are escaped."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Iterable
 from typing import Any
 
+from dsm_native._base.printable import escape_controls
 from dsm_native.health.figures import plain
 
 
-def tell(arguments: argparse.Namespace, data: Any, lines: Iterable[str]) -> None:
-    """Prints the one or the other, at once."""
+def emit(
+    arguments: argparse.Namespace, data: Any, lines: Iterable[str], *, raw: bool = False
+) -> None:
+    """Print `data` as one line of JSON under --json, and otherwise `lines`.
+
+    With `raw`, the lines are printed without escaping. The output is flushed.
+    """
     if arguments.json:
         print(json.dumps(plain(data)), flush=True)
     else:
         for line in lines:
-            print(line, flush=True)
+            print(line if raw else escape_controls(line), flush=True)
+
+
+def emit_error(arguments: argparse.Namespace, message: object) -> None:
+    """Print a message on standard error, after the name of the command."""
+    print(escape_controls(f"dsm {arguments.command}: {message}"), file=sys.stderr)

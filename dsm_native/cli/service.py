@@ -1,8 +1,7 @@
-"""`dsm start` and `dsm stop`: a cluster as a service of systemd, of a container, or of nobody.
+"""`dsm start` and `dsm stop`: runs a cluster as a service, under systemd, in a container or alone.
 
-A cluster that was started stays until it is stopped. In the foreground its life is this process's:
-READY is told once it can be used, SIGTERM ends it in order. Stopping works in every state that a
-cluster can be in, whoever was killed.
+A started cluster runs until it is stopped. In the foreground, the command prints READY once the
+cluster is usable, and stops the cluster on SIGTERM. `stop` works whichever processes were killed.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from dsm_native.cluster.opening import open as join
 from dsm_native.exceptions import ClusterNotFoundError, DSMError, LayoutError, NodeLostError
 from dsm_native.nodes.lifetimes import ensure_nodes
 
-LOOK_S = 0.02
+POLL_S = 0.02
 END_TIMEOUT_S = 5.0
 
 
@@ -36,7 +35,7 @@ def start(
     foreground: bool,
     ready: Callable[[str], None],
 ) -> None:
-    """Makes the cluster, or joins it; with `foreground`, returns when it has ended."""
+    """Create or join a cluster and call `ready`. With `foreground`, return once it has stopped."""
     signals: list[int] = []
     if foreground:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -51,7 +50,7 @@ def start(
         _notify("READY=1")
         while not signals and not cluster._handle.closed:
             _reap()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         _notify("STOPPING=1")
         stop(name)
 
@@ -60,20 +59,23 @@ def _wait_for_nodes(cluster: Cluster, signals: list[int]) -> None:
     deadline = time.monotonic() + START_TIMEOUT_S
     while not signals and not all(node.state == "alive" for node in cluster.nodes):
         if time.monotonic() > deadline:
-            raise NodeLostError(f"the nodes of {cluster!r} did not serve in {START_TIMEOUT_S:g} s")
+            raise NodeLostError(
+                f"cannot start cluster {cluster.name!r}: its nodes were not ready within "
+                f"{START_TIMEOUT_S:g} s; run `dsm stat {cluster.name}` to see their state"
+            )
         ensure_nodes(cluster._handle)
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _reap() -> None:
-    """Nodes are nobody's children, and so those of a container's first process."""
+    """Reap exited nodes, which become children of this process if it has pid 1."""
     with contextlib.suppress(ChildProcessError):
         while os.getpid() == 1 and os.waitpid(-1, os.WNOHANG)[0]:
             pass
 
 
 def _notify(state: str) -> None:
-    """Tells systemd (Type=notify), if it has started us."""
+    """Report a state to systemd (Type=notify), if systemd started this process."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notified:
@@ -90,8 +92,9 @@ def stop(name: str) -> list[int]:
     Raises:
         ClusterNotFoundError: If nothing of that name exists.
     """
+    name = check_name(name)
     try:
-        handle = Handle.attach(check_name(name), VISITOR)
+        handle = Handle.attach(name, VISITOR)
     except LayoutError:
         return other_releases.stop(name, END_TIMEOUT_S)
     except DSMError as error:
@@ -104,14 +107,14 @@ def stop(name: str) -> list[int]:
     handle.stop()
     deadline = time.monotonic() + END_TIMEOUT_S
     while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     handle.unlink()
     handle.close()
     return left
 
 
 def _runs(pid: int) -> bool:
-    """One that nobody has reaped yet has ended, too."""
+    """Return whether the process is running. A zombie is not."""
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""`dsm top NAME`: what a cluster is doing, looked at from outside, once or again and again."""
+"""`dsm top`: shows a cluster's activity, once or at an interval."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import sys
 import time
 from typing import Any
 
+from dsm_native._base.printable import escape_controls
 from dsm_native._base.validation import check_seconds
-from dsm_native.cli.output import tell
+from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.health.figures import lag_text, pids_text, state_text
@@ -20,7 +21,7 @@ COLUMNS = "node  pid      state      incarnation   tasks/s  busy  running  queue
 
 
 class Top:
-    """Keeps the last counts, so that rates can be told."""
+    """Formats the table of nodes. It retains the previous counts to compute rates."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -28,7 +29,7 @@ class Top:
         self._since = time.monotonic()
 
     def lines(self, stats: dict[str, Any]) -> list[str]:
-        """The table; rates are those since the last call."""
+        """Return the table. Rates cover the time since the previous call."""
         now = time.monotonic()
         elapsed = max(now - self._since, 1e-9)
         pins = {entry["node"]: entry["pins"] for entry in stats["participants"]}
@@ -50,7 +51,7 @@ class Top:
 
 
 def lock_lines(stats: dict[str, Any]) -> list[str]:
-    """Queues with their lengths, who has which lock, and who waits; tiles of arrays in use."""
+    """Describe queues, locks, their holders and waiters, and the open blocks of arrays."""
     lines = []
     for name, queue in stats["queues"].items():
         room = "" if not queue["maxsize"] else f" of at most {queue['maxsize']:,}"
@@ -66,7 +67,11 @@ def lock_lines(stats: dict[str, Any]) -> list[str]:
         if array["writers"] or array["readers"]:
             open_blocks = f"{array['writers']} writing, {array['readers']} reading"
             lines.append(f"array {name!r}: open blocks: {open_blocks}")
-    return lines if len(lines) <= LINES_MAX else [*lines[:LINES_MAX], "… and more: --json has all"]
+    return (
+        lines
+        if len(lines) <= LINES_MAX
+        else [*lines[:LINES_MAX], "… and more; use --json to see all"]
+    )
 
 
 def _awaited(entry: dict[str, Any]) -> str:
@@ -74,7 +79,7 @@ def _awaited(entry: dict[str, Any]) -> str:
 
 
 def region_lines(stats: dict[str, Any]) -> list[str]:
-    """The regions, how far their copies are behind, and the links that are not clean."""
+    """Describe regions, the lag of their replicas, caches and impaired links."""
     lines = []
     for name, objects in stats["regions"].items():
         lines.append(f"region {name!r}: {objects:,} objects")
@@ -87,7 +92,7 @@ def region_lines(stats: dict[str, Any]) -> list[str]:
 
 
 def run(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    """Prints the table, over and over unless `once`; ends with Ctrl-C or the cluster."""
+    """Print the table once, or repeatedly until Ctrl-C or until the cluster stops."""
     once, interval_s = arguments.once, arguments.interval
     if check_seconds("interval", interval_s) > INTERVAL_S_MAX:
         raise UsageError(f"interval must be at most {INTERVAL_S_MAX:g} s, not {interval_s:g}")
@@ -95,7 +100,9 @@ def run(cluster: Cluster, arguments: argparse.Namespace) -> None:
     while True:
         time.sleep(min(interval_s, 0.2) if once else interval_s)
         stats = cluster.stats()
-        text = "\n".join(top.lines(stats))
-        tell(arguments, stats, [text if once or not sys.stdout.isatty() else CLEAR + text])
+        text = escape_controls("\n".join(top.lines(stats)))
+        emit(
+            arguments, stats, [text if once or not sys.stdout.isatty() else CLEAR + text], raw=True
+        )
         if once:
             return

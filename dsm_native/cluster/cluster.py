@@ -30,7 +30,9 @@ from dsm_native._base.validation import (
     check_lock_timeout,
     check_name,
     check_saving,
+    check_size,
     check_stripes,
+    cluster_name_of,
     processors,
     scrub_pace,
 )
@@ -110,14 +112,14 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         *,
         stripes: int = STRIPES,
         virtual_nodes: int = VIRTUAL_NODES,
-        segment_bytes: int = 0,
+        segment_bytes: int | str = 0,
         lock_timeout: float = 10.0,
         detach: bool = False,
         recovery: str = "takeover",
         detection: str | Detection = "default",
         faults: bool = False,
-        scrub_bytes_per_s: int = SCRUB_BYTES_PER_S,
-        rebalance_bytes_per_s: int = 0,
+        scrub_bytes_per_s: int | str = SCRUB_BYTES_PER_S,
+        rebalance_bytes_per_s: int | str = 0,
         checkpoint_interval: float | None = None,
         checkpoint_path: str | os.PathLike[str] | None = None,
         recover_from: str | os.PathLike[str] | None = None,
@@ -129,6 +131,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         from dsm_native.checkpoints.timer import CheckpointTimer
         from dsm_native.health.detection import check_detection, check_recovery, packed
 
+        name = cluster_name_of(name)
         made = import_guard.existing(name, attached.own(), attached.reattach)
         if made is not None:
             self.__dict__ = made.__dict__  # one cluster, however often its module is imported
@@ -136,22 +139,23 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             return
         if nodes is None:
             nodes = min(processors(), NODES_MAX)
-        check_count("nodes", nodes, 1, NODES_MAX)
+        nodes = check_count("nodes", nodes, 1, NODES_MAX)
         if replication_factor is None:
             replication_factor = min(2, nodes)
-        check_count("replication_factor", replication_factor, 1, min(5, nodes))
-        check_stripes(stripes)
-        check_count("virtual_nodes", virtual_nodes, 1, VIRTUAL_NODES_MAX)
-        check_count("segment_bytes", segment_bytes, 0, 1 << 40)
-        check_count("rebalance_bytes_per_s", rebalance_bytes_per_s, 0, PACE_MAX)
+        replication_factor = check_count("replication_factor", replication_factor, 1, min(5, nodes))
+        stripes = check_stripes(stripes)
+        virtual_nodes = check_count("virtual_nodes", virtual_nodes, 1, VIRTUAL_NODES_MAX)
+        segment_bytes = check_size("segment_bytes", segment_bytes, 0, 1 << 40)
+        rebalance_bytes_per_s = check_size(
+            "rebalance_bytes_per_s", rebalance_bytes_per_s, 0, PACE_MAX
+        )
         lock_timeout = check_lock_timeout(lock_timeout)
         if threads_per_node is not None:
-            check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
+            threads_per_node = check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
         if detach and name is None:
             raise UsageError("a detached cluster needs a name, by which `dsm stop` can end it")
-        watching = packed(
-            *(check_detection(detection), check_recovery(recovery), check_flag("faults", faults))
-        )
+        recovery = check_recovery(recovery)
+        watching = packed(*(check_detection(detection), recovery, check_flag("faults", faults)))
         sizes = (nodes, replication_factor, stripes, segment_bytes)
         pace = scrub_pace(scrub_bytes_per_s)
         saving = check_saving(checkpoint_interval, checkpoint_path)
@@ -376,17 +380,18 @@ def fill_concealed(handle: Handle, fill: Callable[[Handle], None]) -> None:
         raise
 
 
-def attach(name: str, *, lock_timeout: float = 10.0) -> Cluster:
+def attach(name: str | Cluster, *, lock_timeout: float = 10.0) -> Cluster:
     """Joins the running cluster of that name, from any process of the same user.
 
     On a node of that cluster: `current()`.
     Raises ClusterNotFoundError, CorruptError, and LimitError beyond 192 of them at once.
     """
+    name = check_name(name)
     lock_timeout = check_lock_timeout(lock_timeout)
     own = attached.own()
     if own is not None and name == own.name:
         return own
-    handle = Handle.attach(check_name(name))
+    handle = Handle.attach(name)
     revive(handle)
     return Cluster._of(handle, lock_timeout)
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from html import escape
 from typing import Any
 
+from dsm_native._base.printable import escape_markup
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
 from dsm_native.health.figures import lag_text, lifetime_text, pids_text, size, state_text
@@ -84,7 +84,7 @@ source.onerror = () => {
 
 def frame(name: str, nonce: str, parts: dict[str, str]) -> str:
     """The whole page, as it stands before the first event."""
-    title = escape(name)
+    title = escape_markup(name)
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><title>{title} · dsm</title>
 <meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
@@ -140,7 +140,7 @@ class Page:
             '<div class="legend">'
             + "".join(
                 f'<span><svg viewBox="0 0 1 1"><rect class="{kind}" width="1" height="1"/></svg>'
-                f"{escape(name)}</span>"
+                f"{escape_markup(name)}</span>"
                 for kind, name in entries
             )
             + "</div>"
@@ -272,9 +272,9 @@ def _table(head: Iterable[str], rows: list[Any], nothing: str) -> str:
     """Escapes every cell."""
     if not rows:
         return f'<span class="none">{nothing}</span>'
-    cells = "".join(f"<th>{escape(title)}</th>" for title in head)
+    cells = "".join(f"<th>{escape_markup(title)}</th>" for title in head)
     body = "".join(
-        "<tr>" + "".join(f"<td>{escape(str(cell))}</td>" for cell in row) + "</tr>"
+        "<tr>" + "".join(f"<td>{escape_markup(str(cell))}</td>" for cell in row) + "</tr>"
         for row in rows[:ROWS_MAX]
     )
     more = (

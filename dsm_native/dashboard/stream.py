@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from html import escape
 from itertools import count
 from math import ceil
 from typing import TYPE_CHECKING
 
+from dsm_native._base.printable import escape_markup
 from dsm_native.dashboard.history import SPAN_S, Bar, Lane
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Stream:
             title += ", failed"
             red += f'<path class="failed" d="M{x:.1f} {top}h{width:.1f}"/>'
         return (
-            f'<g><title>{escape(title)}</title><rect class="{kind}" x="{x:.1f}" y="{top}" '
+            f'<g><title>{escape_markup(title)}</title><rect class="{kind}" x="{x:.1f}" y="{top}" '
             f"{_size(width)}/>{red}</g>"
         )
 
@@ -123,7 +123,7 @@ def _gone(outage: Outage, now: float, top: int) -> str:
     _, start, end, told = outage
     x, width = _place(start, end, now)
     return (
-        f'<g><title>{escape(told)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
+        f'<g><title>{escape_markup(told)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
         f"{_size(max(width, 3), HEIGHT + 4)}/></g>"
     )
 

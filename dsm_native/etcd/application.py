@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import atexit
 import os
+import re
 import struct
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any, Self
-from urllib.parse import urlsplit
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_name, check_region_name
+from dsm_native._native.parsing import as_choice
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix
@@ -47,16 +48,26 @@ PER_HOST = {
 
 
 def parse(url: str) -> tuple[tuple[str, ...], str]:
-    """(members as "host:port", name of the application) of "etcd://host:port,…/name"."""
-    parts = urlsplit(url)
-    members = tuple(
-        member if ":" in member.rpartition("]")[2] else f"{member}:{PORT}"
-        for member in parts.netloc.split(",")
-        if member
-    )
-    if parts.scheme != SCHEME or not members or "@" in parts.netloc or parts.query:
-        raise UsageError(f'an address is "etcd://host:port,host:port/name", so not {url!r}')
-    return members, check_name(parts.path.strip("/"))
+    """Split "etcd://host:port,…/name" into the members, as "host:port", and the application's name.
+
+    `urlsplit` cannot be used, because recent Pythons refuse several hosts if one has brackets.
+    """
+    scheme, _, rest = url.strip().partition("://")
+    hosts, _, name = rest.partition("#")[0].partition("/")
+    members = tuple(_parse_member(text.strip(), url) for text in hosts.split(",") if text.strip())
+    if scheme.lower() != SCHEME or not members or not name.strip("/") or "?" in name:
+        raise UsageError(f'an address is "etcd://host:port,host:port/name", not {url!r}')
+    return members, check_name(name.strip("/"))
+
+
+def _parse_member(text: str, url: str) -> str:
+    found = re.fullmatch(r"(\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::([0-9]{0,5}))?", text)
+    if found is None or not 0 < (port := int(found[2] or PORT)) < 65536:
+        raise UsageError(
+            f'an address is "etcd://host:port,host:port/name", and {text!r} in {url!r} is no '
+            f"host with an optional port from 1 to 65535; write IPv6 in brackets, as [::1]:2379"
+        )
+    return f"{found[1]}:{port}"
 
 
 class Application:
@@ -107,13 +118,12 @@ class Application:
         `Cluster.region` have no effect: each member has a copy, and Raft gives all one order.
         `ttl` and `max_bytes` are refused.
         """
-        check_region_name(name)
-        check_level(consistency)
+        name, consistency = check_region_name(name), check_level(consistency)
         if ttl is not None or max_bytes is not None:
             raise UsageError("etcd evicts nothing, and its values expire one by one: put(ttl=…)")
-        if conflict not in (None, "last_write_wins"):
+        if as_choice(conflict, ["last_write_wins"]) not in (None, "last_write_wins"):
             raise UsageError(f"in etcd the last write wins, not {conflict!r}; merge by apply()")
-        if consistency not in (None, "strong"):
+        if consistency is not None and consistency != "strong":
             return self.near(name, consistency, allow_pickle is True)
         region = EtcdRegion()
         region._join(self, name, allow_pickle is True)

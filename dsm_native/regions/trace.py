@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.printable import escape_markup
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native._native.queue import QueueCore
@@ -83,7 +84,7 @@ def chart(messages: Iterable[TracedMessage], title: str = "") -> str:
         '<marker id="head" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="8" markerHeight="8" '
         'orient="auto"><path d="M0 0L8 4L0 8z"/></marker>',
         '<rect width="100%" height="100%" fill="white"/>',
-        f'<text x="{width / 2}" y="18" font-weight="bold">{_escaped(title)}</text>',
+        f'<text x="{width / 2}" y="18" font-weight="bold">{escape_markup(title)}</text>',
     ]
     for node, x in lanes.items():
         parts += [
@@ -93,10 +94,6 @@ def chart(messages: Iterable[TracedMessage], title: str = "") -> str:
     for message in passed:
         parts += _arrow(message, lanes, rows)
     return "\n".join([*parts, "</svg>\n"])
-
-
-def _escaped(text: str) -> str:
-    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
 
 
 def _arrow(message: TracedMessage, lanes: dict[int, int], rows: dict[float, int]) -> list[str]:
@@ -109,5 +106,5 @@ def _arrow(message: TracedMessage, lanes: dict[int, int], rows: dict[float, int]
     said = f"{message.text} ×" if lost else message.text
     return [
         f'<line x1="{x1}" y1="{y1}" x2="{x2}" y2="{y2}" {style} marker-end="url(#head)"/>',
-        f'<text x="{x}" y="{y}">{_escaped(said)}</text>',
+        f'<text x="{x}" y="{y}">{escape_markup(said)}</text>',
     ]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
+from dsm_native._native.parsing import deadline_of, parse_count
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError
@@ -184,11 +185,11 @@ class ClusterExecutor(futures.Executor):
         `chunksize` items make one task; small tasks are sent together in any case. TimeoutError
         `timeout` seconds after this call.
         """
-        if chunksize < 1:
+        if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError("chunksize must be >= 1.")
-        end = None if timeout is None else time.monotonic() + timeout
+        end = deadline_of(timeout)
         if buffersize is not None:
-            check_count("buffersize", buffersize, 1, 1 << 30)
+            buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
             results = self._buffered(fn, iterables, end, buffersize)
             next(results)  # submits the first ones
             return results

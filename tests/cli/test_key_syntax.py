@@ -2,7 +2,7 @@
 
 from hypothesis import example, given, settings, strategies
 
-from dsm_native.cli.objects import meant, written
+from dsm_native.cli.syntax import format_key, parse_key
 
 TOKENS = [
     *"019_.eEjx+-,#()[]{}'\" :/abr", "0x", "True", "None", "...", "set", "UUID",
@@ -16,6 +16,6 @@ TOKENS = [
 @example("-1+(2j)")
 @example("datetime.timezone.utc")
 def test_a_written_string_reads_back_and_has_quotes_only_if_needed(key):
-    parsed = meant(key)
+    parsed = parse_key(key)
     needs_quotes = type(parsed) is not str or parsed != key
-    assert written(key) == (repr(key) if needs_quotes else key)
+    assert format_key(key) == (repr(key) if needs_quotes else key)
