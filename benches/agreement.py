@@ -1,7 +1,7 @@
-"""Regions that agree by Raft, three members, beside PySyncObj and etcd; what a dead leader costs.
+"""Measures a three-member Raft region against PySyncObj and etcd, and the cost of a dead leader.
 
-The rivals have three processes as well, and keep nothing on a disk: PySyncObj has no journal, etcd
-runs with --unsafe-no-fsync and is asked through its JSON gateway by many connections at once.
+The peers also run three processes and write nothing to disk. PySyncObj has no journal. etcd runs
+with --unsafe-no-fsync, and receives requests through its JSON gateway on many connections.
 """
 
 import contextlib

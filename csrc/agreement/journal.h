@@ -9,7 +9,7 @@
  * hidden region, where lookups still find them. Only spilling takes the locks of the store.
  *
  *   I  one store of `journal_end` (bytes << 1 | half) commits an append or a change of halves
- *   I  numbers at or above `spilled` have no object; a value in the journal is newer than its object
+ *   I  numbers at or above `spilled` have no object; the journal's value is newer than the object
  *
  * Only the thread that drives the member may call these functions.
  */

@@ -15,7 +15,6 @@
 #define SNAPSHOT_EVERY 256u /* so that the live entries fill a fraction of the journal */
 #define OWN_MAX 64u
 #define ELECTION_US 300000u /* to twice that, without a word from the leader */
-#define ELECTION_TRIPS 2u   /* added to it on slow links */
 #define HEARTBEAT_US 100000u
 #define TURN_US 5000u  /* for each of those who may take a dead leader's place */
 #define FRESH_US 1000u /* between looks whether the members of a new region are there */
@@ -269,6 +268,13 @@ static void take_the_lead(dsm_member *member, uint64_t now_us) {
   if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) carry_out(member, now_us);
 }
 
+/* A vote needs one round trip. Two campaigns split it if they start within half of one. */
+static void adapt_to_links(dsm_member *member) {
+  raft_state *self = member->state;
+  uint64_t trip_us = member->round_trip_us;
+  dsm_raft_extend_timeouts(self->raft, trip_us + trip_us / 4, member->seat * trip_us);
+}
+
 static void raft_tick(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->fresh &&
@@ -286,7 +292,7 @@ static void raft_tick(dsm_member *member, uint64_t now_us) {
     self->lead_us = 0;
     take_the_lead(member, now_us);
   }
-  dsm_raft_set_election_timeout(self->raft, ELECTION_US + ELECTION_TRIPS * member->round_trip_us);
+  adapt_to_links(member);
   if (dsm_raft_tick(self->raft, now_us) == DSM_OK) carry_out(member, now_us);
   trim(member, now_us);
   hand_over(member, now_us);
@@ -327,7 +333,7 @@ static void raft_receive(dsm_member *member, const dsm_message *message, uint64_
   dsm_raft_point ours = self->snapshot;
   bool is_snapshot = in.message.kind == DSM_RAFT_SNAPSHOT;
   if (is_snapshot) self->snapshot = in.point;
-  dsm_raft_set_election_timeout(self->raft, ELECTION_US + ELECTION_TRIPS * member->round_trip_us);
+  adapt_to_links(member);
   dsm_status status = dsm_raft_step(self->raft, &in.message, now_us);
   if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
     self->snapshot = ours;
@@ -360,7 +366,7 @@ static void raft_died(dsm_member *member, unsigned seat, uint64_t now_us) {
   unsigned before = 0;
   for (unsigned other = 0; other < member->seat; other++)
     before += other != seat && dsm_member_is_driven(member, other);
-  self->lead_us = now_us + before * TURN_US;
+  self->lead_us = now_us + before * (TURN_US + member->round_trip_us);
   if (before == 0)
     raft_tick(member, now_us);
   else if (self->lead_us < member->wake_us)

@@ -4,8 +4,8 @@
 #include <stdio.h>
 
 #define PATIENCE_US 100000u /* with who leads; doubled each time that leading oneself was in vain */
-/* A leader may need this many round trips: for the cut and its result, for the step that is under
- * way, and for both phases of the next one. Any shorter timeout lets proposers preempt each other. */
+/* A leader may need this many round trips: for the cut and its result, for the current step, and
+ * for both phases of the next one. A shorter timeout lets proposers preempt each other. */
 #define PATIENCE_TRIPS 4u
 #define TRIES_MAX 3u
 

@@ -59,20 +59,21 @@ bool dsm__raft_send_durable(dsm_raft *raft, const dsm_raft_message *message) {
 
 void dsm__raft_reset_election_timer(dsm_raft *raft) {
   uint64_t timeout = raft->config.election_timeout_us;
-  raft->election_at = raft->now + timeout + draw(raft) % timeout;
+  raft->election_at =
+      raft->now + timeout + raft->stagger_us + draw(raft) % (timeout - raft->extra_us);
 }
 
 static void move_timer(uint64_t *at, uint64_t before, uint64_t after) {
   *at = *at + after > before ? *at + after - before : 0;
 }
 
-void dsm_raft_set_election_timeout(dsm_raft *raft, uint64_t timeout_us) {
-  uint64_t before = raft->config.election_timeout_us;
-  if (timeout_us == before || timeout_us <= raft->config.heartbeat_us) return;
-  raft->config.election_timeout_us = timeout_us;
-  move_timer(&raft->quorum_check_at, before, timeout_us);
-  move_timer(&raft->promised_until, before, timeout_us);
-  dsm__raft_reset_election_timer(raft);
+void dsm_raft_extend_timeouts(dsm_raft *raft, uint64_t extra_us, uint64_t stagger_us) {
+  move_timer(&raft->quorum_check_at, raft->extra_us, extra_us);
+  move_timer(&raft->promised_until, raft->extra_us, extra_us);
+  move_timer(&raft->election_at, raft->extra_us + raft->stagger_us, extra_us + stagger_us);
+  raft->config.election_timeout_us += extra_us - raft->extra_us;
+  raft->extra_us = extra_us;
+  raft->stagger_us = stagger_us;
 }
 
 void dsm__raft_set_vote(dsm_raft *raft, uint64_t term, uint8_t vote) {

@@ -165,8 +165,9 @@ dsm_status dsm_raft_read_index(dsm_raft *raft, uint64_t context, uint64_t now);
 dsm_status dsm_raft_take_snapshot(dsm_raft *raft, uint64_t now);
 dsm_status dsm_raft_compact(dsm_raft *raft, uint64_t index); /* no outputs; index <= snapshot's */
 
-/* Changes the election timeout, restarts its timer and moves the others. No outputs. */
-void dsm_raft_set_election_timeout(dsm_raft *raft, uint64_t timeout_us);
+/* Adapts the timers to slow links. `extra_us` extends the fixed part of the election timeout.
+ * `stagger_us` delays only this node's campaigns, so that votes are not split. No outputs. */
+void dsm_raft_extend_timeouts(dsm_raft *raft, uint64_t extra_us, uint64_t stagger_us);
 
 const dsm_raft_outputs *dsm_raft_outputs_get(dsm_raft *raft);
 

@@ -34,6 +34,7 @@ typedef struct dsm__raft_outbox {
 
 struct dsm_raft {
   dsm_raft_config config;
+  uint64_t extra_us, stagger_us; /* dsm_raft_extend_timeouts; `config` includes extra_us */
   uint64_t term;
   uint64_t commit;
   uint64_t now;

@@ -4,10 +4,10 @@
 #include "../base/crash.h"
 #include "../mem/lock.h"
 #include "append.h"
+#include "log_space.h"
 #include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
-#include "submit.h"
 #include "waiters.h"
 
 #define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that few answers have to be set aside */

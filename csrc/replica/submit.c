@@ -1,4 +1,4 @@
-/* The way of a change, and who helps it on. */
+/* Submits a change to a log, and waits until the home replica has applied it. */
 #include "submit.h"
 
 #include <stdlib.h>
@@ -15,9 +15,6 @@
 #include "request.h"
 
 #define BUSY_US 50u
-#define STUCK_NS 2000000000ull          /* whoever has the seat in hand is stopped */
-#define UNHEARD_NS 100000000ull         /* a member of an agreed group is cut off */
-#define ROOM_MADE (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
 
 /* What the home's copy has under the key, as far as a record must know it. */
 typedef struct sight {
@@ -78,40 +75,6 @@ static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record
   if (adds) return prepare_sum(call, record, &seen, result);
   if (seen.counted) record->flags |= DSM_OP_COUNTED;
   return DSM_OK;
-}
-
-/* Whether the oldest record that a seat lacks is so old that the log goes on without it. */
-static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t patience) {
-  dsm_op oldest;
-  return dsm_oplog_read(group, log, position, &oldest) == DSM_OK &&
-         dsm_os_monotonic_ns() > oldest.written_ns + patience;
-}
-
-dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
-  uint64_t tail, position, until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
-  unsigned who = 0;
-  while (dsm_os_monotonic_ns() < until_ns) {
-    DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
-    DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &who));
-    if (tail - position <= DSM_OPLOG_SLOTS - ROOM_MADE) return DSM_OK;
-    dsm_call brief = dsm_call_make(call->space, 0);
-    dsm_follow some = {.limit = ROOM_MADE, .due_ns = UINT64_MAX};
-    dsm_status status = dsm_seat_follow(&brief, group, who, &some);
-    if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
-    bool unheard = status == DSM_OK && dsm_group_agreed(group); /* its member knows of no more */
-    if ((status == DSM_LOCK_TIMEOUT && !is_stuck(group, log, position, STUCK_NS)) ||
-        (unheard && !is_stuck(group, log, position, UNHEARD_NS))) {
-      dsm_os_pause(BUSY_US); /* somebody applies just now: sleeping for the lock takes longer */
-      continue;
-    }
-    if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
-    if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
-    if (dsm_seat_is_furthest(call, group, log, position))
-      dsm_os_pause(BUSY_US); /* from whom would it be made up? */
-    else
-      dsm_seat_lose(call->space, group, who, log);
-  }
-  return DSM_RETRY;
 }
 
 /* With the log's lock held. */

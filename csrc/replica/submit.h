@@ -13,7 +13,7 @@
 #ifndef DSM_REPLICA_SUBMIT_H
 #define DSM_REPLICA_SUBMIT_H
 
-#include "oplog.h"
+#include "log_space.h"
 
 /* The record has operation, key, value with its spare parts, flags CONDITION and argument.
  *
@@ -37,8 +37,5 @@ dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint6
  * link or a lock holds something back. */
 dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, const uint64_t *stamps,
                      uint64_t *due_ns);
-
-/* Applies for whoever keeps a log from going on; who cannot follow loses his place. */
-dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log);
 
 #endif

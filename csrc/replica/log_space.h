@@ -1,0 +1,11 @@
+/* Frees slots of a full log. Any process may call it, while it holds no lock. */
+#ifndef DSM_REPLICA_LOG_SPACE_H
+#define DSM_REPLICA_LOG_SPACE_H
+
+#include "oplog.h"
+
+/* Applies records to the replicas that hold the log back. A replica that cannot follow loses its
+ * position and is resynchronized later. DSM_RETRY: the log is still full after call->wait_ms. */
+dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log);
+
+#endif
