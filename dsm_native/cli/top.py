@@ -12,7 +12,7 @@ from dsm_native._base.validation import check_seconds
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.health.figures import lag_text, pids_text, state_text
+from dsm_native.health.figures import lag_text, pids_text, repairs_text, state_text
 
 INTERVAL_S_MAX = 86_400.0
 LINES_MAX = 20  # about queues and locks
@@ -87,6 +87,7 @@ def region_lines(stats: dict[str, Any]) -> list[str]:
             entry = stats["replicated"][name]
             copies = [f"node {lag.node} {lag_text(lag)}" for lag in entry["lag"]]
             lines[-1] += f", {entry['consistency']}; {', '.join(copies)}"
+            lines.append(f"  anti-entropy: {repairs_text(entry['anti_entropy'])}")
     lines += [f"cache {name!r}: {count:,} entries" for name, count in stats["caches"].items()]
     return lines + [f"link {one} → {other}: {link}" for one, other, link in stats["links"]]
 

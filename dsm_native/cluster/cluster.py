@@ -263,7 +263,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             "regions": {region.name: self._count(region) for region in regions},
             "caches": cache_sizes(handle),
             "replicated": {
-                region.name: {"consistency": region.consistency, "lag": region.lag()}
+                region.name: region._stats()
                 for region in regions
                 if isinstance(region, ReplicatedRegion)
             },

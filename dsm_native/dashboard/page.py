@@ -13,7 +13,14 @@ from typing import Any
 from dsm_native._base.printable import escape_markup
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
-from dsm_native.health.figures import lag_text, lifetime_text, pids_text, size, state_text
+from dsm_native.health.figures import (
+    lag_text,
+    lifetime_text,
+    pids_text,
+    repairs_text,
+    size,
+    state_text,
+)
 
 ROWS_MAX = 12
 
@@ -241,11 +248,19 @@ def _regions(stats: dict[str, Any]) -> str:
 
 def _copies(stats: dict[str, Any]) -> str:
     rows = [
-        (name, entry["consistency"], f"node {lag.node}", lag_text(lag))
+        (
+            name,
+            entry["consistency"],
+            f"node {lag.node}",
+            lag_text(lag),
+            repairs_text(entry["anti_entropy"]),
+        )
         for name, entry in stats["replicated"].items()
         for lag in entry["lag"]
     ]
-    return _table(("region", "level", "copy", "lag"), rows, "no region has copies of its own")
+    return _table(
+        ("region", "level", "copy", "lag", "anti-entropy"), rows, "no region has copies of its own"
+    )
 
 
 def _pins(stats: dict[str, Any]) -> str:

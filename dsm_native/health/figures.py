@@ -116,6 +116,11 @@ def used_bytes(stats: dict[str, Any]) -> int:
     return int(sum(node["used_bytes"] for node in stats["nodes"].values()) + sum(arrays))
 
 
+def repairs_text(totals: dict[str, Any]) -> str:
+    """Summarize the anti-entropy counters of a replicated region."""
+    return f"{totals['rounds']:,} rounds, {totals['keys_repaired']:,} keys repaired"
+
+
 def lag_text(lag: Lag) -> str:
     """What the copy of a replicated region lacks."""
     if lag.lost:

@@ -60,6 +60,14 @@ def exposition(stats: dict[str, Any]) -> str:
          _lags(stats, "records")),
         ("copy_lag_seconds", "gauge", "Since the first of these was written.",
          _lags(stats, "seconds")),
+        ("anti_entropy_rounds", "counter", "Rounds of anti-entropy, and repairs after a partition.",
+         _repairs(stats, "rounds")),
+        ("anti_entropy_keys_compared", "counter", "Keys compared because digests differed.",
+         _repairs(stats, "keys_compared")),
+        ("anti_entropy_keys_repaired", "counter", "Keys that anti-entropy changed in a replica.",
+         _repairs(stats, "keys_repaired")),
+        ("anti_entropy_bytes_copied", "counter", "Bytes of the repaired keys and values.",
+         _repairs(stats, "bytes_copied")),
         ("queue_items", "gauge", "Items that wait in the queue.",
          [("", {"queue": name}, of["length"]) for name, of in stats["queues"].items()
           if of["length"] is not None]),
@@ -78,6 +86,13 @@ def exposition(stats: dict[str, Any]) -> str:
     return "".join(
         family(f"dsm_{name}", kind, text, samples) for name, kind, text, samples in found if samples
     )
+
+
+def _repairs(stats: dict[str, Any], field: str) -> list[Sample]:
+    return [
+        ("", {"region": name}, entry["anti_entropy"][field])
+        for name, entry in stats["replicated"].items()
+    ]
 
 
 def _lags(stats: dict[str, Any], field: str) -> list[Sample]:
