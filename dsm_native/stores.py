@@ -204,7 +204,7 @@ def _key(key: Any) -> Any:
         return _key(plain)
     try:
         ast.literal_eval(repr(plain))
-    except (ValueError, SyntaxError):
+    except (ValueError, SyntaxError, RecursionError, MemoryError):  # the last two: deep nesting
         return b"\0" + encoded
     return b"\0" + repr(plain).encode()
 

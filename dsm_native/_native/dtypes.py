@@ -41,7 +41,9 @@ def dtype_of(text: str) -> np.dtype[Any]:
         if found.hasobject:  # its elements would be addresses
             raise ValueError(f"{text!r} stands for Python objects")
         return found
-    except (SyntaxError, TypeError, AttributeError, LookupError) as error:
+    except (RecursionError, MemoryError):  # Python's parser raises both for deep nesting
+        raise ValueError(f"{text[:80]!r} is no dtype: it is nested too deeply") from None
+    except (SyntaxError, TypeError, AttributeError, LookupError, OverflowError) as error:
         raise ValueError(f"{text!r} is no dtype: {error}") from None
 
 

@@ -43,7 +43,7 @@ def checked_shape(shape: int | Iterable[int]) -> tuple[int, ...]:
         given = tuple(shape) if isinstance(shape, Iterable) else (shape,)
         sizes = [size if (count := as_integer(size)) is None else count for size in given]
         checked = tuple(int(size) for size in sizes if size == int(size))
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, OverflowError):
         raise UsageError(f"shape must be an int or a tuple of ints, not {shape!r}") from None
     if len(checked) != len(sizes) or any(size < 0 for size in checked):
         raise UsageError(f"shape must be of ints from 0 on, not {shape!r}")

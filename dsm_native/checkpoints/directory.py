@@ -82,13 +82,13 @@ def read_manifest(path: str) -> Manifest:
             OURS.fullmatch(entry.name)
             and type(entry.bytes) is type(entry.state_offset) is int
             and 0 <= entry.state_offset <= entry.bytes
-            and int(entry.file, 16) < 1 << 64
+            and 0 <= int(entry.file, 16) < 1 << 64
             for entry in files
         )
         found = Manifest(content["number"], content["cluster"], content["stripes"], files)
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptError(f"{path}: the manifest makes no sense ({error!r}) at offset 0") from None
-    if os.path.basename(path) != f"{found.number:08d}.json":
+    if type(found.number) is not int or os.path.basename(path) != f"{found.number:08d}.json":
         raise CorruptError(f"{path}: this is the manifest of number {found.number}, at offset 0")
     if not names or not files:
         raise CorruptError(f"{path}: the manifest names no files of a checkpoint, at offset 0")

@@ -206,7 +206,7 @@ class FrameReader:
         """The JSON of a frame."""
         try:
             return json.loads(bytes(frame.payload))
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise self.damaged(f"a frame is no JSON ({error}), before the one") from None
 
     def field(self, content: Any, key: str, kind: type, low: int = 0, high: int = 1 << 64) -> Any:

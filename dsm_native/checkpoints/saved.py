@@ -63,6 +63,24 @@ class SavedObject(NamedTuple):
         return value_of(self.codec, bytearray(self.data))
 
 
+def _read_regions(reader: FrameReader, frame: Frame) -> list[dict[str, Any]]:
+    table = reader.text(frame)
+    if type(table) is not list:
+        raise CorruptError(f"{reader.name}: invalid table of regions at offset {frame.offset:,}")
+    for entry in table:
+        reader.field(entry, "name", str)
+    return table
+
+
+def _read_lost(reader: FrameReader, frame: Frame) -> int:
+    try:
+        return int(reader.text(frame).get("lost", "0"), 16)
+    except (AttributeError, TypeError, ValueError):
+        raise CorruptError(
+            f"{reader.name}: invalid last frame at offset {frame.offset:,}"
+        ) from None
+
+
 class _File:
     """One file of a chain: where the frames of each stripe stand."""
 
@@ -71,6 +89,8 @@ class _File:
         self.places: dict[int, list[int]] = {}
         reader = reader_of(file, name, entry)
         self.began = begin_of(reader)
+        reader.field(self.began, "number", int)
+        reader.field(self.began, "taken_at", float)
         self.number = reader.file
         self.regions: list[dict[str, Any]] = []
         self.lost = 0
@@ -84,9 +104,9 @@ class _File:
             if kind in (OBJECTS, VALUE, LIVE):
                 self.places.setdefault(subject, []).append(offset)
             elif kind == REGIONS:
-                self.regions += reader.text(self.frame(offset))
+                self.regions += _read_regions(reader, self.frame(offset))
             elif kind == END:
-                self.lost = int(reader.text(self.frame(offset)).get("lost", "0"), 16)
+                self.lost = _read_lost(reader, self.frame(offset))
                 return
             offset += frame_room(size)
 
@@ -260,8 +280,7 @@ class SavedCheckpoint:
             UsageError: If the checkpoint belongs to another cluster, or a stripe does not exist.
         """
         chosen = range(self.stripes) if stripes is None else list(stripes)
-        for stripe in chosen:
-            check_count("a stripe", stripe, 0, self.stripes - 1)
+        chosen = [check_count("a stripe", stripe, 0, self.stripes - 1) for stripe in chosen]
         reloader = self.reloader(cluster._handle, lost_only=False)
         for stripe in chosen:
             self.put_back(reloader, stripe)

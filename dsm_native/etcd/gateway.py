@@ -162,7 +162,7 @@ class Gateway:
                 sock.settimeout(self._step(end))
             response.close()  # so that the connection can be used again
             answer = json.loads(b"".join(parts))
-        except (OSError, http.client.HTTPException, ValueError) as error:
+        except (OSError, http.client.HTTPException, ValueError, RecursionError) as error:
             member = self._leave()
             early = time.monotonic() < self._own.step_end
             if early and isinstance(error, TimeoutError) and error.errno is None:
