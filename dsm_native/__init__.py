@@ -1,8 +1,15 @@
-"""Objects in shared memory that processes of one machine read and write at memory speed.
+"""A shared-memory store and task pool for Python processes on one Linux machine.
 
-A `Cluster` starts node processes and keeps named regions of objects, replicated over the nodes;
-whatever was acknowledged survives the SIGKILL of any process at any instruction. Start with
-`Cluster`, `attach` and `Region`; errors are in `dsm_native.exceptions`.
+A cluster holds named regions of objects, caches, arrays, locks and queues, replicated across its
+node processes. A completed write survives SIGKILL of any process at any instruction.
+
+There are three ways to get a cluster:
+
+- `open(name)` attaches to a cluster or creates it. No process owns it.
+- `Cluster(...)` creates a cluster that stops when the calling process closes it.
+- `attach(name)` attaches to a running cluster.
+
+All exceptions are in `dsm_native.exceptions`.
 """
 
 from __future__ import annotations
@@ -19,8 +26,8 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
 from dsm_native._base.stale_segments import clean
 from dsm_native._native import hooks as _hooks
-from dsm_native.attached import current
-from dsm_native.cluster.cluster import Cluster, attach
+from dsm_native.cluster.cluster import Cluster, attach, current
+from dsm_native.cluster.opening import EtcdURL
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
 from dsm_native.exceptions import (
     BrokenBarrierError,
@@ -105,7 +112,7 @@ if typing.TYPE_CHECKING:
 
 __version__ = "0.2.0"
 
-# Without `open`: `from dsm_native import *` is to leave Python's own in its place.
+# `open` is omitted, so that `from dsm_native import *` does not hide the built-in.
 __all__ = [
     "AgreedRegion",
     "AgreedTransaction",
@@ -140,6 +147,7 @@ __all__ = [
     "Damage",
     "Delivery",
     "Detection",
+    "EtcdURL",
     "Event",
     "Failure",
     "FillReport",

@@ -1,7 +1,7 @@
-"""The clusters that this process has open, and where pickled handles find theirs.
+"""The registry of the clusters that this process has open. Unpickled handles find theirs here.
 
-Regions, arrays and locks know a handle and not the class `Cluster`, which stands above them: they
-ask here. New attachments are created through a hook (`_native/hooks.py`).
+Regions, arrays and locks are below `Cluster` and must not import it. They use this registry and the
+`ClusterLike` protocol instead. New attachments are created through `_native/hooks.py`.
 """
 
 from __future__ import annotations
@@ -9,86 +9,114 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native._native.handle import Handle
+
+
+class ClusterLike(Protocol):
+    """The part of `Cluster` that lower layers use."""
+
+    _handle: Handle
+    _owner_pid: int
+    _subtasks: Any
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def closed(self) -> bool: ...
+    def close(self) -> None: ...
+    def _backend(self) -> Any: ...
+    def region(self, name: str) -> Any: ...
+    def cache(self, name: str) -> Any: ...
+    def checkpoint(self, path_or_file: Any) -> Any: ...
+    def stats(self) -> dict[str, Any]: ...
+    def failures(self) -> list[Any]: ...
+
 
 open_again: Callable[..., Any] | None = None  # dsm_native.open, set there
-_all: weakref.WeakSet[Cluster] = weakref.WeakSet()
-opened = 0  # how often one was added to them
-_kept_alive: dict[str, Cluster] = {}
-_own: Cluster | None = None
-_callers: str | None = None  # on a node
+_all: weakref.WeakSet[ClusterLike] = weakref.WeakSet()
+opened = 0  # counts the additions, so that cached lookups can detect a change
+_kept_alive: dict[str, ClusterLike] = {}
+_own: ClusterLike | None = None
+_caller_cluster: str | None = (
+    None  # on a node: the default cluster of the process that submitted the task
+)
 _applications: weakref.WeakSet[Any] = weakref.WeakSet()
-PRIVATE = ".private"  # ends the names of the clusters that managers and pools make for themselves
+PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
 
 
-def add(cluster: Cluster) -> None:
-    """For a cluster that has just been opened."""
+def add(cluster: ClusterLike) -> None:
+    """Register a cluster that has just been opened."""
     global opened
     _all.add(cluster)
     opened += 1
 
 
-def clusters() -> list[Cluster]:
-    """Those that are open here, one of each name: a process may be attached to it several times."""
-    found: dict[str, Cluster] = {}
-    mine = os.getpid()  # a forked child has inherited its parent's
+def clusters() -> list[ClusterLike]:
+    """Return the open clusters, one per name, even if this process has attached several times."""
+    found: dict[str, ClusterLike] = {}
+    pid = os.getpid()  # a forked child has inherited its parent's
     for cluster in list(_all):
-        if not cluster.closed and (cluster._owner_pid == mine or cluster.name not in found):
+        if not cluster.closed and (cluster._owner_pid == pid or cluster.name not in found):
             found[cluster.name] = cluster
     return list(found.values())
 
 
-def find(name: str) -> Cluster | None:
-    """The one of that name that is open here."""
+def find(name: str) -> ClusterLike | None:
+    """Return the open cluster of that name, or None."""
     return next((cluster for cluster in clusters() if cluster.name == name), None)
 
 
-def own() -> Cluster | None:
-    """The cluster of which this process is a node."""
+def own() -> ClusterLike | None:
+    """Return the cluster of which this process is a node, or None."""
     return _own
 
 
-def current() -> Cluster:
-    """In a function that runs on a node: the node's cluster. UsageError elsewhere."""
+def current() -> ClusterLike:
+    """Return the cluster of the node that runs the calling task.
+
+    Raises:
+        UsageError: If this process is not a node.
+    """
     if _own is None:
         raise UsageError(
-            "current() is for functions that run on a node of a cluster; other processes get the "
-            "cluster as an argument, or by attach(name)"
+            "current() works only in a task on a node; in other processes, pass the cluster as "
+            "an argument or call attach(name)"
         )
     return _own
 
 
-def set_current(cluster: Cluster) -> None:
-    """For the node's main program."""
+def set_current(cluster: ClusterLike) -> None:
+    """Record that this process is a node of the cluster."""
     global _own
     _own = cluster
 
 
 def set_caller(name: str | None) -> None:
-    """For a node: the cluster that is meant where its tasks come from."""
-    global _callers
-    _callers = name
+    """On a node, record the default cluster of the process that submits the tasks."""
+    global _caller_cluster
+    _caller_cluster = name
 
 
 def add_application(application: Any) -> None:
-    """For one in etcd that has just been opened: its host's cluster is opened when it is needed."""
+    """Register an etcd application. Its host cluster is opened on demand."""
     global opened
     _applications.add(application)
     opened += 1
 
 
 def meant() -> list[str]:
-    """Names of the clusters that may be meant where none is named.
+    """Return the names of the candidates for the default cluster.
 
-    Those that this process has started, else its node's, else those to which it is attached, else
-    those of its applications' hosts. Never those of managers and pools, which end with them: a
-    pool's worker means what its caller does, and its own cluster only if there is no other.
+    The order of preference is: clusters that this process created, its node's cluster, clusters
+    that it has attached to, and the host clusters of its etcd applications. The private clusters of
+    managers and pools are excluded, because they are short-lived. A pool's worker uses its caller's
+    default, and its own cluster only if there is no other.
     """
     known = [cluster for cluster in clusters() if not cluster.name.endswith(PRIVATE)]
     started = [cluster.name for cluster in known if cluster._owner_pid == os.getpid()]
@@ -97,48 +125,47 @@ def meant() -> list[str]:
         return started or own
     hosts = {each.host_name for each in _applications if not each.closed}
     others = [cluster.name for cluster in known if cluster.name not in hosts]
-    return others or sorted(hosts) or ([_callers] if _callers else own)
+    return others or sorted(hosts) or ([_caller_cluster] if _caller_cluster else own)
 
 
-def only(name: str | None, who: str) -> Cluster:
-    """The open cluster that is meant, by its name if one is given. UsageError if that is unclear,
-    which says who needs it."""
+def only(name: str | None, user: str) -> ClusterLike:
+    """Return the named cluster or the single default one, or raise UsageError that names `user`."""
     names = meant() if name is None else [name]
     found = _open_here(names[0]) if len(names) == 1 else None
     if found is not None:
         return found
-    there = ", ".join(map(repr, meant())) or "none"
+    candidates = ", ".join(map(repr, meant())) or "none"
     raise UsageError(
-        f"{who} needs one open cluster, and there is {there}: call dsm.open(...) before it is "
-        "used, or say which by cluster="
+        f"{user} needs exactly one open cluster, but found {candidates}; call dsm.open(...) "
+        "first, or select one with cluster="
     )
 
 
-def _open_here(name: str) -> Cluster | None:
+def _open_here(name: str) -> ClusterLike | None:
     found = find(name)
     for each in _applications if found is None else ():
         if each.host_name == name and not each.closed:
             found = each.host
-    return keep(reattach(name)) if found is None and name == _callers else found
+    return keep(reattach(name)) if found is None and name == _caller_cluster else found
 
 
-def keep(cluster: Cluster) -> Cluster:
-    """From now on it lives as long as the process: what refers to it has its handle only."""
+def keep(cluster: ClusterLike) -> ClusterLike:
+    """Keep a cluster open until the process exits. Unpickled objects hold only its handle."""
     _kept_alive[cluster.name] = cluster
     return cluster
 
 
-def reattach(name: str) -> Cluster:
-    """Where a pickled cluster arrives: this process's attachment to it, or a new one."""
+def reattach(name: str) -> ClusterLike:
+    """Unpickle a cluster: return this process's attachment to it, or attach now."""
     known = find(name)
     if known is not None:
         return known
-    attachment: Cluster = resolve("attach")(name)
+    attachment: ClusterLike = resolve("attach")(name)
     return attachment
 
 
 def reattach_object(cluster: str, kind: str, *arguments: Any) -> Any:
-    """Where a pickled lock, queue or the like arrives: what that method of the cluster returns."""
+    """Unpickle a synchronization primitive by calling the cluster's method `kind`."""
     return getattr(keep(reattach(cluster)), kind)(*arguments)
 
 
@@ -148,10 +175,10 @@ def reattach_scheduler(cluster: str) -> Any:
 
 
 def reattach_region(cluster: str, region: str) -> Any:
-    """Where a pickled region arrives."""
+    """Unpickle a region."""
     return reattach_object(cluster, "region", region)
 
 
 def reattach_array(cluster: str, array: str) -> Any:
-    """Where a pickled array arrives."""
+    """Unpickle an array."""
     return reattach_object(cluster, "array", array)

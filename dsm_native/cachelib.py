@@ -12,7 +12,7 @@ from typing import Any
 from cachelib import BaseCache
 
 from dsm_native.cache.cache import Cache as SharedCache
-from dsm_native.cluster.opening import CacheOfFramework, open_cache_of
+from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 
 _EXPIRED_S = 1e-9  # for a timeout below 0

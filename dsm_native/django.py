@@ -21,7 +21,7 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dsm_native.cache.cache import Cache as SharedCache
-from dsm_native.cluster.opening import CacheOfFramework, open_cache_of
+from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 
 from dsm_native.cache.cache import Cache
-from dsm_native.cluster.opening import CacheOfFramework, open_cache_of
+from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.regions.key_lock import KeyLock
 
 

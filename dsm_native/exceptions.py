@@ -1,7 +1,7 @@
-"""Every error that dsm_native raises. One base, `DSMError`; names say whose fault it is.
+"""The exceptions of dsm_native. All of them derive from `DSMError`.
 
-Where Python has a fitting built-in, the class derives from it too, so that code written against a
-dict, a lock or a file goes on working.
+Most also derive from the matching built-in exception, so that code written for a dict, a lock or a
+file handles them unchanged.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _EXECUTOR_ERRORS = ("InitializerError", "WorkerLostError")
 
 
 class DSMError(Exception):
-    """Base of all errors of this package."""
+    """The base class of all exceptions of this package."""
 
 
 class UsageError(DSMError, ValueError):
@@ -26,18 +26,18 @@ class ClosedError(DSMError, ValueError):
 
 
 class ForkedError(UsageError):
-    """A handle inherited by fork was used for something that only the parent may do."""
+    """A forked child used an inherited handle for an operation that only the parent may do."""
 
 
 class KeyNotFoundError(DSMError, KeyError):
-    """The region holds no object under that key."""
+    """The key is not in the region."""
 
     def __str__(self) -> str:
         return repr(self.args[0]) if self.args else ""
 
 
 class KeyTypeError(DSMError, TypeError):
-    """Nothing can be stored under this object; the message tells what can be a key."""
+    """The object cannot be used as a key. The message lists the supported types."""
 
 
 class KeyTooLongError(UsageError):
@@ -56,19 +56,23 @@ class ValueTypeError(DSMError, TypeError):
 
 
 class CounterOverflowError(DSMError, OverflowError):
-    """A counter would leave the signed 64-bit range; it was left unchanged."""
+    """A counter would leave the signed 64-bit range. Its value was not changed."""
 
 
 class ClockOffsetError(DSMError, ValueError):
-    """No longer raised, since all processes share one clock; the name stays for one version."""
+    """Never raised, because all processes share one clock. The name exists for compatibility."""
 
 
 class ClockOverflowError(DSMError, OverflowError):
-    """No longer raised, since all processes share one clock; the name stays for one version."""
+    """Never raised, because all processes share one clock. The name exists for compatibility."""
 
 
 class VersionConflictError(DSMError):
-    """The object is not at the version asked for; `version` is what it has (0: absent)."""
+    """The object does not have the expected version. Nothing was changed.
+
+    Attributes:
+        version: The object's actual version, or 0 if it is absent.
+    """
 
     def __init__(self, message: str = "", version: int = 0) -> None:
         super().__init__(message)
@@ -76,10 +80,15 @@ class VersionConflictError(DSMError):
 
 
 class TransactionAbortedError(DSMError):
-    """Something that the transaction had read was changed before its commit; nothing was changed.
+    """An object that the transaction read was changed before the commit.
 
-    `key` and `region` name it; `expected` is the version that was read, `version` what was found
-    (0: absent). Running the whole transaction again is right, and what `transact` does.
+    The transaction changed nothing. Run it again from the start, as `transact` does.
+
+    Attributes:
+        key: The key of the changed object.
+        region: The name of its region.
+        expected: The version that the transaction read.
+        version: The version at the commit, or 0 if the object is absent.
     """
 
     def __init__(
@@ -99,16 +108,21 @@ class TransactionAbortedError(DSMError):
 
 
 class WaitTimeoutError(DSMError, TimeoutError):
-    """What was waited for did not happen in time."""
+    """A wait timed out."""
 
 
 class LockTimeoutError(DSMError, TimeoutError):
-    """A lock was not granted in time; nothing was changed. The message names the holder."""
+    """A lock was not acquired in time. Nothing was changed. The message names the holder."""
 
 
 class ReplicaBehindError(DSMError, TimeoutError):
-    """A copy of a replicated region did not catch up in time; the message says whether a change is
-    in the log. `replica` and `node` name the copy, `records` is how many it misses."""
+    """A replica did not catch up in time. The message says whether a write is in the log.
+
+    Attributes:
+        replica: The index of the replica.
+        node: The node that holds the replica.
+        records: The number of changes that the replica is missing.
+    """
 
     def __init__(
         self, message: str = "", *, replica: int = 0, node: int = 0, records: int = 0, seat: int = 0
@@ -129,16 +143,23 @@ class ReplicaBehindError(DSMError, TimeoutError):
 
 
 class UnreachableError(DSMError, ConnectionError):
-    """The link to the copy that had to take part is cut; nothing was changed."""
+    """The link to a required replica is cut. Nothing was changed."""
 
 
 class OutcomeUnknownError(DSMError, ConnectionError):
-    """The answer to a change was lost, by another machine or by a full or damaged store: it may
-    have been made or not, or be made yet. Read the key before it is tried again."""
+    """A write may or may not have been applied, and may still be applied later.
+
+    Its reply was lost on the network, or because the store is full or corrupt. Read the key before
+    retrying.
+    """
 
 
 class ConflictError(DSMError):
-    """The function that chooses among concurrent values failed; `siblings` are the values."""
+    """The function that resolves concurrent writes failed.
+
+    Attributes:
+        siblings: The concurrent values.
+    """
 
     def __init__(self, message: str = "", siblings: tuple[Any, ...] = ()) -> None:
         super().__init__(message)
@@ -146,40 +167,46 @@ class ConflictError(DSMError):
 
 
 class NotOwnerError(UsageError, RuntimeError):
-    """A lock or an item was to be given back by somebody who does not hold it (any more)."""
+    """The caller tried to release a lock or a queue item that it does not hold."""
 
 
 class BrokenBarrierError(DSMError, threading.BrokenBarrierError):
-    """The barrier is broken: a party died, gave up waiting or aborted it."""
+    """The barrier is broken, because a party died, timed out or aborted it."""
 
 
 class QueueEmptyError(DSMError, queue.Empty):
-    """No item came in time."""
+    """The queue stayed empty until the timeout."""
 
 
 class QueueFullError(DSMError, queue.Full):
-    """The queue stayed full; nothing was put."""
+    """The queue stayed full until the timeout. The item was not added."""
 
 
 class MessagesLostError(DSMError, LookupError):
-    """A reader of a channel has fallen behind by more than its history; `lost` messages are gone
-    for him."""
+    """A channel's reader fell behind by more than the channel's history.
+
+    Attributes:
+        lost: The number of messages that this reader missed.
+    """
 
     def __init__(self, message: str = "", lost: int = 0) -> None:
         super().__init__(message)
         self.lost = lost
 
 
-class StoreFullError(MemoryError, DSMError):  # in this order, or others' unpicklers refuse it
-    """The kernel or the segment has no room for the value; nothing was changed."""
+class StoreFullError(MemoryError, DSMError):  # other libraries' unpicklers need this order
+    """There is not enough shared memory for the operation. Nothing was changed."""
 
 
 class LimitError(DSMError):
-    """A fixed table of the control segment (participants, regions) is full."""
+    """A fixed limit of the cluster was reached, such as its processes, nodes or regions.
+
+    The message names the limit. Nothing was changed.
+    """
 
 
 class ClusterExistsError(DSMError, FileExistsError):
-    """A cluster of that name is running already."""
+    """A cluster of that name is already running."""
 
 
 class ClusterNotFoundError(DSMError, FileNotFoundError):
@@ -187,7 +214,10 @@ class ClusterNotFoundError(DSMError, FileNotFoundError):
 
 
 class CorruptError(DSMError):
-    """Bytes in a segment are damaged; the message names where. `Cluster.check` tells more."""
+    """A segment or a checkpoint is corrupt. The message gives the location.
+
+    `Cluster.check` and `verify` report details.
+    """
 
 
 class LayoutError(CorruptError):
@@ -203,18 +233,21 @@ class NewerFormatError(DSMError):
 
 
 class NoReplicasAvailableError(CorruptError):
-    """The object, or what may have been it, is lost: no replica of it validates.
+    """The object is lost, or may be: it has no valid replica. The message names the key.
 
-    The message names the key. `Cluster.lost()` lists what is lost, a put makes a key whole again,
-    `Cluster.accept_loss()` lets lost keys be absent ones.
+    `Cluster.lost()` lists the losses. Writing the key makes it usable again, and
+    `Cluster.accept_loss()` turns lost keys into absent ones.
     """
 
 
 class TornWriteError(DSMError):
-    """A process was killed while it wrote to an array that keeps no undo image.
+    """A process was killed while it wrote to an array that has no undo image.
 
-    The message names the tiles and the pid; `tiles` lists the former. `Array.accept` takes them as
-    they are, `Array.restore` from a backup.
+    The message names the tiles and the process. `Array.accept` keeps the tiles as they are, and
+    `Array.restore` replaces them from a backup.
+
+    Attributes:
+        tiles: The indexes of the torn tiles.
     """
 
     def __init__(self, message: str = "", tiles: tuple[int, ...] = ()) -> None:
@@ -223,11 +256,11 @@ class TornWriteError(DSMError):
 
 
 class SystemCallError(DSMError, OSError):
-    """The kernel refused a system call."""
+    """A system call failed."""
 
 
 class NodeLostError(DSMError):
-    """A node process ended before it was ready."""
+    """A node's process or segment is gone, or the process exited before it was ready."""
 
 
 def _define_executor_errors() -> None:
@@ -235,9 +268,11 @@ def _define_executor_errors() -> None:
     from concurrent.futures import BrokenExecutor
 
     class WorkerLostError(DSMError, BrokenExecutor):
-        """The process that ran a task ended, as often as the task may be repeated.
+        """A task lost its worker process on every allowed attempt. The executor stays usable.
 
-        The executor works on. `pid` is the latest process, `ending` says how it ended.
+        Attributes:
+            pid: The last process that ran the task.
+            ending: A description of how that process exited.
         """
 
         def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:
@@ -246,7 +281,7 @@ def _define_executor_errors() -> None:
             self.ending = ending
 
     class InitializerError(DSMError, BrokenExecutor):
-        """An executor's initializer failed on a node; the executor takes no more tasks."""
+        """An executor's initializer failed on a node. The executor accepts no more tasks."""
 
     for error in (WorkerLostError, InitializerError):
         error.__qualname__ = error.__name__

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, cast
 
 from joblib._memmapping_reducer import (
     ArrayMemmapForwardReducer,
@@ -172,7 +172,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Where the tasks run. UsageError if that is not clear."""
         if self._named is None:
             self._named = only(None, 'parallel_config("dsm_native")')
-        return self._named
+        return cast(Cluster, self._named)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """How many tasks run at once: what was asked for, if there can be so many nodes.
@@ -199,7 +199,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         executor = self._executor = self.cluster.executor(**self._settings | given)
         variables = self._prepare_worker_env(jobs)
         threads = {name: variables[name] for name in THREADS if name in variables}
-        submit = partial(executor.submit, _call, threads)
+        submit: Callable[..., Any] = partial(cast(Any, executor.submit), _call, threads)
         if isinstance(self.cluster, Cluster):
             self._taken.enter_context(self.cluster._at_least(jobs))
             memmaps = self._taken.enter_context(contextlib.closing(Memmaps(settings)))

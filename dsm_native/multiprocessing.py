@@ -18,8 +18,18 @@ __all__ = list(multiprocessing.__all__)
 # Those of this start method have semaphores with names, and serve children of every other one too.
 _SPAWN = multiprocessing.get_context("spawn")
 _WITH_SEMAPHORES = {
-    *("Lock", "RLock", "Semaphore", "BoundedSemaphore", "Condition", "Event", "Barrier"),
-    *("Queue", "JoinableQueue", "SimpleQueue", "Value", "Array"),
+    "Lock",
+    "RLock",
+    "Semaphore",
+    "BoundedSemaphore",
+    "Condition",
+    "Event",
+    "Barrier",
+    "Queue",
+    "JoinableQueue",
+    "SimpleQueue",
+    "Value",
+    "Array",
 }
 
 

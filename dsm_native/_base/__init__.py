@@ -1,1 +1,1 @@
-"""Internal support code that the other packages share: validation, aliases, threads, clean-up."""
+"""Internal support code for the other packages: validation, aliases, threads and cleanup."""

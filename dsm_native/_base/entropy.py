@@ -1,7 +1,7 @@
-"""Random numbers for the engine's own use, from the kernel.
+"""Random numbers from the kernel, for internal use.
 
-Not those of the module `random`: a program that has seeded it gets the same numbers whatever the
-engine does meanwhile, and processes that have seeded it alike do not back off in step.
+The global generator of `random` is not used. A program that seeds it must get the same sequence
+regardless of this package, and processes with equal seeds must not back off in lockstep.
 """
 
 from random import SystemRandom

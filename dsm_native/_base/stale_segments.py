@@ -1,11 +1,13 @@
-"""What killed clusters left in /dev/shm: finding it and removing it.
+"""Finds and removes the segments that killed clusters left in /dev/shm.
 
-A segment is ours if its name begins with "dsm-<uid>-". Whether a cluster is of use to anybody is
-told by its control segment (csrc/node/lifetime.h); it goes with all others of the cluster. What has
-none is dead if nobody holds its presence lock, which the kernel drops with the last process that
-maps it. The names of arrays carry the cluster's identity, so that a later cluster of the same name
-does not keep them. What this process cannot tell, for
-want of a descriptor or of permission, is SystemCallError and never "dead".
+This user's segments have names that start with "dsm-<uid>-". A cluster's control segment determines
+whether the cluster is in use (csrc/node/lifetime.h), and all its segments are removed together. A
+segment without a control segment is stale if no process holds its presence lock. The kernel
+releases that lock when the last process that maps the segment exits.
+
+The names of array segments include the cluster's identity, so a later cluster of the same name does
+not retain them. If a segment cannot be checked, for lack of a descriptor or of permission,
+SystemCallError is raised. Such a segment never counts as stale.
 """
 
 from __future__ import annotations
@@ -34,20 +36,17 @@ ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a
 
 
 def control_of(name: str) -> str:
-    """Return the file name of a cluster's control segment, which prefixes its other files.
-
-    A hyphen of the name becomes "+", so that it cannot start a suffix (csrc/mem/file_name.h).
-    """
+    """Return the name of a cluster's control segment, which is the prefix of its other segments."""
     return f"dsm-{user_number()}-{name.replace('-', '+')}"
 
 
 def segment_of(name: str, node: int) -> str:
-    """Name of the segment of a cluster's node, without the folder."""
+    """Return the name of a node's segment, without the directory."""
     return f"{control_of(name)}-n{node}"
 
 
 def segments() -> list[str]:
-    """Names of all segments of this user, without the folder."""
+    """Return the names of all of this user's segments, without the directory."""
     prefix = control_of("")
     return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
 
@@ -59,22 +58,28 @@ def _semaphores() -> list[str]:
 
 
 def _clusters(found: list[str]) -> list[str]:
-    """Names of the clusters whose control segments are among these."""
+    """Return the names of the clusters whose control segments are in the list."""
     tails = (segment.removeprefix(control_of("")) for segment in found)
     names = (tail.replace("+", "-") for tail in tails if "-" not in tail)
     return [name for name in names if NAME.fullmatch(name)]
 
 
 def clean() -> list[str]:
-    """Removes the segments of clusters that nobody is attached to; returns their names.
+    """Remove the segments of all clusters that have no attached process.
 
-    Those that wait for the next to `open` them go too, with their data.
+    This includes lingering clusters, with their data.
+
+    Returns:
+        The names of the removed segments.
+
+    Raises:
+        SystemCallError: If a segment cannot be checked.
     """
     return _clean(expired=False)
 
 
 def clean_expired() -> list[str]:
-    """The same, but spares what an ownerless cluster's next participant may take up again."""
+    """Remove stale segments, except those of ownerless clusters that may still be reopened."""
     return _clean(expired=True)
 
 
@@ -83,8 +88,8 @@ def _clean(expired: bool) -> list[str]:
     names = _clusters(found)
     if expired:  # the linger time of another layout cannot be read, so its data is kept
         names = [name for name in names if not (other_layout(name) and detached(name))]
-    ended = [name for name in names if clear(name, expired=expired)]
-    removed = [segment for segment in found if belongs(segment, ended)]
+    cleared = [name for name in names if clear(name, expired=expired)]
+    removed = [segment for segment in found if belongs(segment, cleared)]
     for segment in removed:  # `clear` cannot find the arrays of another layout
         if re.fullmatch(ARRAY, segment) and not kept(segment):
             segment_sweep("/" + segment)
@@ -94,7 +99,7 @@ def _clean(expired: bool) -> list[str]:
 
 
 def kept(segment: str) -> bool:
-    """Whether it is a node's or an array's segment of a cluster that there is."""
+    """Return whether this is a node or array segment of an existing cluster."""
     found = re.fullmatch(NODE, segment) or re.fullmatch(ARRAY, segment)
     if found is None or segment_alone("/" + found["control"]) is None:
         return False
@@ -113,12 +118,12 @@ def _read(control: str, offset: int, count: int) -> int:
 
 
 def belongs(segment: str, clusters: Iterable[str]) -> bool:
-    """Whether it is a segment of one of these clusters."""
+    """Return whether the segment belongs to one of the clusters."""
     return any(f"{segment}-".startswith(f"{control_of(name)}-") for name in clusters)
 
 
 def taken_bytes(name: str) -> int:
-    """What a cluster takes of /dev/shm: objects, arrays, queues, tables, and room for reuse."""
+    """Return the bytes that a cluster uses in /dev/shm, including free space in its segments."""
     blocks = 0
     for segment in segments():
         if belongs(segment, [name]):
@@ -128,7 +133,7 @@ def taken_bytes(name: str) -> int:
 
 
 def ownerless() -> list[str]:
-    """Segments that `clean` would remove."""
+    """Return the segments that `clean` would remove."""
     return [name for name in segments() if _unused(name)]
 
 
@@ -140,13 +145,13 @@ def _unused(segment: str) -> bool:
 
 
 def left() -> list[str]:
-    """Names of clusters that nobody is attached to, and that the next to come may take up."""
+    """Return the names of the clusters that have no attached process and can be reopened."""
     names = _clusters(segments())
     return [name for name in names if segment_alone("/" + control_of(name)) and detached(name)]
 
 
 def detached(name: str) -> bool:
-    """Whether the cluster of that name outlives who made it."""
+    """Return whether the cluster outlives its creator."""
     return _read(control_of(name), DETACHED_OFFSET, 4) == DETACHED
 
 
@@ -160,7 +165,7 @@ def other_layout(name: str) -> int | None:
 
 
 def running() -> Iterator[str]:
-    """Names of the clusters that somebody is attached to."""
+    """Yield the names of the clusters that have an attached process."""
     for name in _clusters(segments()):
         if segment_alone("/" + control_of(name)) is False:
             yield name

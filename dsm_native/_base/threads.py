@@ -1,8 +1,9 @@
-"""Threads that sleep in the core: real ones, whatever `threading` makes just now.
+"""Operating system threads for code that blocks in the core, also under gevent.
 
-Under gevent, `threading` makes greenlets: functions that take turns in one thread, each until it
-waits in Python. One that waits in the core would stop them all. What calls functions of users and
-never waits there is a thread of `threading`: it finds the connections and locks it is used to.
+With gevent's monkey patching, `threading` creates greenlets, and one that blocks in the core would
+stop all others. Such code uses the `Thread` of this module. Code that calls user functions and
+never blocks in the core uses `threading`, so that those functions can use their usual connections
+and locks.
 """
 
 from __future__ import annotations
@@ -23,27 +24,28 @@ os.register_at_fork(
 
 
 def green() -> bool:
-    """Whether `threading` makes greenlets."""
+    """Return whether gevent has patched `threading`."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def guarded(call: Callable[..., object], *arguments: object, what: str = "a callback") -> None:
-    """Calls what is somebody else's: whatever it raises is told, and concerns nobody else."""
+    """Call a user function, and pass any exception to `sys.unraisablehook`."""
     try:
         call(*arguments)
     except BaseException as error:  # sys.exit() too
         with contextlib.suppress(BaseException):
-            # Python's own hook takes this type alone, which no module has by name.
-            kinds: Any = {kind.__name__: kind for kind in tuple.__subclasses__()}
-            told = type(error), error, error.__traceback__, f"Exception ignored in {what}", call
-            sys.unraisablehook(kinds["UnraisableHookArgs"](told))
+            # The default hook accepts only this type, which no module exports.
+            types: Any = {kind.__name__: kind for kind in tuple.__subclasses__()}
+            details = type(error), error, error.__traceback__, f"Exception ignored in {what}", call
+            sys.unraisablehook(types["UnraisableHookArgs"](details))
 
 
 class Thread(threading.Thread):
-    """A daemon, which must not wait for what a greenlet is to do.
+    """A native daemon thread. It must never wait for a greenlet.
 
-    ends: it ends by itself once its cluster is left.
+    Args:
+        ends: Whether the thread exits on its own when its cluster is closed.
     """
 
     def __init__(
@@ -55,49 +57,49 @@ class Thread(threading.Thread):
         ends: bool = False,
     ) -> None:
         super().__init__(target=target, args=args, name=name, daemon=True)
-        self.ends_with_cluster = ends  # which the interpreter's end may wait for
-        self._number = 0
-        self._real: int | None = None  # the process in which it runs beside greenlets
+        self.ends_with_cluster = ends  # interpreter shutdown may wait for it
+        self._native_id = 0
+        self._native_pid: int | None = None  # set if it runs as a native thread under gevent
 
     def start(self) -> None:
-        """As ever."""
+        """Start the thread, bypassing gevent if it is active."""
         if green():
-            self._over, self._real = threading.Event(), os.getpid()
-            begin = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-            begin(self._run_beside, ())
+            self._finished, self._native_pid = threading.Event(), os.getpid()
+            start_native = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
+            start_native(self._run_native, ())
         else:
             super().start()
 
-    def _run_beside(self) -> None:
-        known: Any = threading.current_thread()  # a stand-in
-        known.ends_with_cluster = self.ends_with_cluster
+    def _run_native(self) -> None:
+        placeholder: Any = threading.current_thread()  # a dummy thread object
+        placeholder.ends_with_cluster = self.ends_with_cluster
         try:
             self.run()
         except BaseException:
             threading.excepthook(threading.ExceptHookArgs([*sys.exc_info(), self]))
         finally:
-            self._over.set()
+            self._finished.set()
 
     def run(self) -> None:
-        """Called by the thread itself."""
-        self._number = threading.get_native_id()
+        """Record the thread's id and call the target."""
+        self._native_id = threading.get_native_id()
         super().run()
 
     def is_alive(self) -> bool:
-        """False in a forked child, too."""
-        if self._real is None:
+        """Return whether the thread is running. This is False in a forked child."""
+        if self._native_pid is None:
             return super().is_alive()
-        return self._real == os.getpid() and not self._over.is_set()
+        return self._native_pid == os.getpid() and not self._finished.is_set()
 
     def is_current(self) -> bool:
         """Return whether the caller is this thread."""
-        return self._number == threading.get_native_id()
+        return self._native_id == threading.get_native_id()
 
     def join(self, timeout: float | None = None) -> None:
-        """Waits for its end, other greenlets go on; not if it is itself that asks."""
+        """Wait for the thread to exit, without blocking greenlets. Joining itself does nothing."""
         if self.is_current() or not self.is_alive():
             return
-        if self._real is None:
+        if self._native_pid is None:
             super().join(timeout)
         else:
-            self._over.wait(timeout)
+            self._finished.wait(timeout)

@@ -16,11 +16,12 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.cache import Entry, enclosing_loads
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native.cache.storage import NO_VALUE
-from dsm_native.cache.waiting import SLICE_S, await_change
+from dsm_native.cache.waiting import await_change
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
 

@@ -31,7 +31,7 @@ from dsm_native.cache.settings import CacheSettings
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -199,7 +199,7 @@ def memoize(
     max_bytes: int | str | None = None,
     live: bool = False,
     key: Callable[..., Any] | None = None,
-    cluster: str | Cluster | None = None,
+    cluster: str | ClusterLike | None = None,
 ) -> Decorator:
     """Return a decorator that runs a function once per arguments, across all processes.
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.threads import green
 from dsm_native._native.waiting import wait_version
 
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from dsm_native._native.cache import CacheCore
     from dsm_native.sync.locks import Lock
 
-SLICE_S = 0.05  # in case no process is left to report a holder's death
 _POLL_S = 0.005
 
 

@@ -1,1 +1,1 @@
-"""Checkpoints: taken of a running cluster, kept in files, verified, and read again."""
+"""Taking, storing, verifying and reading checkpoints."""

@@ -1,9 +1,9 @@
-"""Arrays in a checkpoint: copied ahead, then the small rest at the snapshot point.
+"""Writes arrays to a checkpoint with a short pause for their writers.
 
-Tiles are copied while they are written, in passes: each copies what changed since the one before.
-When little is left, reading blocks on all arrays hold writers off for as long as it takes to copy
-the rest into private memory and to set the snapshot point; then they go on. A tile whose version is
-that of the checkpoint before, under the same segment number, is not copied at all.
+Tiles are copied in passes while writers continue. Each pass copies the tiles that changed since the
+previous one. When little remains, read blocks pause the writers of all arrays. The remainder is
+then copied to private memory, and the snapshot point is set. A tile is skipped if its version and
+segment number equal those in the previous checkpoint.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from dsm_native.exceptions import LockTimeoutError
 if TYPE_CHECKING:
     import numpy as np
 
-REST_BYTES = 8 << 20  # copied while writers wait; more is copied by another pass, while it helps
+REST_BYTES = 8 << 20  # the most to copy while writers wait; more causes another pass
 PASSES = 6
-HOLD_S = 0.02  # how long to wait for writers of all arrays before letting others go on
+HOLD_S = 0.02  # the first wait for active writers, after which the pause is released
 
 
 @dataclass(frozen=True)
 class SavedArray:
-    """What the checkpoint before holds of an array."""
+    """The state of an array in the previous checkpoint."""
 
     segment_number: int
     versions: bytes
 
 
 class ArraySaver:
-    """An array, under one segment number, on its way into a checkpoint."""
+    """Writes one array, with one segment number, to a checkpoint."""
 
     def __init__(self, mapping: ArrayMap, number: int, before: SavedArray | None) -> None:
         import numpy as np
@@ -59,7 +59,7 @@ class ArraySaver:
         self.announced = False
 
     def describe(self) -> dict[str, Any]:
-        """What is needed to make it again."""
+        """Return the settings that recreate the array."""
         mapping = self.mapping
         return {
             "name": mapping.name,
@@ -75,14 +75,14 @@ class ArraySaver:
         }
 
     def changed(self) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
-        """Versions of now, and which tiles have others than those copied."""
+        """Return the current tile versions, and the tiles that changed since they were copied."""
         import numpy as np
 
         versions: np.ndarray[Any, Any] = np.frombuffer(self.mapping.versions(), np.uint64)
         return versions, np.flatnonzero(versions != self.known)
 
     def ranges(self, tiles: np.ndarray[Any, Any]) -> list[tuple[int, int]]:
-        """The bytes of these tiles, as runs."""
+        """Return the contiguous byte ranges that cover the tiles."""
         import numpy as np
 
         if not tiles.size:
@@ -95,7 +95,7 @@ class ArraySaver:
         ]
 
     def copy_ahead(self, writer: FrameWriter) -> bool:
-        """Copies what has changed; False if the name means other segments by now."""
+        """Write the changed tiles. Return False if the array was replaced meanwhile."""
         if not self.announced:
             writer.add_text(ARRAY, self.describe(), self.number)
             self.announced = True
@@ -111,12 +111,12 @@ class ArraySaver:
         self.known[tiles] = versions[tiles]
         return True
 
-    def copy_rest(self, most: int) -> int:
-        """With writers held off: keeps what has changed; its bytes, or -1 if they are too many."""
+    def copy_rest(self, max_bytes: int) -> int:
+        """Buffer the changed tiles during the pause. Return their size, or -1 if too large."""
         versions, tiles = self.changed()
         ranges = self.ranges(tiles)
         size = sum(high - low for low, high in ranges)
-        if size > most:
+        if size > max_bytes:
             return -1
         memory = memoryview(self.mapping)
         self.rest = [(low, bytes(memory[low:high])) for low, high in ranges]
@@ -124,7 +124,7 @@ class ArraySaver:
         return size
 
     def write_rest(self, writer: FrameWriter) -> None:
-        """What was kept."""
+        """Write the buffered tiles."""
         for low, data in self.rest:
             for start in range(0, len(data), FRAME_PAYLOAD_MAX):
                 part = data[start : start + FRAME_PAYLOAD_MAX]
@@ -133,7 +133,7 @@ class ArraySaver:
 
 
 class ArraysSaver:
-    """All arrays of a cluster, up to the snapshot point."""
+    """Writes all arrays of a cluster as of the snapshot point."""
 
     def __init__(self, handle: Handle, before: dict[str, SavedArray]) -> None:
         self._handle = handle
@@ -142,8 +142,8 @@ class ArraysSaver:
         self._numbers = 0
         self.pause_seconds = 0.0
 
-    def _look(self) -> None:
-        """The arrays of now; those whose build is known go on."""
+    def _refresh(self) -> None:
+        """Update the list of arrays, keeping the progress of those that were not replaced."""
         savers: dict[str, ArraySaver] = {}
         for name in array_names(self._handle):
             mapping = find_array(self._handle, name)
@@ -157,36 +157,36 @@ class ArraysSaver:
         self._savers = savers
 
     def open(self, cut: Cut, writer: FrameWriter, set_point: Callable[[int], bool]) -> None:
-        """Copies ahead, then sets the snapshot point while nobody writes to an array."""
-        patience = self._handle.lock_timeout
-        deadline = time.monotonic() + patience
+        """Copy the arrays, and then set the snapshot point while their writers are paused."""
+        timeout = self._handle.lock_timeout
+        deadline = time.monotonic() + timeout
         tries, hold = 0, HOLD_S
         while True:
             total = cut.arrays_sum
-            self.write_rest(writer)  # of an attempt that failed: it is as good as copied ahead
-            self._look()
+            self.write_rest(writer)  # data from a failed attempt is still valid
+            self._refresh()
             if not all(saver.copy_ahead(writer) for saver in self._savers.values()):
                 continue
-            most = REST_BYTES if tries < PASSES else 1 << 62
-            wait = hold if time.monotonic() < deadline else patience
+            max_bytes = REST_BYTES if tries < PASSES else 1 << 62
+            wait = hold if time.monotonic() < deadline else timeout
             started = time.perf_counter()
             held = False
             try:
                 with ExitStack() as stack:
-                    if (held := self._hold(stack, wait, most)) and set_point(total):
+                    if (held := self._pause_writers(stack, wait, max_bytes)) and set_point(total):
                         return
             except LockTimeoutError:
-                if held or wait == patience:
+                if held or wait == timeout:
                     raise
-                hold = min(2 * hold, patience / 10)  # their blocks may just be longer
+                hold = min(2 * hold, timeout / 10)  # the write blocks may be longer than the wait
                 time.sleep(HOLD_S / 4)
             finally:
                 paused = time.perf_counter() - started if self._savers else 0.0
                 self.pause_seconds = max(self.pause_seconds, paused)
             tries += 1
 
-    def _hold(self, stack: ExitStack, wait: float, most: int) -> bool:
-        """Holds writers off and keeps the rest; False if it would take too long."""
+    def _pause_writers(self, stack: ExitStack, wait: float, max_bytes: int) -> bool:
+        """Pause the writers and buffer the remainder. Return False if it would take too long."""
         for saver in self._savers.values():
             mapping = saver.mapping
             block = mapping.begin(0, mapping.data_bytes, False, wait)
@@ -194,24 +194,24 @@ class ArraysSaver:
                 return False
             stack.callback(block.cancel)
         for saver in self._savers.values():
-            size = saver.copy_rest(most)
+            size = saver.copy_rest(max_bytes)
             if size < 0:
                 return False
-            most -= size
+            max_bytes -= size
         return True
 
     def write_rest(self, writer: FrameWriter) -> None:
-        """What changed last, after the snapshot point."""
+        """Write the tiles that were buffered during the pause."""
         for saver in self._savers.values():
             saver.write_rest(writer)
 
     def write_state(self, writer: FrameWriter) -> None:
-        """Which arrays there are, and the versions of their tiles."""
+        """Write the final list of arrays and their tile versions."""
         for saver in self._savers.values():
             writer.add_text(ARRAY, saver.describe() | {"final": True}, saver.number)
             writer.add_words(TILES, saver.known.tobytes(), saver.number)
 
     @property
     def totals(self) -> tuple[int, int]:
-        """(arrays, bytes of their elements)"""
+        """The number of arrays and the total size of their elements."""
         return len(self._savers), sum(s.mapping.data_bytes for s in self._savers.values())

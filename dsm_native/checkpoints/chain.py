@@ -1,8 +1,7 @@
-"""Opening the files of a checkpoint, in a directory to which others may go on writing.
+"""Opens the files of a checkpoint while other processes may write to its directory.
 
-A manifest that is swept away between looking at it and opening its files is a `SweptError`: whoever
-reads turns to those that are there now. Once its files are open they can be read to the end. Files
-that are missing or are no files while the manifest is there are damage.
+If a manifest is removed before its files are opened, `SweptError` makes the reader use the current
+manifests. Open files can be read to the end. A missing file of an existing manifest is corruption.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ BUFFER_BYTES = 1 << 20
 
 
 class SweptError(Exception):
-    """The manifest is no longer there: newer checkpoints have taken its place."""
+    """The manifest was removed because newer checkpoints replaced it."""
 
 
 def open_chain(stack: ExitStack, manifest: str) -> list[tuple[IO[bytes], str, ChainFile]]:
-    """(file, path, what the manifest tells of it), the newest first, for the stack to close."""
+    """Open a manifest's files on the stack. Return (file, path, entry) for each, newest first."""
     files: list[tuple[IO[bytes], str, ChainFile]] = []
     try:
         for entry in reversed(read_manifest(manifest).files):
@@ -35,15 +34,17 @@ def open_chain(stack: ExitStack, manifest: str) -> list[tuple[IO[bytes], str, Ch
             size = os.fstat(file.fileno()).st_size
             if size != entry.bytes:
                 raise CorruptError(
-                    f"{name}: {size:,} bytes, of which the manifest tells {entry.bytes:,}; the "
-                    f"file differs from offset {min(size, entry.bytes):,} on"
+                    f"corrupt checkpoint file {name}: it has {size:,} bytes, but the manifest "
+                    f"lists {entry.bytes:,}, so it differs at offset {min(size, entry.bytes):,}; "
+                    "use an earlier checkpoint or a backup"
                 )
     except (FileNotFoundError, IsADirectoryError) as error:
         if not os.path.lexists(manifest):
             raise SweptError(manifest) from None
-        why = "it is a directory" if isinstance(error, IsADirectoryError) else "it is gone"
+        cause = "a directory" if isinstance(error, IsADirectoryError) else "missing"
         raise CorruptError(
-            f"{error.filename}: a checkpoint needs this file, and {why}; missing at offset 0"
+            f"cannot read checkpoint file {error.filename} at offset 0: it is {cause}; use an "
+            "earlier checkpoint or a backup"
         ) from None
     return files
 
@@ -51,7 +52,7 @@ def open_chain(stack: ExitStack, manifest: str) -> list[tuple[IO[bytes], str, Ch
 def open_latest(
     stack: ExitStack, path: str, skip: int = 0
 ) -> list[tuple[IO[bytes], str, ChainFile | None]]:
-    """The same of a directory, but for so many newer ones, or of a single file."""
+    """Open a single file, or a directory's newest checkpoint after skipping `skip` of them."""
     if not os.path.isdir(path):
         return [(stack.enter_context(open(path, "rb", buffering=BUFFER_BYTES)), path, None)]
     while True:
@@ -65,7 +66,7 @@ def open_latest(
 
 
 def numbers_of(path: str) -> list[int]:
-    """Numbers of the checkpoints in a directory, the newest first; [0] for a file."""
+    """Return the checkpoint numbers in a directory, newest first, or [0] for a file."""
     if not os.path.isdir(path):
         return [0]
     return [number for number, _ in manifests(path)]
@@ -74,7 +75,7 @@ def numbers_of(path: str) -> list[int]:
 def open_numbered(
     stack: ExitStack, path: str, number: int
 ) -> list[tuple[IO[bytes], str, ChainFile | None]]:
-    """The same of the checkpoint of that number; a file has one of any."""
+    """Open a directory's checkpoint by number. For a single file, the number is ignored."""
     if not os.path.isdir(path):
         return open_latest(stack, path)
     for known, manifest in manifests(path):
@@ -87,14 +88,14 @@ def open_numbered(
 
 
 def reader_of(file: IO[bytes], name: str, entry: ChainFile | None) -> FrameReader:
-    """A reader of one file, which must be the one that the manifest means."""
+    """Return a reader that checks the file's identity against its manifest entry."""
     known = 0 if entry is None else int(entry.file, 16)
     return FrameReader(file.read, name, file=known, alone=True)
 
 
 @contextmanager
 def opened(source: Any, skip: int = 0) -> Iterator[list[FrameReader]]:
-    """Readers of a checkpoint's files, newest first. skip: so many newer manifests."""
+    """Yield readers for a checkpoint's files, newest first, after skipping `skip` checkpoints."""
     if hasattr(source, "read"):
         yield [FrameReader(source.read, getattr(source, "name", None) or repr(source))]
         return
@@ -104,7 +105,7 @@ def opened(source: Any, skip: int = 0) -> Iterator[list[FrameReader]]:
 
 @contextmanager
 def each_opened(source: Any) -> Iterator[list[list[FrameReader] | DSMError | OSError]]:
-    """The same of all checkpoints of a directory, or why one cannot be opened; none, of none."""
+    """Yield a list with the readers, or the error from opening them, for every checkpoint."""
     if hasattr(source, "read") or not os.path.isdir(path_of(source)):
         with opened(source) as readers:
             yield [readers]

@@ -1,10 +1,11 @@
-"""Taking a checkpoint of a running cluster: one instant, without stopping writers.
+"""Takes a consistent checkpoint of a running cluster without stopping writers.
 
-What is in it: every object of every region, with its version, and every array, as they all were at
-the snapshot point (csrc/checkpoint/snapshot_point.h). A write that returned before the call is in
-it, one that began after the call returned is not, and a transaction is in it as a whole or not at
-all. What is not: locks, semaphores, barriers, events, conditions, queues, counters and
-atomics by name, which tell of running processes, and the package's own regions but for caches.
+A checkpoint holds every object with its version, and every array, as of the snapshot point
+(csrc/checkpoint/snapshot_point.h). It includes each write that returned before the call, and no
+write that started after the call returned. It includes a transaction completely or not at all.
+
+Synchronization primitives are omitted, because their state refers to running processes. So are
+internal regions, except for caches.
 """
 
 from __future__ import annotations
@@ -35,11 +36,17 @@ from dsm_native.regions.agreed_transaction import DECISIONS, held
 @public
 @dataclass(frozen=True)
 class CheckpointReport:
-    """What a checkpoint wrote.
+    """The result of `Cluster.checkpoint`.
 
-    number: in its directory, 0 for a stream. incremental: whether it holds changes only. objects,
-    value_bytes: written now. arrays: how many there are. bytes: size of what was written. seconds:
-    for the whole call; pause_seconds: at most so long could writers of arrays wait.
+    Attributes:
+        number: The checkpoint's number in its directory, or 0 for a stream.
+        incremental: Whether it holds only the changes since the previous checkpoint.
+        objects: The number of objects written.
+        value_bytes: The size of their values.
+        arrays: The number of arrays in the cluster.
+        bytes: The number of bytes written.
+        seconds: The duration of the call.
+        pause_seconds: The longest time for which writers of arrays were paused.
     """
 
     number: int
@@ -54,19 +61,22 @@ class CheckpointReport:
 
 @dataclass(frozen=True)
 class Before:
-    """What an incremental checkpoint builds on: the file before, and what it knows."""
+    """The state in the previous file, on which an incremental checkpoint is based."""
 
     file: int
     generations: bytes
     arrays: dict[str, SavedArray]
 
 
-REGIONS_OF_FRAME = 300  # with the longest names there are
+REGIONS_PER_FRAME = 300  # fits even with the longest names
 
 
 def region_table(handle: Handle) -> list[dict[str, Any]]:
-    """The regions in order of creation; those of the package's own are named, but not saved, except
-    for caches and the first copy of a replicated region."""
+    """Describe all regions in order of creation.
+
+    Internal regions are listed too. Of those, only caches and the first replica of each replicated
+    region have their objects saved.
+    """
     table = []
     for name in handle.region_names():
         number, replicas, pickles, level, copies, learners, choice, protocol = open_group(
@@ -85,29 +95,31 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
 
 
 def catch_up(handle: Handle) -> list[ReplicaCore]:
-    """Brings what was written to replicated regions into the copies that are saved; those of them
-    that are ordered."""
+    """Apply pending changes to the replicas that are saved. Return those that are ordered."""
     ordered = []
     for number, name in enumerate(handle.region_names()):
         _, replicas, pickles, level, *_ = open_group(handle, name, 1, True, 0, (), 0, "")
         if level:
-            copy = ReplicaCore(handle, name, number, replicas, bool(pickles))
-            copy.join(number, 0)
-            copy.catch_up()
-            if not copy.ordered and read_totals(copy)["updates_dropped"]:
-                run_round(copy, False, handle.lock_timeout)  # catch_up cannot see such a gap
-            ordered += [copy] if copy.ordered else []
+            replica = ReplicaCore(handle, name, number, replicas, bool(pickles))
+            replica.join(number, 0)
+            replica.catch_up()
+            if not replica.ordered and read_totals(replica)["updates_dropped"]:
+                run_round(replica, False, handle.lock_timeout)  # catch_up cannot see such a gap
+            ordered += [replica] if replica.ordered else []
     return ordered
 
 
 def set_point(handle: Handle, cut: Cut, before: Before | None, arrays_sum: int) -> bool:
-    """`Cut.open` while ordered regions stand still, so that no transaction is there in part."""
+    """Call `Cut.open` while ordered regions are paused, so that no transaction is split."""
     ordered = catch_up(handle)
     used = DECISIONS in handle.region_numbers()
     with held(handle, ordered) if used else nullcontext():
         opened = cut.open(arrays_sum, before.generations if before else None)
     if not used and DECISIONS in handle.region_numbers():
-        raise LockTimeoutError("a replicated region's first transaction came just now; try again")
+        raise LockTimeoutError(
+            "checkpoint failed: the first transaction on a replicated region started during the "
+            "snapshot; retry the checkpoint"
+        )
     return opened
 
 
@@ -119,15 +131,16 @@ def write_checkpoint(
     number: int,
     threaded: bool,
 ) -> tuple[int, int, CheckpointReport]:
-    """Writes one file's worth of frames; the snapshot was begun, and is ended by the caller.
+    """Write the frames of one file. The caller starts and ends the snapshot.
 
-    Returns the file's number, where its state begins, and the report, but for the seconds.
+    Returns:
+        The file's identity, the offset of its state frames, and the report without `seconds`.
     """
     writer = FrameWriter(write, threaded)
     lost = set(lost_stripes(handle))
     try:
         cluster, seed = cut.identity
-        began = {
+        header = {
             "format": FORMAT,
             "cluster": f"{cluster:016x}",
             "seed": f"{seed:016x}",
@@ -141,13 +154,13 @@ def write_checkpoint(
             "taken_at": time.time(),
             "monotonic": time.monotonic(),
         }
-        writer.add_text(BEGIN, began)
+        writer.add_text(BEGIN, header)
         arrays = ArraysSaver(handle, before.arrays if before else {})
-        catch_up(handle)  # most of it, before writers of arrays wait
+        catch_up(handle)  # do most of this before array writers are paused
         arrays.open(cut, writer, partial(set_point, handle, cut, before))
         table = region_table(handle)
-        for start in range(0, len(table), REGIONS_OF_FRAME):
-            writer.add_text(REGIONS, table[start : start + REGIONS_OF_FRAME])
+        for start in range(0, len(table), REGIONS_PER_FRAME):
+            writer.add_text(REGIONS, table[start : start + REGIONS_PER_FRAME])
         arrays.write_rest(writer)
         writer.walk(cut)
         state_offset = writer.offset
@@ -179,36 +192,45 @@ def write_checkpoint(
         writer.stop()
 
 
-def hand_over(file: Any, buffer: Any) -> None:
-    """Everything in the buffer to a stream, as bytes, which it may keep: the buffer is used again.
+def write_to_stream(file: Any, buffer: Any) -> None:
+    """Write a complete copy of the buffer to a stream, which may retain the copy.
 
-    OSError if it takes nothing, or tells of more than it was given; TypeError if it tells no count.
+    Raises:
+        OSError: If the stream accepts nothing, or reports more bytes than it was given.
+        TypeError: If its `write` returns neither a count nor None.
     """
-    left = memoryview(whole := bytes(buffer))
-    done = file.write(whole)
-    while done is not None:  # many files say nothing when they took all of it
-        if isinstance(done, bool):
-            raise TypeError(f"write() of {file!r} returned {done}, which is no number of bytes")
-        if not 0 < index(done) <= len(left):
-            raise OSError(f"write() of {file!r} tells that it took {done:,} of {len(left):,} bytes")
-        left = left[index(done) :]
-        if not len(left):
+    remaining = memoryview(data := bytes(buffer))
+    written = file.write(data)
+    while written is not None:  # many file objects return None after a complete write
+        if isinstance(written, bool):
+            raise TypeError(
+                f"checkpoint failed: write() of {file!r} returned {written}; it must return a "
+                "number of bytes or None"
+            )
+        if not 0 < index(written) <= len(remaining):
+            raise OSError(
+                f"checkpoint failed: write() of {file!r} reported writing {written:,} of "
+                f"{len(remaining):,} bytes"
+            )
+        remaining = remaining[index(written) :]
+        if not len(remaining):
             return
-        done = file.write(left)
-    if isinstance(file, io.RawIOBase):  # there it means that nothing could be written now
+        written = file.write(remaining)
+    if isinstance(file, io.RawIOBase):  # for a raw file, None means that it would block
         raise BlockingIOError(
-            f"{file!r} does not block, so the rest of the checkpoint is not in it"
+            f"checkpoint failed: {file!r} is non-blocking and did not accept all data; use a "
+            "blocking file"
         )
 
 
 def stream_checkpoint(handle: Handle, file: Any, timeout: float | None) -> CheckpointReport:
-    """A whole checkpoint to anything with write(bytes); see `Cluster.checkpoint`."""
+    """Write a full checkpoint to an object with `write(bytes)`. See `Cluster.checkpoint`."""
     started = time.perf_counter()
 
     cut = Cut(handle)
     cut.begin(timeout)
     try:
-        _, _, report = write_checkpoint(handle, cut, partial(hand_over, file), None, 0, False)
+        _, _, report = write_checkpoint(handle, cut, partial(write_to_stream, file), None, 0, False)
     finally:
         cut.end()
     if hasattr(file, "flush"):

@@ -1,13 +1,13 @@
-"""A directory of checkpoints: two generations, each a chain of files, that survive a kill anywhere.
+"""A checkpoint directory, which holds two generations and survives a kill at any step.
 
-    00000007.full        a whole checkpoint            00000008.delta     what changed since
-    00000008.json        the manifest: which files make number 8, oldest first, and their sizes
-    lock                 flock: one writer of the directory at a time
+    00000007.full     a full checkpoint
+    00000008.delta    the changes since the previous checkpoint
+    00000008.json     the manifest: the files of checkpoint 8, oldest first, with their sizes
+    lock              locked with flock by the one process that writes to the directory
 
-A checkpoint is written under a new name, synced, and becomes true by the renaming of its manifest,
-which comes last. Never touched are the files of the two newest manifests and, while both build on
-one whole checkpoint, of the newest that builds on another; all else goes afterwards. So a kill at
-any step leaves the checkpoint before, and one that was complete.
+A checkpoint is written under a new name and synced. Renaming its manifest commits it. The files of
+the two newest manifests are retained. If both are based on one full checkpoint, the newest manifest
+with another base is retained too. All other files are removed after the commit.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from dsm_native.checkpoints.frames import ARRAY, END, FORMAT, GENS, TILES, Frame
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
-LOCK_PAUSE_S = 0.005
-CHAIN_FILES = 16  # then a whole one again, or when the changes are half as large as that
+LOCK_POLL_S = 0.005
+CHAIN_FILES = 16  # a full checkpoint follows this many files, or deltas of half its size
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
-OURS = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
+CHECKPOINT_FILE = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
 
 
 @dataclass(frozen=True)
 class ChainFile:
-    """One file of a chain, as its manifest tells."""
+    """A manifest's entry for one file."""
 
     name: str
     bytes: int
@@ -53,7 +53,7 @@ class ChainFile:
 
 @dataclass(frozen=True)
 class Manifest:
-    """Which files make one checkpoint, oldest first."""
+    """The files of one checkpoint, oldest first."""
 
     number: int
     cluster: str
@@ -62,24 +62,27 @@ class Manifest:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """One line of JSON, and a line with its hash."""
+    """Encode a manifest as one line of JSON and one line with its hash."""
     body = json.dumps({"format": FORMAT} | asdict(manifest)).encode()
     return body + b"\n" + f"{hash64(body):016x}\n".encode()
 
 
 def read_manifest(path: str) -> Manifest:
-    """CorruptError if it is not what was written."""
+    """Read and verify a manifest, or raise CorruptError."""
     with open(path, "rb") as file:
         text = file.read(MANIFEST_BYTES_MAX + 1)
     body, _, check = text.partition(b"\n")
     if check != f"{hash64(body):016x}\n".encode():
-        raise CorruptError(f"{path}: the manifest's checksum differs at offset {len(body):,}")
+        raise CorruptError(
+            f"corrupt manifest {path}: checksum mismatch at offset {len(body):,}; use an earlier "
+            "checkpoint or a backup"
+        )
     try:
         content = json.loads(body)
         check_format(content["format"], path)  # first: a newer manifest may have other fields
         files = tuple(ChainFile(**entry) for entry in content["files"])
         names = all(
-            OURS.fullmatch(entry.name)
+            CHECKPOINT_FILE.fullmatch(entry.name)
             and type(entry.bytes) is type(entry.state_offset) is int
             and 0 <= entry.state_offset <= entry.bytes
             and 0 <= int(entry.file, 16) < 1 << 64
@@ -87,16 +90,25 @@ def read_manifest(path: str) -> Manifest:
         )
         found = Manifest(content["number"], content["cluster"], content["stripes"], files)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise CorruptError(f"{path}: the manifest makes no sense ({error!r}) at offset 0") from None
+        raise CorruptError(
+            f"corrupt manifest {path}: invalid content ({error!r}) at offset 0; use an earlier "
+            "checkpoint or a backup"
+        ) from None
     if type(found.number) is not int or os.path.basename(path) != f"{found.number:08d}.json":
-        raise CorruptError(f"{path}: this is the manifest of number {found.number}, at offset 0")
+        raise CorruptError(
+            f"corrupt manifest {path}: it describes checkpoint number {found.number}, at offset "
+            "0; restore the file's original name"
+        )
     if not names or not files:
-        raise CorruptError(f"{path}: the manifest names no files of a checkpoint, at offset 0")
+        raise CorruptError(
+            f"corrupt manifest {path}: invalid list of files at offset 0; use an earlier "
+            "checkpoint or a backup"
+        )
     return found
 
 
 def manifests(path: str) -> list[tuple[int, str]]:
-    """(number, path) of all manifests, the newest first."""
+    """Return (number, path) for each manifest in a directory, newest first."""
     found = []
     for name in os.listdir(path):
         match = MANIFEST.fullmatch(name)
@@ -106,7 +118,7 @@ def manifests(path: str) -> list[tuple[int, str]]:
 
 
 def sync_directory(path: str) -> None:
-    """The names in it are on the disk."""
+    """Flush a directory's entries to the disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -115,17 +127,17 @@ def sync_directory(path: str) -> None:
 
 
 def path_of(source: Any) -> str:
-    """The path that a caller gave, as a str."""
+    """Convert a path argument to a string, or raise UsageError."""
     if not is_path(source):
         raise UsageError(
-            f"a checkpoint is a path, or an object with write() or read(), so not {source!r}"
+            f"a checkpoint must be a path or an object with write() or read(), not {source!r}"
         )
     return parse_path("the path of a checkpoint", source)
 
 
 @contextlib.contextmanager
 def locked(path: str, deadline: float) -> Iterator[None]:
-    """Keeps all others from writing to the directory, this cluster's too. A kill lets go."""
+    """Lock the directory against all other writers. The kernel releases the lock after a kill."""
     descriptor = os.open(
         os.path.join(path, "lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
     )
@@ -137,19 +149,21 @@ def locked(path: str, deadline: float) -> Iterator[None]:
             except BlockingIOError:
                 if time.monotonic() >= deadline:
                     raise LockTimeoutError(
-                        f"another checkpoint is being written to {path}; one at a time may"
+                        f"checkpoint timed out: another checkpoint is being written to {path}; "
+                        "retry later, or pass a longer timeout"
                     ) from None
-            time.sleep(LOCK_PAUSE_S)
+            time.sleep(LOCK_POLL_S)
         yield
     finally:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile has the descriptor, too
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child shares the descriptor
         os.close(descriptor)
 
 
-def sound_manifests(path: str) -> Iterator[Manifest]:
-    """Those that verify and whose files have their sizes, the newest first.
+def valid_manifests(path: str) -> Iterator[Manifest]:
+    """Yield the manifests that verify and whose files have the listed sizes, newest first.
 
-    OSError where that cannot be told just now.
+    Raises:
+        OSError: If a manifest or file cannot be checked.
     """
     for _, name in manifests(path):
         with contextlib.suppress(CorruptError, FileNotFoundError, IsADirectoryError):
@@ -160,12 +174,12 @@ def sound_manifests(path: str) -> Iterator[Manifest]:
 
 
 def read_state(path: str, entry: ChainFile) -> Before:
-    """What the last file of a chain knows of every stripe and array."""
+    """Read the stripe generations and array versions from the last file of a chain."""
     name = os.path.join(path, entry.name)
     words = bytearray()
     versions: dict[int, bytearray] = {}
     arrays: dict[str, SavedArray] = {}
-    described: dict[int, dict[str, Any]] = {}
+    descriptions: dict[int, dict[str, Any]] = {}
     with open(name, "rb", buffering=1 << 20) as file:
         file.seek(entry.state_offset)
         reader = FrameReader(file.read, name, entry.state_offset, int(entry.file, 16))
@@ -175,10 +189,10 @@ def read_state(path: str, entry: ChainFile) -> Before:
             elif frame.kind == TILES:
                 versions.setdefault(frame.subject, bytearray()).extend(frame.payload)
             elif frame.kind == ARRAY:
-                described[frame.subject] = reader.text(frame)
+                descriptions[frame.subject] = reader.text(frame)
             elif frame.kind != END:
-                raise reader.damaged("a frame that is no state, before the one")
-        for number, content in described.items():
+                raise reader.damaged("unexpected frame among the state frames")
+        for number, content in descriptions.items():
             label = reader.field(content, "name", str)
             build = reader.field(content, "build", int)
             arrays[label] = SavedArray(build, bytes(versions.get(number, b"")))
@@ -186,10 +200,9 @@ def read_state(path: str, entry: ChainFile) -> Before:
 
 
 def basis(path: str, cluster: str, stripes: int) -> tuple[tuple[ChainFile, ...], Before | None]:
-    """The files that an incremental checkpoint may build on, and what they know; none if it must
-    be a whole one."""
+    """Return the base files and state for an incremental checkpoint, or none for a full one."""
     with contextlib.suppress(CorruptError, OSError):
-        last = next(sound_manifests(path), None)
+        last = next(valid_manifests(path), None)
         if last is None or last.cluster != cluster or last.stripes != stripes:
             return (), None
         changes = sum(entry.bytes for entry in last.files[1:])
@@ -201,7 +214,7 @@ def basis(path: str, cluster: str, stripes: int) -> tuple[tuple[ChainFile, ...],
 
 
 def write_synced(path: str, data: bytes) -> None:
-    """A new file whose bytes are on the disk."""
+    """Create a file and flush it to the disk."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         write_all(descriptor, data)
@@ -210,45 +223,51 @@ def write_synced(path: str, data: bytes) -> None:
         os.close(descriptor)
 
 
-def kept_names(path: str) -> set[str]:
-    """Files of the two newest sound manifests; if both build on one whole checkpoint, those of the
-    newest that builds on another, too: damage of one file must not take all there is."""
-    kept: set[str] = set()
+def retained_names(path: str) -> set[str]:
+    """Return the names of the files to retain.
+
+    These belong to the two newest valid manifests. If both share a full checkpoint, the newest
+    manifest with another base is added, so that one corrupt file cannot destroy all checkpoints.
+    """
+    retained: set[str] = set()
     bases: set[str] = set()
     generations = 0
-    for manifest in sound_manifests(path):
+    for manifest in valid_manifests(path):
         files = [entry.name for entry in manifest.files]
         if generations >= GENERATIONS and files[0] in bases:
             continue
         generations += 1
         bases.add(files[0])
-        kept.update(files, [f"{manifest.number:08d}.json"])
+        retained.update(files, [f"{manifest.number:08d}.json"])
         if generations >= GENERATIONS and len(bases) > 1:
-            break  # older ones are not read: one that cannot be is in the way no longer
-    return kept
+            break  # do not read older manifests, which may be unreadable
+    return retained
 
 
 def sweep(path: str) -> None:
-    """Removes what is not kept; nothing if it cannot be told what that is."""
+    """Remove obsolete files. Remove nothing if the manifests cannot be read."""
     try:
-        kept = kept_names(path)
+        retained = retained_names(path)
     except OSError:
         return
-    # Manifests first, so that none of them names what is gone.
+    # Remove manifests first, so that none refers to a missing file.
     for name in sorted(os.listdir(path), key=lambda name: (not MANIFEST.fullmatch(name), name)):
-        if OURS.fullmatch(name) and name not in kept:
-            with contextlib.suppress(OSError):  # the checkpoint is there; what is no file stays
+        if CHECKPOINT_FILE.fullmatch(name) and name not in retained:
+            with contextlib.suppress(OSError):  # the checkpoint is committed, so ignore failures
                 os.unlink(os.path.join(path, name))
 
 
 def directory_checkpoint(
     handle: Handle, path: str, full: bool, timeout: float | None
 ) -> CheckpointReport:
-    """A checkpoint in a directory, which is made if need be; see `Cluster.checkpoint`."""
+    """Write a checkpoint to a directory, creating it if needed. See `Cluster.checkpoint`."""
     started = time.perf_counter()
     deadline = time.monotonic() + (handle.lock_timeout if timeout is None else timeout)
     if os.path.exists(path) and not os.path.isdir(path):
-        raise UsageError(f"{path!r} is no directory; a checkpoint needs one of its own, or a file")
+        raise UsageError(
+            f"cannot write a checkpoint to {path!r}: it is not a directory; pass a directory or "
+            "an open file"
+        )
     cut = Cut(handle)
     cut.begin(timeout)
     try:
@@ -279,9 +298,9 @@ def _write_generation(
         written, state_offset, report = write_checkpoint(
             handle, cut, file.write, before, number, True
         )
-        cut.end()  # nothing is kept any longer than the scan needs it
+        cut.end()  # release the snapshot before the slow sync
         file.sync()
-    except BaseException:  # what is cut is of no use, and a full disk is to be full no longer
+    except BaseException:  # remove the partial file, which may have filled the disk
         with contextlib.suppress(OSError):
             os.unlink(os.path.join(path, name))
         raise

@@ -1,10 +1,9 @@
-"""The file of a checkpoint while it is written: past the page cache where the file system lets us.
+"""Writes a checkpoint file, bypassing the page cache where the file system allows it.
 
-A checkpoint is written once, in order, and read after a disaster. Its pages in the cache would cost
-a copy and their making, and push out memory that the cluster may need. So whole blocks go straight
-from our aligned buffers to the disk; what does not fill a block, which is the end of the file, and
-everything where that is refused (tmpfs, some network file systems), is written as usual.
-Not for several threads at once.
+A checkpoint is written once and rarely read. Caching it would cost a copy and evict memory that the
+cluster may need. Complete blocks therefore use direct I/O from aligned buffers. The final partial
+block uses buffered I/O, as does the whole file on tmpfs and some network file systems. An instance
+is not thread-safe.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 
 
 def write_all(descriptor: int, buffer: Any) -> None:
-    """os.write, until all of it is written."""
+    """Call `os.write` until the whole buffer is written."""
     view = memoryview(buffer)
     while len(view):
         view = view[os.write(descriptor, view) :]
 
 
 class CheckpointFile:
-    """A new file, open for writing. direct: whether blocks go past the page cache."""
+    """A new file that is open for writing. `direct` is true while it uses direct I/O."""
 
     def __init__(self, path: str) -> None:
         self.direct = True
@@ -40,18 +39,18 @@ class CheckpointFile:
             self._descriptor = os.open(path, FLAGS, 0o600)
 
     def write(self, buffer: Any) -> None:
-        """Appends the buffer's bytes. Blocks."""
+        """Append the buffer to the file."""
         view = memoryview(buffer)
-        whole = len(view) - len(view) % DISK_BLOCK_BYTES
-        while self.direct and whole:
+        aligned = len(view) - len(view) % DISK_BLOCK_BYTES
+        while self.direct and aligned:
             try:
-                written = os.write(self._descriptor, view[:whole])
+                written = os.write(self._descriptor, view[:aligned])
             except OSError as error:
                 if error.errno != errno.EINVAL:
                     raise
-                self._stop_direct()  # other blocks than ours
+                self._stop_direct()  # the device needs another alignment
                 break
-            view, whole = view[written:], whole - written
+            view, aligned = view[written:], aligned - written
         if len(view):
             self._stop_direct()
             write_all(self._descriptor, view)
@@ -63,11 +62,11 @@ class CheckpointFile:
             self.direct = False
 
     def sync(self) -> None:
-        """Returns when all that was written is on the disk."""
+        """Wait until all written data is on the disk."""
         os.fsync(self._descriptor)
 
     def close(self) -> None:
-        """Closes the file. Idempotent."""
+        """Close the file. Closing it again does nothing."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)

@@ -1,11 +1,9 @@
-"""Older copies from a checkpoint for objects of which no replica is left.
+"""Refills objects that have no replica left with older values from checkpoints.
 
-Each stripe that has lost something takes from the newest checkpoint what the cluster misses: keys
-that are marked as lost, and, while the stripe has lost keys that nobody knows, keys that are
-absent. Whether one is missed is decided under the stripe's lock with each put, so what was put
-since is never replaced, and who is killed at it is followed by whoever looks next. A checkpoint
-that was taken when the stripe had lost something already, or that is damaged there, is followed by
-the one before it.
+A stripe with losses takes its lost keys from the newest checkpoint. If it has lost unknown keys, it
+takes all absent keys. Each key is checked and written under the stripe's lock, so a newer value is
+never replaced, and another process can continue after a kill. If a checkpoint is corrupt in that
+stripe, or the stripe already had losses then, the previous checkpoint is used too.
 """
 
 from __future__ import annotations
@@ -24,11 +22,14 @@ from dsm_native.exceptions import DSMError
 @public
 @dataclass(frozen=True)
 class FillReport:
-    """What came back from checkpoints.
+    """The result of `Cluster.recover_from`.
 
-    objects, value_bytes: put, with new versions. stripes: that had lost something. unfilled: of
-    these, that still have: objects that were put after the checkpoint was taken are in none.
-    checkpoints: numbers of those that were used, the newest first.
+    Attributes:
+        objects: The number of objects that were refilled, with new versions.
+        value_bytes: The size of their values.
+        stripes: The number of stripes that had losses.
+        unfilled: The number that still have losses, such as objects newer than every checkpoint.
+        checkpoints: The numbers of the checkpoints that were used, newest first.
     """
 
     objects: int
@@ -38,18 +39,18 @@ class FillReport:
     checkpoints: tuple[int, ...]
 
 
-class _Filling:
-    """One attempt: which stripes still want something, and what was met on the way."""
+class _FillAttempt:
+    """The pending stripes, totals and errors of one attempt."""
 
     def __init__(self, handle: Handle, node: int) -> None:
         self._handle, self._node = handle, node
-        self.wanting = set(lost_stripes(handle))
+        self.pending = set(lost_stripes(handle))
         self.objects = self.value_bytes = 0
         self.used: list[int] = []
         self.errors: list[DSMError | OSError] = []
 
-    def take(self, source: str, number: int) -> None:
-        """What one checkpoint has for the stripes that want something."""
+    def fill_from(self, source: str, number: int) -> None:
+        """Refill the pending stripes from one checkpoint."""
         try:
             saved = SavedCheckpoint(source, number)
         except (DSMError, OSError) as error:
@@ -59,22 +60,24 @@ class _Filling:
             reloader = saved.reloader(self._handle)
             filled, before = 0, 0
             try:
-                for stripe in sorted(self.wanting):
+                for stripe in sorted(self.pending):
                     try:
                         saved.put_back(reloader, stripe)
                     except (DSMError, OSError) as error:
-                        if reloader.refused:  # by the cluster: no other checkpoint is any better
+                        if (
+                            reloader.refused
+                        ):  # the cluster refused, so another checkpoint cannot help
                             raise
                         self.errors.append(error)
                     else:
                         if not saved.lacks(stripe):
-                            self.wanting.discard(stripe)
+                            self.pending.discard(stripe)
                     filled += reloader.objects > before
                     before = reloader.objects
             finally:
-                self._tell(saved, filled, reloader.objects, reloader.value_bytes)
+                self._record(saved, filled, reloader.objects, reloader.value_bytes)
 
-    def _tell(self, saved: SavedCheckpoint, stripes: int, objects: int, size: int) -> None:
+    def _record(self, saved: SavedCheckpoint, stripes: int, objects: int, size: int) -> None:
         if objects:
             self.objects += objects
             self.value_bytes += size
@@ -84,17 +87,19 @@ class _Filling:
 
 
 def fill_lost(handle: Handle, source: str, node: int = -1) -> FillReport:
-    """Puts back what the checkpoints of a directory, or a file, have of what the cluster has lost.
+    """Refill the cluster's losses from a checkpoint directory or file.
 
-    Raises what a checkpoint that was needed raises, after the others were tried.
+    If a needed checkpoint cannot be read, its error is raised after the others have been tried.
     """
-    filling = _Filling(handle, node)
-    stripes = len(filling.wanting)
+    attempt = _FillAttempt(handle, node)
+    stripes = len(attempt.pending)
     if stripes:
-        for number in numbers_of(source) or [0]:  # that an empty directory holds none is told
-            if filling.wanting:
-                filling.take(source, number)
-    left = set(lost_stripes(handle))
-    if left & filling.wanting and filling.errors:
-        raise filling.errors[0]
-    return FillReport(filling.objects, filling.value_bytes, stripes, len(left), tuple(filling.used))
+        for number in numbers_of(source) or [0]:  # [0] makes an empty directory raise
+            if attempt.pending:
+                attempt.fill_from(source, number)
+    unfilled = set(lost_stripes(handle))
+    if unfilled & attempt.pending and attempt.errors:
+        raise attempt.errors[0]
+    return FillReport(
+        attempt.objects, attempt.value_bytes, stripes, len(unfilled), tuple(attempt.used)
+    )

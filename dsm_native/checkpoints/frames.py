@@ -1,10 +1,9 @@
-"""The stream of a checkpoint: frames into a file, and out of it again.
+"""Writes and reads the frames of a checkpoint. docs/checkpoint-format.md defines their contents.
 
-A writer fills buffers with frames and hands them on; for a file of our own a thread writes them, so
-that filling and writing overlap, and all but the last are whole blocks of a disk. A reader takes
-whole frames off a file and believes nothing that does not verify: whatever is cut, flipped or out
-of its place ends in CorruptError, which names the file and the offset. docs/checkpoint-format.md
-says what the frames hold.
+The writer collects frames in buffers. For files in a checkpoint directory, a thread writes one
+buffer while the next is filled, and all but the last consist of complete disk blocks. The reader
+verifies each frame before returning it. A truncated, corrupt or misplaced frame raises CorruptError
+with the file and the offset.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class Frame(NamedTuple):
 
 
 class FrameWriter:
-    """Frames, in order, to `write(buffer)`. threaded: in a thread of its own."""
+    """Passes frames in order to `write(buffer)`, from a separate thread if `threaded` is true."""
 
     def __init__(self, write: Callable[[Any], Any], threaded: bool) -> None:
         self.file: int = random_number()
@@ -73,49 +72,51 @@ class FrameWriter:
                     self._error = error
             self._free.put(buffer)
 
-    def _turn(self) -> None:
+    def _flush_buffer(self) -> None:
         if self._thread is None:
             self._write(self._buffer)
             self._buffer.reset(self._buffer.end)
             return
-        fresh = self._free.get()
+        spare = self._free.get()
         if self._error is not None:
             raise self._error
-        fresh.follow(self._buffer)
+        spare.follow(self._buffer)
         self._full.put(self._buffer)
-        self._buffer = fresh
+        self._buffer = spare
 
     @property
     def offset(self) -> int:
-        """Where the next frame will stand."""
+        """The file offset of the next frame."""
         return int(self._buffer.end)
 
     def add(self, kind: int, payload: Any, subject: int = 0, first: int = 0) -> None:
-        """One frame."""
+        """Append one frame."""
         if not self._buffer.add(kind, payload, subject, first):
-            self._turn()
+            self._flush_buffer()
             if not self._buffer.add(kind, payload, subject, first):
-                raise ValueError(f"{len(payload)} bytes are too many for a frame")
+                raise ValueError(
+                    f"cannot write a frame of {len(payload)} bytes: it exceeds the size limit"
+                )
 
     def add_text(self, kind: int, content: Any, subject: int = 0) -> None:
-        """One frame whose payload is JSON."""
+        """Append a frame with a JSON payload."""
         self.add(kind, json.dumps(content, separators=(",", ":")).encode(), subject)
 
     def add_words(self, kind: int, words: bytes, subject: int = 0) -> None:
-        """64-bit words, in as many frames as they need; `first`: the number of the first word."""
+        """Append 64-bit words in one or more frames. Each has its first word's index in `first`."""
         step = FRAME_PAYLOAD_MAX
         for start in range(0, max(len(words), 1), step):
             self.add(kind, words[start : start + step], subject, start // 8)
 
     def walk(self, cut: Cut) -> None:
-        """All stripes."""
+        """Append the objects of all stripes."""
         while not cut.fill(self._buffer):
-            self._turn()
+            self._flush_buffer()
 
     def finish(self) -> None:
-        """Writes what is left."""
+        """Write the remaining frames, and raise any error from writing."""
         if self._thread is None:
-            self._turn()
+            self._flush_buffer()
         else:
             self._full.put(self._buffer)
             self.stop()
@@ -123,7 +124,7 @@ class FrameWriter:
             raise self._error
 
     def stop(self) -> None:
-        """Ends the thread. Idempotent."""
+        """Stop the thread. Stopping it again does nothing."""
         if self._thread is not None:
             self._full.put(None)
             self._thread.join()
@@ -131,9 +132,14 @@ class FrameWriter:
 
 
 class FrameReader:
-    """Frames off `read(size)`. name: for messages; offset, file: of the first one, if known.
+    """Reads and verifies frames.
 
-    alone: nothing may follow the last one.
+    Args:
+        read: Returns up to the given number of bytes.
+        name: The file's name, for error messages.
+        offset: The file offset of the first frame to read.
+        file: The expected identity of the file, or 0 if it is unknown.
+        alone: Whether data after the last frame is an error.
     """
 
     def __init__(
@@ -145,7 +151,7 @@ class FrameReader:
         *,
         alone: bool = False,
     ) -> None:
-        self._alone = alone
+        self._expects_eof = alone
         self._read = read
         self.name = name
         self.offset = offset
@@ -153,10 +159,13 @@ class FrameReader:
         self.begins = offset == 0
 
     def damaged(self, what: str) -> CorruptError:
-        """The error that names file and offset."""
-        return CorruptError(f"{self.name}: {what} at offset {self.offset:,}")
+        """Return a CorruptError with the file's name and the current offset."""
+        return CorruptError(
+            f"corrupt checkpoint file {self.name}: {what}, detected at offset {self.offset:,}; "
+            "use an earlier checkpoint or a backup"
+        )
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = self._read(size)
         if len(data) == size or not data:
             return data or b""
@@ -168,75 +177,75 @@ class FrameReader:
         return b"".join(parts)
 
     def next(self) -> Frame:
-        """The next frame, verified."""
-        head = self._exactly(FRAME_HEAD_BYTES)
+        """Read and verify the next frame."""
+        head = self._read_exactly(FRAME_HEAD_BYTES)
         if len(head) < FRAME_HEAD_BYTES:
-            raise self.damaged(f"the file ends after {len(head)} of a frame's bytes")
+            raise self.damaged(f"the file ends after {len(head)} bytes of a frame header")
         found = frame_head(head, self.offset, self.file)
         if found is None:
-            raise self.damaged("no frame of this file")
+            raise self.damaged("invalid frame header")
         kind, size, subject, first, second, file = found
-        room = frame_room(size) - FRAME_HEAD_BYTES
-        rest = self._exactly(room)
-        if len(rest) < room:
-            raise self.damaged(f"the file ends within a frame of {room:,} bytes")
-        whole = head + rest
-        if not frame_holds(whole):
-            raise self.damaged("a frame's checksum differs")
+        padded_size = frame_room(size) - FRAME_HEAD_BYTES
+        rest = self._read_exactly(padded_size)
+        if len(rest) < padded_size:
+            raise self.damaged(f"the file ends within a frame of {padded_size:,} bytes")
+        data = head + rest
+        if not frame_holds(data):
+            raise self.damaged("frame checksum mismatch")
         if (kind == BEGIN) != self.begins:
-            raise self.damaged("the first frame is not where it belongs")
+            raise self.damaged("the begin frame is missing or misplaced")
         self.begins = False
         self.file = file
-        payload = memoryview(whole)[FRAME_HEAD_BYTES : FRAME_HEAD_BYTES + size]
+        payload = memoryview(data)[FRAME_HEAD_BYTES : FRAME_HEAD_BYTES + size]
         frame = Frame(kind, subject, first, second, payload, self.offset)
-        self.offset += len(whole)
+        self.offset += len(data)
         return frame
 
     def all(self) -> Iterator[Frame]:
-        """All frames up to the last, which it includes."""
+        """Yield the remaining frames, including the end frame."""
         while True:
             frame = self.next()
-            if frame.kind == END and self._alone and self._read(1):
-                raise self.damaged("more bytes after the last frame,")
+            if frame.kind == END and self._expects_eof and self._read(1):
+                raise self.damaged("extra bytes after the last frame")
             yield frame
             if frame.kind == END:
                 return
 
     def text(self, frame: Frame) -> Any:
-        """The JSON of a frame."""
+        """Decode a frame's JSON payload."""
         try:
             return json.loads(bytes(frame.payload))
         except (ValueError, RecursionError) as error:
-            raise self.damaged(f"a frame is no JSON ({error}), before the one") from None
+            raise self.damaged(f"invalid JSON in a frame ({error})") from None
 
     def field(self, content: Any, key: str, kind: type, low: int = 0, high: int = 1 << 64) -> Any:
-        """A field of such a frame, if it is of that kind and, an int, within these bounds."""
+        """Return a field of a JSON frame after checking its type and, for an int, its range."""
         value: Any = content.get(key) if isinstance(content, dict) else None
-        good = type(value) is kind
-        if good and kind is int:
-            good = low <= value <= high
-        if not good:
-            raise self.damaged(f"{key!r} is {value!r}, in the frame before the one")
+        valid = type(value) is kind
+        if valid and kind is int:
+            valid = low <= value <= high
+        if not valid:
+            raise self.damaged(f"field {key!r} has the invalid value {value!r}")
         return value
 
 
 class ValueParts:
-    """A large value, put together from its VALUE frames."""
+    """Assembles a large value from its VALUE frames."""
 
     def __init__(self) -> None:
         self._head, self._value = b"", bytearray()
 
     def add(self, frame: Frame) -> tuple[bytes, bytearray] | None:
-        """With the last part: the record with its key, and the value."""
+        """Add a part. After the last one, return the record header with the key, and the value."""
         found = record_at(frame.payload, 0, False)
         if found is None:
-            raise CorruptError("a part of a value without its record")
+            raise CorruptError("a part of a large value has no record")
         *_, start, size = found
         head, part = bytes(frame.payload[:start]), frame.payload[start:]
         if frame.first == 0:
             self._head, self._value = head, bytearray()
         if head != self._head or frame.first != len(self._value) or frame.first + len(part) > size:
-            raise CorruptError("parts of a value do not follow each other")
+            raise CorruptError("the parts of a large value are out of order")
         self._value += part
         if len(self._value) < size:
             return None
@@ -261,7 +270,7 @@ def check_format(found: object, path: str) -> None:
 
 
 def begin_of(reader: FrameReader) -> dict[str, Any]:
-    """Reads the first frame of a file; what it tells, checked."""
+    """Read and validate a file's first frame, and return its fields."""
     content: dict[str, Any] = reader.text(reader.next())
     check_format(reader.field(content, "format", int), reader.name)
     stripes = reader.field(content, "stripes", int, 1, 1 << 16)
@@ -276,12 +285,12 @@ def begin_of(reader: FrameReader) -> dict[str, Any]:
     except ValueError:
         seed = 0
     if not 0 < seed < 1 << 64 or stripes & (stripes - 1):
-        raise reader.damaged("the first frame makes no sense, before the one")
+        raise reader.damaged("invalid seed or stripe count in the first frame")
     return content | {"seed": seed}
 
 
 def marked(marks: bytearray, version: int, key_hash: int) -> bool:
-    """Whether a sorted table of marks has that one."""
+    """Return whether a sorted table of marks contains this version and key hash."""
     words = memoryview(marks).cast("Q")
     mark, count = (version, key_hash), len(words) // 2
     at = bisect.bisect_left(range(count), mark, key=lambda at: (words[2 * at], words[2 * at + 1]))

@@ -1,7 +1,7 @@
-"""Arrays out of a checkpoint: made anew, then filled with the newest bytes of each tile.
+"""Recreates the arrays of a checkpoint, and fills each tile with its newest data.
 
-Within a file later bytes replace earlier ones; of an older file only those tiles are taken that no
-newer one has, and only if both mean the same segment number.
+Within a file, later frames replace earlier ones. An older file supplies only the tiles that no
+newer file has, and only if the array has the same segment number in both.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 DTYPE_BYTES_MAX = 65535
 
 
-def replicas_of(saved: int, factor_then: int, factor_now: int) -> int:
-    """What had as many copies as the cluster could give gets as many as it can now."""
-    return factor_now if saved == factor_then else min(saved, factor_now)
+def replicas_of(saved: int, saved_factor: int, new_factor: int) -> int:
+    """Return the new replica count. Data that had the cluster's factor gets the new factor."""
+    return new_factor if saved == saved_factor else min(saved, new_factor)
 
 
 @dataclass
-class Loaded:
+class LoadingArray:
     """An array that is being filled."""
 
     segment_number: int
@@ -42,18 +42,18 @@ class Loaded:
 
 
 class ArrayLoader:
-    """All arrays of a chain, file by file, the newest first."""
+    """Loads all arrays from a chain of files, starting with the newest file."""
 
-    def __init__(self, handle: Handle, factor_then: int, newest: FrameReader) -> None:
+    def __init__(self, handle: Handle, saved_factor: int, newest: FrameReader) -> None:
         self._handle = handle
-        self._factor_then = factor_then
-        self._arrays: dict[str, Loaded] = {}
-        self._numbers: dict[int, Loaded | None] = {}
+        self._saved_factor = saved_factor
+        self._arrays: dict[str, LoadingArray] = {}
+        self._numbers: dict[int, LoadingArray | None] = {}
         self._reader = newest
         self._newest = True
 
     def next_file(self, reader: FrameReader) -> None:
-        """What follows is of that older file."""
+        """Continue with the next older file."""
         self._reader, self._newest, self._numbers = reader, False, {}
         self._drop_unfinished()
         for loaded in self._arrays.values():
@@ -61,14 +61,12 @@ class ArrayLoader:
             loaded.fresh[:] = False
 
     def finish(self) -> None:
-        """Every byte is there: the copies are made."""
+        """Check that no tile is missing, and fill the replicas."""
         self._drop_unfinished()
         for name, loaded in self._arrays.items():
             missing = int((~(loaded.owned | loaded.fresh)).sum()) if loaded.target.nbytes else 0
             if missing:
-                raise self._reader.damaged(
-                    f"{missing} tiles of array {name!r} are missing; it ends"
-                )
+                raise self._reader.damaged(f"{missing} tiles of array {name!r} are missing")
             loaded.target.release()
             loaded.mapping.replicate()
 
@@ -84,7 +82,7 @@ class ArrayLoader:
         replace_array(loaded.mapping, None, None)
 
     def take_array(self, frame: Frame) -> None:
-        """One ARRAY frame."""
+        """Process an ARRAY frame."""
         reader = self._reader
         content = reader.text(frame)
         name = reader.field(content, "name", str)
@@ -95,56 +93,59 @@ class ArrayLoader:
             if self._newest:
                 self._drop(name)
         if self._newest:
-            known = self._arrays[name] = known or self._make(reader, content, segment_number)
+            known = self._arrays[name] = known or self._create(reader, content, segment_number)
             known.final |= bool(content.get("final"))
         self._numbers[frame.subject] = known
 
-    def _make(self, reader: FrameReader, content: dict[str, Any], segment_number: int) -> Loaded:
+    def _create(
+        self, reader: FrameReader, content: dict[str, Any], segment_number: int
+    ) -> LoadingArray:
         import numpy as np
 
         name = content["name"]
-        asked = self._geometry(reader, content)
-        made = create_array(self._handle, name, asked)
-        if made is None or made.tile_count != reader.field(content, "tiles", int):
-            raise reader.damaged(f"array {name!r} makes no sense, before the one")
-        none: np.ndarray[Any, Any] = np.zeros(made.tile_count, bool)
-        return Loaded(segment_number, made, memoryview(made), none, none.copy())
+        geometry = self._geometry(reader, content)
+        mapping = create_array(self._handle, name, geometry)
+        if mapping is None or mapping.tile_count != reader.field(content, "tiles", int):
+            raise reader.damaged(f"array {name!r} has an invalid description")
+        no_tiles: np.ndarray[Any, Any] = np.zeros(mapping.tile_count, bool)
+        return LoadingArray(segment_number, mapping, memoryview(mapping), no_tiles, no_tiles.copy())
 
     def _geometry(self, reader: FrameReader, content: dict[str, Any]) -> dict[str, Any]:
         try:
             text = reader.field(content, "dtype", str)
             if len(text) > DTYPE_BYTES_MAX:
-                raise ValueError("a dtype of too many bytes")
+                raise ValueError("the dtype is too long")
             dtype = checked_dtype(dtype_of(text))
             shape = checked_shape(reader.field(content, "shape", list))
             order = reader.field(content, "order", str)
             saved = reader.field(content, "replicas", int, 1, 5)
-            replicas = replicas_of(saved, self._factor_then, self._handle.replicas)
+            replicas = replicas_of(saved, self._saved_factor, self._handle.replicas)
             tile_bytes = reader.field(content, "tile_bytes", int, 1)
             undo = reader.field(content, "undo", bool)
             rows = rows_of(shape, order)
             size = math.prod(shape) * dtype.itemsize
             tile_rows = max(1, tile_bytes // (size // rows)) if rows and size else None
-            asked = geometry_of(shape, dtype, order, tile_rows, replicas, undo)
+            geometry = geometry_of(shape, dtype, order, tile_rows, replicas, undo)
         except (ValueError, TypeError, MemoryError, UsageError) as error:
             name = content.get("name")
-            raise reader.damaged(f"array {name!r}: {error}; before the one") from None
-        if order not in ("C", "F") or asked["data_bytes"] != content.get("bytes"):
-            raise reader.damaged(f"array {content['name']!r} makes no sense, before the one")
-        return asked
+            raise reader.damaged(f"array {name!r} has an invalid description ({error})") from None
+        if order not in ("C", "F") or geometry["data_bytes"] != content.get("bytes"):
+            raise reader.damaged(f"array {content['name']!r} has an invalid order or size")
+        return geometry
 
     def take_tile(self, frame: Frame) -> None:
-        """One TILE frame."""
+        """Process a TILE frame."""
         if frame.subject not in self._numbers:
-            raise self._reader.damaged("a tile of an array that was not named, before the one")
+            raise self._reader.damaged("a tile belongs to an undeclared array")
         loaded = self._numbers[frame.subject]
         if loaded is None:
             return
         low, high = frame.first, frame.first + len(frame.payload)
         if high > loaded.mapping.data_bytes or low == high:
             raise CorruptError(
-                f"{self._reader.name}: bytes {low:,} to {high:,} of an array of "
-                f"{loaded.mapping.data_bytes:,}, at offset {frame.offset:,}"
+                f"corrupt checkpoint file {self._reader.name}: bytes {low:,} to {high:,} do not "
+                f"fit an array of {loaded.mapping.data_bytes:,} bytes, at offset "
+                f"{frame.offset:,}; use an earlier checkpoint or a backup"
             )
         size = loaded.mapping.tile_bytes
         first, last = low // size, (high - 1) // size

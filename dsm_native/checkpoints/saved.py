@@ -49,7 +49,15 @@ class HasHandle(Protocol):
 
 @public
 class SavedObject(NamedTuple):
-    """One object as it was saved; `value` decodes it."""
+    """One object in a checkpoint.
+
+    Attributes:
+        region: The name of its region.
+        key: Its key.
+        version: Its version.
+        codec: The number of the value's encoding.
+        data: The encoded value.
+    """
 
     region: str
     key: Any
@@ -59,7 +67,7 @@ class SavedObject(NamedTuple):
 
     @property
     def value(self) -> Any:
-        """The value; unpickled, if it was pickled."""
+        """The decoded value. Reading this may unpickle it."""
         return value_of(self.codec, bytearray(self.data))
 
 
@@ -82,15 +90,15 @@ def _read_lost(reader: FrameReader, frame: Frame) -> int:
 
 
 class _File:
-    """One file of a chain: where the frames of each stripe stand."""
+    """One file of a chain, with the offsets of each stripe's frames."""
 
     def __init__(self, file: IO[bytes], name: str, entry: ChainFile | None) -> None:
         self.file, self.name = file, name
-        self.places: dict[int, list[int]] = {}
+        self.offsets: dict[int, list[int]] = {}
         reader = reader_of(file, name, entry)
-        self.began = begin_of(reader)
-        reader.field(self.began, "number", int)
-        reader.field(self.began, "taken_at", float)
+        self.header = begin_of(reader)
+        reader.field(self.header, "number", int)
+        reader.field(self.header, "taken_at", float)
         self.number = reader.file
         self.regions: list[dict[str, Any]] = []
         self.lost = 0
@@ -99,10 +107,13 @@ class _File:
             file.seek(offset)
             head = frame_head(file.read(FRAME_HEAD_BYTES), offset, self.number)
             if head is None:
-                raise CorruptError(f"{name}: no frame of this file at offset {offset:,}")
+                raise CorruptError(
+                    f"corrupt checkpoint file {name}: invalid frame header at offset {offset:,}; "
+                    "use an earlier checkpoint or a backup"
+                )
             kind, size, subject = head[:3]
             if kind in (OBJECTS, VALUE, LIVE):
-                self.places.setdefault(subject, []).append(offset)
+                self.offsets.setdefault(subject, []).append(offset)
             elif kind == REGIONS:
                 self.regions += _read_regions(reader, self.frame(offset))
             elif kind == END:
@@ -111,7 +122,7 @@ class _File:
             offset += frame_room(size)
 
     def frame(self, offset: int) -> Frame:
-        """The verified frame that stands there."""
+        """Read and verify the frame at an offset."""
         self.file.seek(offset)
         return FrameReader(self.file.read, self.name, offset, self.number).next()
 
@@ -138,42 +149,49 @@ class SavedCheckpoint:
                 files = open_numbered(stack, source, number)
             self._files = [_File(file, name, entry) for file, name, entry in files]
             oldest = self._files[-1]
-            if oldest.began["before"]:
+            if oldest.header["before"]:
                 raise CorruptError(
-                    f"{oldest.name}: holds only what changed since file {oldest.began['before']!r},"
-                    f" which is not given; open their directory"
+                    f"cannot open {oldest.name} alone: it holds only the changes since file "
+                    f"{oldest.header['before']!r}; open its directory"
                 )
             self._stack = stack.pop_all()
-        self._began = self._files[0].began
+        self._header = self._files[0].header
         table = self._files[0].regions
         self._names = [entry["name"] for entry in table]
-        # Objects of a replicated region are saved as those of its first copy.
-        self._copies = {
+        # A replicated region is saved through its first replica.
+        self._replica_regions = {
             number + FIRST_COPY: number for number, entry in enumerate(table) if "level" in entry
         }
 
     @property
     def regions(self) -> list[str]:
-        """Names of the regions whose objects are saved."""
+        """The names of the saved regions."""
         return [name for name in self._names if not name.startswith(OWN_REGIONS)]
 
     @property
     def stripes(self) -> int:
-        """Number of stripes."""
-        return int(self._began["stripes"])
+        """The number of stripes."""
+        return int(self._header["stripes"])
 
     @property
     def number(self) -> int:
         """The number of the checkpoint in its directory, or 0 for a stream."""
-        return int(self._began["number"])
+        return int(self._header["number"])
 
     @property
     def taken_at(self) -> float:
         """The time at which the checkpoint started, in seconds since the epoch."""
-        return float(self._began["taken_at"])
+        return float(self._header["taken_at"])
 
     def lacks(self, stripe: int) -> bool:
-        """Whether objects of the stripe were lost, and not accepted as lost, when it was taken."""
+        """Check whether a stripe had unaccepted losses when the checkpoint was taken.
+
+        Args:
+            stripe: The stripe's index.
+
+        Returns:
+            True if the checkpoint may be missing objects of that stripe.
+        """
         return bool(self._files[0].lost >> stripe & 1)
 
     def find(self, region: str, key: Any) -> SavedObject:
@@ -192,8 +210,8 @@ class SavedCheckpoint:
         if region not in self._names:
             raise KeyNotFoundError(key)
         index = self._names.index(region)
-        index += FIRST_COPY * (index + FIRST_COPY in self._copies)
-        stripe, _, kind, encoded = place_of(key, index, self._began["seed"], self.stripes)
+        index += FIRST_COPY * (index + FIRST_COPY in self._replica_regions)
+        stripe, _, kind, encoded = place_of(key, index, self._header["seed"], self.stripes)
         record = next(self._records(stripe, (index, kind, encoded)), None)
         found = self._object(*record) if record else None
         if found is None:
@@ -203,9 +221,9 @@ class SavedCheckpoint:
     def _object(
         self, version: int, place: tuple[int, int, bytes], codec: int, data: bytes
     ) -> SavedObject | None:
-        """None for a deletion that copies remember."""
-        number = self._copies.get(place[0], place[0])
-        if place[0] in self._copies:
+        """Build a SavedObject, or return None for a replica's tombstone."""
+        number = self._replica_regions.get(place[0], place[0])
+        if place[0] in self._replica_regions:
             put = without_stamp(codec, data)
             if put is None:
                 return None
@@ -213,7 +231,14 @@ class SavedCheckpoint:
         return SavedObject(self._names[number], key_of(place[1], place[2]), version, codec, data)
 
     def objects(self, stripe: int) -> Iterator[SavedObject]:
-        """All objects of a stripe, each once."""
+        """Iterate over the saved objects of one stripe.
+
+        Args:
+            stripe: The stripe's index.
+
+        Yields:
+            Each `SavedObject` once.
+        """
         seen = set()
         for version, place, codec, data in self._records(stripe, None):
             if place not in seen:
@@ -223,10 +248,10 @@ class SavedCheckpoint:
                     yield found
 
     def _sections(self, stripe: int) -> Iterator[tuple[list[Frame], bytearray | None]]:
-        """Frames with objects of the stripe, the newest file first, and the marks that count."""
+        """Yield each file's object frames for a stripe, newest first, with the valid marks."""
         marks: bytearray | None = None
         for file in self._files:
-            frames = [file.frame(offset) for offset in file.places.get(stripe, [])]
+            frames = [file.frame(offset) for offset in file.offsets.get(stripe, [])]
             yield [frame for frame in frames if frame.kind != LIVE], marks
             own = [bytes(frame.payload) for frame in frames if frame.kind == LIVE]
             if own and marks is None:
@@ -235,7 +260,7 @@ class SavedCheckpoint:
     def _records(
         self, stripe: int, wanted: tuple[int, int, bytes] | None
     ) -> Iterator[tuple[int, tuple[int, int, bytes], int, bytes]]:
-        """(version, (region, kind, key), codec, value bytes), the newest first."""
+        """Yield (version, (region, kind, key), codec, encoded value), newest first."""
         for frames, marks in self._sections(stripe):
             parts = ValueParts()
             for frame in frames:
@@ -246,20 +271,23 @@ class SavedCheckpoint:
                     place = (region, kind, key)
                     if region >= len(self._names):
                         raise CorruptError(
-                            f"region {region} is unknown, at offset {frame.offset:,}"
+                            f"corrupt checkpoint: unknown region {region} at offset "
+                            f"{frame.offset:,}; use an earlier checkpoint or a backup"
                         )
-                    if wanted not in (None, place) or not self._lives(marks, version, place):
+                    if wanted not in (None, place) or not self._is_live(marks, version, place):
                         continue
                     if frame.kind == OBJECTS:
                         yield version, place, codec, bytes(frame.payload[start : start + size])
-                    elif whole := parts.add(frame):
-                        yield version, place, codec, bytes(whole[1])
+                    elif value := parts.add(frame):
+                        yield version, place, codec, bytes(value[1])
 
-    def _lives(self, marks: bytearray | None, version: int, place: tuple[int, int, bytes]) -> bool:
+    def _is_live(
+        self, marks: bytearray | None, version: int, place: tuple[int, int, bytes]
+    ) -> bool:
         if marks is None:
             return True
         key = key_of(place[1], place[2])
-        hashed = place_of(key, place[0], self._began["seed"], self.stripes)[1]
+        hashed = place_of(key, place[0], self._header["seed"], self.stripes)[1]
         return marked(marks, version, hashed)
 
     def recover(self, cluster: HasHandle, stripes: Iterable[int] | None = None) -> int:
@@ -290,31 +318,35 @@ class SavedCheckpoint:
         """Return a writer of lost, or else absent, objects. UsageError for another cluster."""
         names = handle.region_names()
         if names[: len(self._names)] != self._names or handle.stripes != self.stripes:
-            raise UsageError(f"cluster {handle.name!r} has other regions or stripes than the saved")
-        if seed_of(handle) != self._began["seed"]:
             raise UsageError(
-                f"cluster {handle.name!r} is neither the one that was saved nor restored from it"
+                f"cannot recover into cluster {handle.name!r}: its regions or stripes differ from "
+                "the checkpoint's; use a checkpoint of this cluster"
+            )
+        if seed_of(handle) != self._header["seed"]:
+            raise UsageError(
+                f"cannot recover into cluster {handle.name!r}: it is neither the saved cluster "
+                "nor restored from it; use a checkpoint of this cluster"
             )
         replicas = [handle.open_region(name, 1, True, False)[1] for name in self._names]
         for number, name in enumerate(self._names):
-            if name.startswith(SAVED_REGIONS):  # a cache loads anew: what was saved may be stale
+            if name.startswith(SAVED_REGIONS):  # a cache reloads, because saved values may be stale
                 replicas[number] = SKIPPED
-        for copy in self._copies:  # other copies have what this one lost
-            replicas[copy] = SKIPPED
+        for replica in self._replica_regions:  # other replicas have the lost objects
+            replicas[replica] = SKIPPED
         return Reloader(handle, replicas, lost_only=lost_only, absent_only=not lost_only)
 
     def put_back(self, reloader: Reloader, stripe: int) -> None:
-        """All objects of a stripe, as far as the reloader takes them."""
+        """Pass all objects of a stripe to the reloader, which decides which to write."""
         for frames, marks in self._sections(stripe):
             parts = ValueParts()
             for frame in frames:
                 if frame.kind == OBJECTS:
                     reloader.put(stripe, frame.payload, marks)
-                elif whole := parts.add(frame):
-                    reloader.put_value(stripe, *whole, marks)
+                elif value := parts.add(frame):
+                    reloader.put_value(stripe, *value, marks)
 
     def close(self) -> None:
-        """Closes the files. Idempotent."""
+        """Close the files. Closing them again does nothing."""
         self._stack.close()
 
     def __enter__(self) -> SavedCheckpoint:

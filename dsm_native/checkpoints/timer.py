@@ -1,9 +1,8 @@
-"""Checkpoints at intervals, and the last one when the cluster is closed.
+"""Takes periodic checkpoints, and a final one when the cluster is closed.
 
-A thread of the owner takes them. Where nobody owns the cluster, each participant that was told to
-has such a thread, and one of them does it. A checkpoint that fails is warned of, once per kind of
-failure in a row, and tried again at the next interval: the cluster goes on, and the checkpoints
-that are there stay. At close() one more is taken, so that an orderly end loses nothing.
+A thread of the owner takes them. In an ownerless cluster, each process that requested them has a
+thread, and one of those is active. A failure causes a warning, unless the previous attempt failed
+with the same type of error. The next interval retries, and existing checkpoints stay intact.
 """
 
 from __future__ import annotations
@@ -17,24 +16,28 @@ from dsm_native._base.threads import Thread
 from dsm_native.exceptions import ClosedError
 
 if TYPE_CHECKING:
-    from dsm_native.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 
 class CheckpointTimer:
-    """Takes a checkpoint of the cluster every `interval` seconds, counted from the last one's end.
+    """Takes a checkpoint `interval` seconds after the end of the previous one.
 
-    turn: whether it is this process's to take. `latest_error` is the failure of the latest one,
-    None if it succeeded.
+    `is_active` returns whether this process should take it. `latest_error` holds the exception of
+    the latest attempt, or None if it succeeded.
     """
 
     def __init__(
-        self, cluster: Cluster, interval: float, path: str, turn: Callable[[], bool] = lambda: True
+        self,
+        cluster: ClusterLike,
+        interval: float,
+        path: str,
+        is_active: Callable[[], bool] = lambda: True,
     ) -> None:
         self._cluster = cluster
         self._interval = interval
         self._path = path
-        self._turn = turn
-        self._ended = threading.Event()
+        self._is_active = is_active
+        self._closing = threading.Event()
         self.latest_error: BaseException | None = None
         self.taken = 0
         self._thread = Thread(self._run, name="dsm-checkpoints", ends=True)
@@ -46,28 +49,29 @@ class CheckpointTimer:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        while not self._ended.wait(self._interval):
+        while not self._closing.wait(self._interval):
             try:
-                self._take()
-            except RuntimeWarning as error:  # where warnings are errors; the next one is tried
+                self._take_checkpoint()
+            except RuntimeWarning as error:  # warnings are errors: report it and continue
                 threading.excepthook(
                     threading.ExceptHookArgs(
                         (type(error), error, error.__traceback__, threading.current_thread())
                     )
                 )
 
-    def _take(self) -> None:
+    def _take_checkpoint(self) -> None:
         try:
-            if not self._turn():
+            if not self._is_active():
                 return
             self._cluster.checkpoint(self._path)
         except ClosedError:
             return
-        except Exception as error:  # whatever it is, the cluster and the next checkpoint go on
-            known, self.latest_error = self.latest_error, error
-            if type(error) is not type(known):
+        except Exception as error:  # no failure stops the cluster or later checkpoints
+            previous, self.latest_error = self.latest_error, error
+            if type(error) is not type(previous):
                 warnings.warn(
-                    f"checkpoint of cluster {self._cluster.name!r} to {self._path}: {error}",
+                    f"checkpoint of cluster {self._cluster.name!r} to {self._path} failed: "
+                    f"{error}; earlier checkpoints are intact",
                     RuntimeWarning,
                     stacklevel=2,
                 )
@@ -76,7 +80,7 @@ class CheckpointTimer:
             self.taken += 1
 
     def close(self) -> None:
-        """Ends the thread and takes the last checkpoint."""
-        self._ended.set()
+        """Stop the thread and take the final checkpoint."""
+        self._closing.set()
         self._thread.join()
-        self._take()
+        self._take_checkpoint()

@@ -20,9 +20,9 @@ import numpy as np
 
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
-from dsm_native.attached import current
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
+from dsm_native.cluster.cluster import current
 
 PICTURE = "demo.picture"
 HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside

@@ -1,10 +1,10 @@
-"""The class `Cluster`, a file per subject, and how processes join one."""
+"""The `Cluster` class, with one module per subject, and the functions that open a cluster."""
 
 from dsm_native._base.aliases import forward
 from dsm_native.attached import reattach, reattach_array, reattach_object, reattach_region
 from dsm_native.cluster.cluster import Cluster, attach
 
-# The names `reattach…` keep their place: pickles in checkpoints have them.
+# Pickles in checkpoints name the `reattach…` functions here, so they must stay.
 __all__ = [
     "Cluster",
     "attach",

@@ -1,10 +1,11 @@
-"""A cluster: node processes, their segments, and the regions in them.
+"""`Cluster`: creating, attaching to and closing a cluster.
 
-The owner (who calls `Cluster(...)`) creates the segments and starts the nodes; they end when it
-closes. Others join by `attach(name)` or by unpickling a handle. All of them read and write the
-segments directly; the node processes serve as workers, watch for deaths and fill in checksums.
+The owner, which calls `Cluster(...)`, creates the segments and starts the nodes. They stop when it
+closes the cluster. Other processes join with `attach(name)` or by unpickling a handle. Every
+process reads and writes the segments directly. The node processes run tasks, detect failures and
+compute pending checksums.
 
-The class is the package's public face; most of its methods come by kind, from files of their own.
+Most methods come from the mixins in this package, one for each subject.
 """
 
 from __future__ import annotations
@@ -15,53 +16,43 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
 from dsm_native._base.validation import (
-    NODES_MAX,
     SCRUB_BYTES_PER_S,
     STRIPES,
     THREADS_MAX,
     check_count,
-    check_flag,
     check_lock_timeout,
     check_name,
     check_saving,
     check_size,
-    check_stripes,
     cluster_name_of,
-    processors,
-    scrub_pace,
 )
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
-from dsm_native._native.members import sizes as made_with
-from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, node_table, set_pace
+from dsm_native._native.members import sizes
+from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
+from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, RECOVER_FROM, THREADS_PER_NODE, revive
-from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:
-    from dsm_native.cache.cache import Cache
     from dsm_native.checkpoints.loss_filler import LossFiller
     from dsm_native.checkpoints.timer import CheckpointTimer
     from dsm_native.dashboard.server import Dashboard
     from dsm_native.health.detection import Detection
-    from dsm_native.health.subscription import Subscription
-    from dsm_native.nodes.supervisor import Supervisor
-    from dsm_native.tasks.executor import ClusterExecutor
-    from dsm_native.tasks.scheduler import Scheduler
 
 DEFAULT_REGION = "default"
-LAST = -1000  # priority among the finalizers of `multiprocessing`
+FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`
 
 
 def _recovery_source(recover_from: Any, checkpoint_path: Any, recovery: str) -> str | None:
@@ -73,34 +64,49 @@ def _recovery_source(recover_from: Any, checkpoint_path: Any, recovery: str) -> 
 
 
 class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
-    """Starts `nodes` node processes and keeps replicated objects in shared memory.
+    """Start node processes and store replicated objects in shared memory.
 
-    nodes: 1 to 63, default: the number of processors. replication_factor: copies of each object on
-    distinct nodes, 1 to 5 and at most `nodes`, default 2 (1 with one node). name: others attach by
-    it; default: a random one. stripes: partitions of the key space, a power of two up to 65,536;
-    more of them mean less contention and more memory. segment_bytes: address space reserved per
-    node (memory is taken as needed), default: as much as /dev/shm can hold. lock_timeout: seconds
-    that a change may wait for a stripe. detach: the cluster outlives this process and is ended by
-    `dsm stop NAME`. recovery: what follows the death of a node: "takeover" (a new process takes its
-    segment, repaired), "rebuild" (its segment counts as lost), "none" (it is reported). detection:
-    when a silent node counts as hung and is killed: "default" (after 3 s), "fast" (0.4 s),
-    "relaxed" (20 s) or a `Detection`. faults: `cluster.faults` may do harm on purpose.
-    scrub_bytes_per_s: what each node looks at for damage in a second (16 MiB), 0: never.
-    rebalance_bytes_per_s: what may be copied in a second when nodes come or go; 0: 100 MiB.
-    checkpoint_interval, checkpoint_path: a checkpoint to that directory every so many seconds, and
-    at close(), by a thread of this process; what fails is warned of. threads_per_node: of BLAS,
-    OpenMP, NumExpr and Numba in each node; default: what their environment variables say, else
-    processors divided by nodes. recover_from: a checkpoint (a path, or "checkpoint" for the
-    checkpoint_path) from which lost objects are refilled as soon as the loss is found; see the
-    method `recover_from`. By default they stay lost.
-    virtual_nodes: points on the hash ring per unit of a node's weight, from 1 to 4,096.
+    The calling process owns the cluster. Use it as a context manager: leaving the block stops the
+    nodes and removes the segments from /dev/shm.
 
-    Raises ClusterExistsError, StoreFullError, UsageError, NodeLostError. Use it as a context
-    manager: leaving the block ends the nodes and removes everything from /dev/shm.
+    Args:
+        nodes: The number of node processes, from 1 to 63. Defaults to the number of CPUs.
+        replication_factor: Replicas of each object on distinct nodes, from 1 to 5 and at most
+            `nodes`. Defaults to 2, or 1 with one node.
+        name: The name by which other processes attach. Defaults to a random name.
+        stripes: Partitions of the key space, a power of two up to 65,536. More stripes reduce
+            contention and use more memory.
+        virtual_nodes: Points on the hash ring per unit of a node's weight, from 1 to 4,096.
+        segment_bytes: Address space reserved per node. Memory is allocated as needed. Defaults to
+            the size of /dev/shm.
+        lock_timeout: Seconds that a write may wait for a stripe's lock.
+        detach: Whether the cluster outlives this process, until `dsm stop NAME`.
+        recovery: The response to a node's death. With "takeover", a new process repairs and takes
+            over its segment. With "rebuild", the segment counts as lost. With "none", the death is
+            only reported.
+        detection: When an unresponsive node counts as hung and is killed: "default" (3 s), "fast"
+            (0.4 s), "relaxed" (20 s) or a `Detection`.
+        faults: Whether `cluster.faults` may inject faults.
+        scrub_bytes_per_s: Bytes that each node checks for corruption per second. Defaults to 16
+            MiB. 0 disables scrubbing.
+        rebalance_bytes_per_s: The copy rate limit when nodes are added or removed. 0 selects 100
+            MiB.
+        checkpoint_interval: Seconds between checkpoints, which a thread of this process takes.
+            `close` takes one more. A failed checkpoint causes a warning.
+        checkpoint_path: The directory for those checkpoints.
+        recover_from: A checkpoint from which lost objects are refilled as soon as the loss is
+            detected: a path, or "checkpoint" for `checkpoint_path`. See the method `recover_from`.
+            By default, they stay lost.
+        threads_per_node: Threads of BLAS, OpenMP, NumExpr and Numba in each node. Defaults to their
+            environment variables, or else to CPUs divided by nodes.
+
+    Raises:
+        ClusterExistsError: If the name is in use.
+        StoreFullError: If /dev/shm has no space for the cluster.
+        UsageError: If a setting is invalid.
+        NodeLostError: If a node process cannot be started.
     """
 
-    _scheduler: Scheduler | None
-    _supervisor: Supervisor | None
     _timer: CheckpointTimer | None
     _filler: LossFiller | None = None
 
@@ -128,56 +134,60 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
     ) -> None:
-        from dsm_native.checkpoints.timer import CheckpointTimer
-        from dsm_native.health.detection import check_detection, check_recovery, packed
-
         name = cluster_name_of(name)
-        made = import_guard.existing(name, attached.own(), attached.reattach)
-        if made is not None:
-            self.__dict__ = made.__dict__  # one cluster, however often its module is imported
-            attached.keep(made)
+        existing = import_guard.existing(name, attached.own(), attached.reattach)
+        if existing is not None:
+            self.__dict__ = existing.__dict__  # one cluster, however often its module is imported
+            attached.keep(existing)
             return
-        if nodes is None:
-            nodes = min(processors(), NODES_MAX)
-        nodes = check_count("nodes", nodes, 1, NODES_MAX)
-        if replication_factor is None:
-            replication_factor = min(2, nodes)
-        replication_factor = check_count("replication_factor", replication_factor, 1, min(5, nodes))
-        stripes = check_stripes(stripes)
-        virtual_nodes = check_count("virtual_nodes", virtual_nodes, 1, VIRTUAL_NODES_MAX)
-        segment_bytes = check_size("segment_bytes", segment_bytes, 0, 1 << 40)
-        rebalance_bytes_per_s = check_size(
-            "rebalance_bytes_per_s", rebalance_bytes_per_s, 0, PACE_MAX
+        settings = ClusterSettings(
+            nodes=default_node_count() if nodes is None else nodes,
+            **({} if replication_factor is None else {"replication_factor": replication_factor}),
+            stripes=stripes,
+            virtual_nodes=virtual_nodes,
+            segment_bytes=segment_bytes,
+            recovery=recovery,
+            detection=detection,
+            faults=faults,
+            scrub_bytes_per_s=scrub_bytes_per_s,
         )
+        pace = check_size("rebalance_bytes_per_s", rebalance_bytes_per_s, 0, PACE_MAX)
         lock_timeout = check_lock_timeout(lock_timeout)
         if threads_per_node is not None:
             threads_per_node = check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
         if detach and name is None:
-            raise UsageError("a detached cluster needs a name, by which `dsm stop` can end it")
-        recovery = check_recovery(recovery)
-        watching = packed(*(check_detection(detection), recovery, check_flag("faults", faults)))
-        sizes = (nodes, replication_factor, stripes, segment_bytes)
-        pace = scrub_pace(scrub_bytes_per_s)
-        saving = check_saving(checkpoint_interval, checkpoint_path)
-        source = _recovery_source(recover_from, checkpoint_path, recovery)
+            raise UsageError("cannot detach a cluster without a name; pass name= for `dsm stop`")
+        schedule = check_saving(checkpoint_interval, checkpoint_path)
+        source = _recovery_source(recover_from, checkpoint_path, settings.recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
-        stale_segments.clean_expired()
-        handle = Handle.create(name, *sizes, watching, _seed, pace, None, virtual_nodes)
+        handle = settings.create(name, owned=True, hash_seed=_seed)
         if _fill is not None:
             handle.lock_timeout = lock_timeout
-            fill_concealed(handle, _fill)
+            _fill_hidden(handle, _fill)
         self._set_up(handle, lock_timeout)
-        set_pace(handle, rebalance_bytes_per_s)
+        set_pace(handle, pace)
         self._detached = detach
+        self._start(settings, threads_per_node, source, schedule)
+
+    def _start(
+        self,
+        settings: ClusterSettings,
+        threads_per_node: int | None,
+        recover_from: str | None,
+        schedule: tuple[float, str] | None,
+    ) -> None:
+        """Start the nodes and background threads of a new cluster, or remove it on failure."""
         try:
-            handle.start_service()
-            self._start_filler(source)
-            self._start_nodes(nodes, recovery != "none", threads_per_node)
-            if detach:
-                handle.detach()
-            if saving is not None:
-                self._timer = CheckpointTimer(self, *saving)
-            self._keep_log()
+            from dsm_native.checkpoints.timer import CheckpointTimer
+
+            self._handle.start_service()
+            self._start_filler(recover_from)
+            self._start_nodes(settings.nodes, settings.recovery != "none", threads_per_node)
+            if self._detached:
+                self._handle.detach()
+            if schedule is not None:
+                self._timer = CheckpointTimer(self, *schedule)
+            self._start_event_log()
         except BaseException:
             self._shut_down()
             raise
@@ -189,17 +199,17 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             self._handle.kept[RECOVER_FROM] = source
             self._filler = LossFiller(self._handle, source)
 
-    def _keep_log(self) -> None:
+    def _start_event_log(self) -> None:
         self._log = EventLog(self._handle)
         self._subscriptions.add(self._log.subscription)
 
-    def _start_nodes(self, count: int, replaces: bool, threads: int | None) -> None:
-        from dsm_native.nodes.supervisor import Supervisor as Begun
-        from dsm_native.tasks.scheduler import Scheduler as Made
+    def _start_nodes(self, count: int, replace_dead: bool, threads: int | None) -> None:
+        from dsm_native.nodes.supervisor import Supervisor
+        from dsm_native.tasks.scheduler import Scheduler
 
         self._handle.kept[THREADS_PER_NODE] = threads
-        self._supervisor = Begun(self._handle, count, replaces)
-        self._scheduler = Made(self._handle, self._supervisor)
+        self._supervisor = Supervisor(self._handle, count, replace_dead)
+        self._scheduler = Scheduler(self._handle, self._supervisor)
         self._supervisor.start_all()
         self._scheduler.start()
         import dsm_native.tasks.executor  # noqa: F401 - while the nodes start
@@ -212,15 +222,15 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         self._handle = handle
         self._owner_pid = os.getpid() if handle.owner else 0
         self._detached = False
-        self._visits = False
+        self._is_observer = False
         self._scheduler = None
         self._supervisor = None
         self._subtasks = None
-        self._pools: dict[Any, ClusterExecutor] = {}
-        self._regions: dict[str, Region] = {}
-        self._caches: dict[str, Cache] = {}
+        self._executors = {}
+        self._regions = {}
+        self._caches = {}
         self._dashboard: Dashboard | None = None
-        self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
+        self._subscriptions = weakref.WeakSet()
         attached.add(self)
         try:
             self.default = self.region(DEFAULT_REGION)
@@ -238,12 +248,16 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
 
     @property
     def node_count(self) -> int:
-        """How many nodes there are, those that are being removed not counted."""
+        """The number of nodes, excluding those that are being removed."""
         return sum(state == "up" for state, _, _ in node_table(self._handle).values())
 
     def stats(self) -> dict[str, Any]:
-        """Sizes and counts, as plain data: per node, per region, attached processes; the lengths of
-        queues, and who has which lock (`dsm_native.health.figures`). Blocks for nobody."""
+        """Collect sizes and counts without waiting for any other process.
+
+        Returns:
+            Plain data about each node, region, cache, array and attached process, the lengths of
+            queues, and the holders of locks.
+        """
         from dsm_native._native.check import counters
         from dsm_native.cache.contents import cache_sizes
         from dsm_native.health.figures import shared_by_name
@@ -251,14 +265,14 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
 
         handle, regions = self._handle, self._all_regions()
         participants = handle.participants()
-        linger_s = made_with(handle)["linger"] / 1000
+        linger_s = sizes(handle)["linger"] / 1000
         return {
             "name": handle.name,
             "detached": stale_segments.detached(handle.name),
             "linger_s": linger_s if linger_s <= LINGER_MAX_S else None,
             "stripes": handle.stripes,
             "replication_factor": handle.replicas,
-            "nodes": self._usages(),
+            "nodes": self._node_stats(),
             "shm_bytes": stale_segments.taken_bytes(handle.name),
             "regions": {region.name: self._count(region) for region in regions},
             "caches": cache_sizes(handle),
@@ -275,21 +289,35 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         }
 
     def dashboard(self, port: int | None = None) -> Dashboard:
-        """A live page about the cluster, served by this process on 127.0.0.1 for who has its link.
+        """Serve a live, read-only page about the cluster on 127.0.0.1.
 
-        A task stream, memory, locks, queues, copies, deaths; reads only. port: default: any free
-        one. Called again, it returns the page that there is. UsageError if the port is taken.
+        The page shows tasks, memory, locks, queues, replicas and failures. This process serves it,
+        and only to clients that have its link. A second call returns the running dashboard.
+
+        Args:
+            port: The TCP port. Defaults to any free port.
+
+        Returns:
+            The `Dashboard`.
+
+        Raises:
+            UsageError: If the port is in use.
+            ClosedError: If the cluster is closed.
         """
-        from dsm_native.dashboard.server import Dashboard as Made
+        from dsm_native.dashboard.server import Dashboard
 
         if self._handle.closed:
-            raise ClosedError(f"cluster {self.name!r} is closed")
-        shown = self._dashboard
-        if shown is None or shown.pid != os.getpid() or port not in (None, 0, shown.port):
-            if shown is not None:
-                shown.close()
-            shown = self._dashboard = Made(self, port or 0)
-        return shown
+            raise ClosedError(f"cannot start the dashboard: cluster {self.name!r} is closed")
+        dashboard = self._dashboard
+        if (
+            dashboard is None
+            or dashboard.pid != os.getpid()
+            or port not in (None, 0, dashboard.port)
+        ):
+            if dashboard is not None:
+                dashboard.close()
+            dashboard = self._dashboard = Dashboard(self, port or 0)
+        return dashboard
 
     @property
     def closed(self) -> bool:
@@ -297,48 +325,48 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         return self._handle.closed
 
     def _shut_down(self) -> None:
-        mine = self._handle.owner and os.getpid() == self._owner_pid
+        is_owner = self._handle.owner and os.getpid() == self._owner_pid
         timer, self._timer = self._timer, None
-        shown, self._dashboard = self._dashboard, None
+        dashboard, self._dashboard = self._dashboard, None
         try:
-            if shown is not None:
-                shown.close()
+            if dashboard is not None:
+                dashboard.close()
             self._end_caches()
-            if self._filler is not None and mine:
+            if self._filler is not None and is_owner:
                 self._filler.close()
-            if timer is not None and mine:
+            if timer is not None and is_owner:
                 timer.close()
-        finally:  # an interrupt, or a warning that is an error, keeps no cluster open
-            self._leave(mine)
+        finally:  # close even after an interrupt, or a warning that is raised as an error
+            self._detach(is_owner)
 
-    def _leave(self, mine: bool) -> None:
+    def _detach(self, is_owner: bool) -> None:
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
         if scheduler is not None and not scheduler.foreign:
             scheduler.stop()
-        if mine and not self._detached:
+        if is_owner and not self._detached:
             handle.stop()
-        if supervisor is not None and mine:
+        if supervisor is not None and is_owner:
             supervisor.end_all(wait=not self._detached)
         if scheduler is not None and not scheduler.foreign:
             scheduler.close()
         self._scheduler = self._supervisor = None
-        if mine and not self._detached:
+        if is_owner and not self._detached:
             handle.unlink()
         for subscription in list(self._subscriptions):
             subscription.close()
         handle.close()
 
     def close(self) -> None:
-        """Leaves the cluster; the owner's close also ends its nodes and removes the segments.
+        """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
-        Views stay valid, everything else raises ClosedError afterwards. Idempotent. On a node, its
-        own cluster stays open, since tasks share it.
+        Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
+        harmless. A task cannot close its node's own cluster, because all tasks share it.
         """
         own = attached.own()
         if own is None or self._handle is not own._handle:
             self._shut_down()
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -349,7 +377,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         return f"<Cluster {self._handle.name!r}, {state}>"
 
     def _repr_html_(self) -> str:
-        import html  # here, since few need it
+        import html  # imported on demand
 
         from dsm_native.health.figures import size
 
@@ -357,10 +385,10 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             return html.escape(repr(self))
         nodes = self.nodes
         alive = sum(node.state == "alive" for node in nodes)
-        held = size(sum(node.bytes for node in nodes))
+        stored = size(sum(node.bytes for node in nodes))
         return (
             f"<b>Cluster {html.escape(self.name)}</b>: {alive} of {len(nodes)} nodes alive, "
-            f"{sum(node.objects for node in nodes):,} objects, {held}<br>"
+            f"{sum(node.objects for node in nodes):,} objects, {stored}<br>"
             f"{self.dashboard()._repr_html_()}"
         )
 
@@ -368,8 +396,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         return attached.reattach, (self._handle.name,)
 
 
-def fill_concealed(handle: Handle, fill: Callable[[Handle], None]) -> None:
-    """Fills a cluster to which nobody can attach yet; if that fails, nothing of it is left."""
+def _fill_hidden(handle: Handle, fill: Callable[[Handle], None]) -> None:
+    """Fill a cluster before any process can attach to it. Remove it if that fails."""
     try:
         fill(handle)
         handle.reveal()
@@ -381,47 +409,65 @@ def fill_concealed(handle: Handle, fill: Callable[[Handle], None]) -> None:
 
 
 def attach(name: str | Cluster, *, lock_timeout: float = 10.0) -> Cluster:
-    """Joins the running cluster of that name, from any process of the same user.
+    """Attach to a running cluster, from any process of the same user.
 
-    On a node of that cluster: `current()`.
-    Raises ClusterNotFoundError, CorruptError, and LimitError beyond 192 of them at once.
+    Args:
+        name: The cluster's name, or a `Cluster`.
+        lock_timeout: Seconds that a write may wait for a stripe's lock.
+
+    Returns:
+        The cluster. On one of its nodes, this is `current()`.
+
+    Raises:
+        ClusterNotFoundError: If no cluster of that name is running.
+        CorruptError: If its segments are corrupt.
+        LimitError: If 192 processes are already attached.
     """
     name = check_name(name)
     lock_timeout = check_lock_timeout(lock_timeout)
     own = attached.own()
-    if own is not None and name == own.name:
+    if isinstance(own, Cluster) and name == own.name:
         return own
     handle = Handle.attach(name)
     revive(handle)
     return Cluster._of(handle, lock_timeout)
 
 
+if TYPE_CHECKING:
+
+    def current() -> Cluster:
+        """Declare the precise result type of `attached.current`."""
+
+else:
+    current = attached.current
+
+
 def visit(name: str) -> Cluster:
-    """The same for who only looks: an ownerless cluster does not live on for him."""
+    """Attach as an observer. Observers do not keep an ownerless cluster alive."""
     cluster = Cluster._of(Handle.attach(check_name(name), VISITOR), 10.0)
-    cluster._visits = True
+    cluster._is_observer = True
     return cluster
 
 
 def _close_all() -> None:
     end_with_interpreter()
-    for cluster in attached.clusters():
+    for cluster in cast(list[Cluster], attached.clusters()):
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
-            cluster._end_caches()  # their standbys are no heirs
-            cluster._detached = cluster._handle.bequeath()  # nobody has closed it: others may stay
+            cluster._end_caches()  # cache standbys must not inherit the cluster
+            cluster._detached = cluster._handle.bequeath()  # attached processes may keep it
         cluster._shut_down()
     close_all()
 
 
 def _close_with_child() -> None:
-    """Children of `multiprocessing` that were forked end without `atexit`.
+    """Close clusters when a forked child of `multiprocessing` exits, which skips `atexit`.
 
-    They would pass for killed ones, which break barriers. They call their finalizers instead, those
-    that were made since they began: by now, or by what is registered here.
+    The child would otherwise count as killed and break barriers. It runs only the finalizers that
+    were created after it started, so one is created now and another after each fork.
     """
     util = sys.modules.get("multiprocessing.util")
     if util is not None:
-        finalize = partial(util.Finalize, None, _close_all, exitpriority=LAST)
+        finalize = partial(util.Finalize, None, _close_all, exitpriority=FINALIZER_PRIORITY)
         finalize()
         util.register_after_fork(_close_all, lambda _: finalize())
 

@@ -1,7 +1,6 @@
-"""What a cluster holds: regions of objects, shared arrays, and transactions over the objects.
+"""The methods of `Cluster` that open regions, caches and arrays, and start transactions.
 
-A part of `Cluster` in a file of its own. Item access on the cluster is item access on its region
-`default`.
+Item access on a cluster is item access on its region `default`.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.reader import RegionReader
+from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,
@@ -59,14 +59,8 @@ def _reuses_open_cache(open_cache: Method) -> Method:
     return cache  # type: ignore[return-value]
 
 
-class Data:
-    """The methods of `Cluster` that open regions and arrays and reach the objects."""
-
-    _handle: Handle
-    _regions: dict[str, Region]
-    _visits: bool  # it only looks, and starts nothing
-    _caches: dict[str, Cache]
-    default: Region
+class Data(ClusterState):
+    """The methods of `Cluster` that open regions, caches and arrays."""
 
     @property
     def name(self) -> str:
@@ -87,35 +81,54 @@ class Data:
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> Region:
-        """Opens the region of that name, or creates it.
+        """Open or create a region: a shared mapping from keys to values.
 
-        consistency: "strong" (default), or "sequential", "causal", "eventual": then each of several
-        nodes has a copy, and a process reads and changes one of them (see `ReplicatedRegion`).
-        replication_factor: copies; at most the cluster's, which is the default, or 1 to 5 at the
-        weaker levels (default 3, or as many as there are nodes). allow_pickle: whether values of
-        other types than `None`, `bool`, `int`, `float`, `str`, `bytes` and arrays are accepted
-        (default True). conflict: what becomes of concurrent writes in an eventual region:
-        "last_write_wins" (default), "first_write_wins", or a function, also as "module:function",
-        that gets a list of (value, stamp) and returns the value; readers call it. protocol: "raft",
-        "paxos", "two_phase_commit" or "module:Class" (see `ConsensusRegion`). learners: with
-        "raft", so many of the copies follow the log and have no vote. anti_entropy_interval:
-        seconds between background rounds of anti-entropy at the weaker levels (default 10), or
-        None to disable them. ttl, max_bytes:
-        objects expire after so many seconds, or make room for others; the region is then the
-        `cache` of its name, and takes none of the other settings.
-        Settings that differ from those of the existing region raise UsageError; left out, they are
-        taken from it.
+        An omitted setting is taken from the existing region.
+
+        Args:
+            name: The region's name, 1 to 64 bytes.
+            consistency: "strong" (the default), "sequential", "causal" or "eventual". At the last
+                three levels, several nodes each have a replica, and a process reads and writes one
+                of them. See `ReplicatedRegion`.
+            replication_factor: The number of replicas. A strong region has at most the cluster's,
+                which is the default. At the other levels it is 1 to 5, and defaults to 3 or the
+                number of nodes if that is lower.
+            allow_pickle: Whether values other than `None`, `bool`, `int`, `float`, `str`, `bytes`
+                and arrays are accepted. Defaults to True.
+            conflict: How an eventual region resolves concurrent writes: "last_write_wins" (the
+                default), "first_write_wins", or a function, which may be given as
+                "module:function". Readers call it with a list of (value, stamp), and it returns the
+                value.
+            protocol: "raft", "paxos", "two_phase_commit" or "module:Class". See `ConsensusRegion`.
+            learners: With "raft", the number of replicas that follow the log without voting.
+            anti_entropy_interval: Seconds between background rounds of anti-entropy at the weaker
+                levels. Defaults to 10. None disables the rounds.
+            ttl: Seconds after which objects expire. The region is then the `cache` of the same
+                name, and accepts no other setting except `max_bytes`.
+            max_bytes: The size above which objects are evicted. Like `ttl`, it makes the region a
+                cache.
+
+        Returns:
+            The region. Annotate it as `Region[key type, value type]` for type checkers.
+
+        Raises:
+            UsageError: If a setting is invalid or differs from that of the existing region.
         """
         if consistency is not None:
             consistency = check_level(consistency)
         interval = float("inf") if anti_entropy_interval is None else anti_entropy_interval
         settings: tuple[Any, ...] = (
-            *(consistency, replication_factor, allow_pickle, conflict, protocol, learners),
+            consistency,
+            replication_factor,
+            allow_pickle,
+            conflict,
+            protocol,
+            learners,
             None if interval is ... else interval,
         )
-        handle = self._handle  # which joins the next cluster of the name, when one has ended
+        handle = self._handle  # reattaches if an opened cluster was recreated
         region = self._regions.get(name) if type(name) is str else None
-        if region is None:  # the package's own are opened by other ways, and known then
+        if region is None:  # internal regions are opened elsewhere and are already known
             name = check_region_name(name)
             region = self._regions.get(name)
         expires = ttl is not None or max_bytes is not None
@@ -123,11 +136,14 @@ class Data:
             expires = expires or name in expiring_regions(handle)
         if expires:
             if consistency not in (None, "strong") or any(one is not None for one in settings[1:]):
-                raise UsageError(f"region {name!r}: ttl and max_bytes go with no other setting")
+                raise UsageError(
+                    f"cannot open region {name!r}: ttl and max_bytes cannot be combined with "
+                    "other settings; omit the others"
+                )
             from dsm_native.cache.opening import expiring_settings
 
-            has = expiring_settings(handle, name, ttl, max_bytes)
-            region = self._regions[name] = self.cache(name, **has)
+            cache_settings = expiring_settings(handle, name, ttl, max_bytes)
+            region = self._regions[name] = self.cache(name, **cache_settings)
         elif region is None or any(given is not None for given in settings) or handle.closed:
             region = self._regions[name] = open_region(handle, name, *settings)
             if not isinstance(region, DirectRegion):
@@ -137,7 +153,7 @@ class Data:
     def _prepare_replicated(self, region: Region) -> None:
         from dsm_native.regions.replicated import ResolvingRegion
 
-        if not self._visits:
+        if not self._is_observer:
             ensure_nodes(self._handle)  # the nodes propagate changes between the replicas
         if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
             from dsm_native.tasks.definitions import tell
@@ -145,10 +161,17 @@ class Data:
             tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
 
     def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
-        """Calls on replicated regions that see what came before them; see `Session`.
+        """Start a session, whose calls on replicated regions observe its earlier calls.
 
-        home: the node whose copies the session reads and changes; default: this process's.
-        after: the token of another session: what is read is no older than what that one has seen.
+        Args:
+            home: The node whose replicas the session uses. Defaults to this process's home node.
+            after: The token of another session. Reads are at least as recent as that session's.
+
+        Returns:
+            The `Session`.
+
+        Raises:
+            UsageError: If there is no such node, or the token is invalid.
         """
         from dsm_native.regions.sessions import Session
 
@@ -156,14 +179,14 @@ class Data:
 
     @property
     def clock(self) -> Clock:
-        """The clock by which replicated regions stamp their writes."""
+        """The clock that timestamps the writes of replicated regions."""
         from dsm_native.regions.clock import Clock
 
         return Clock(self._handle)
 
     @property
     def links(self) -> Links:
-        """Emulated links between nodes, to delay and to cut; see `Links`."""
+        """The emulated links between nodes, which can be delayed or cut. See `Links`."""
         from dsm_native.health.links import Links
 
         return Links(self._handle)
@@ -258,37 +281,50 @@ class Data:
         replication_factor: int | None = None,
         undo: bool | None = None,
     ) -> Array:
-        """Opens the shared array of that name, or creates it, zeroed, if a shape is given.
+        """Open a shared array, or create it filled with zeros if a shape is given.
 
-        shape: an int or a tuple of ints, which may be empty or hold zeros. dtype: any numpy dtype
-        of fixed size, structured ones included (default "f8"). order: "C" (default) or "F".
-        tile_rows: rows of a tile, the unit of locking; default: as many as make about 256 KiB.
-        replication_factor: copies, at most the cluster's, which is the default. undo: whether a
-        kill of a writer restores (default) or leaves its tiles torn. Settings that differ from
-        those of the existing array raise UsageError; left out, they are taken from it. All memory
-        is taken at once: StoreFullError. Waits while another process makes or resizes it.
+        An omitted setting is taken from the existing array. All memory is allocated at once. The
+        call waits while another process creates or resizes the array.
+
+        Args:
+            name: The array's name, 1 to 64 bytes.
+            shape: An int or a tuple of ints, which may be empty or contain zeros.
+            dtype: Any numpy dtype of fixed size, including structured ones. Defaults to "f8".
+            order: "C" (the default) or "F".
+            tile_rows: Rows per tile, the unit of locking. Defaults to about 256 KiB of rows.
+            replication_factor: The number of replicas, at most the cluster's, which is the default.
+            undo: Whether the tiles of a killed writer are restored (the default) or left torn.
+
+        Returns:
+            The `Array`.
+
+        Raises:
+            KeyNotFoundError: If the array does not exist and no shape is given.
+            UsageError: If a setting is invalid or differs from that of the existing array.
+            StoreFullError: If there is not enough shared memory.
         """
         from dsm_native.arrays.opening import open_array
 
-        settings = order, tile_rows, replication_factor, undo
-        return open_array(self._handle, name, shape, dtype, *settings)
+        return open_array(
+            self._handle, name, shape, dtype, order, tile_rows, replication_factor, undo
+        )
 
     @property
     def arrays(self) -> list[str]:
-        """Names of the arrays, sorted."""
+        """The names of the arrays, sorted."""
         from dsm_native._native.array_directory import array_names
 
         return array_names(self._handle)
 
     def _array_stats(self) -> Iterable[tuple[str, dict[str, Any]]]:
         for name in self.arrays:
-            # It was deleted meanwhile, or it is damaged, which is for check() to tell.
+            # The array was deleted meanwhile, or it is corrupt, which check() reports.
             with contextlib.suppress(KeyNotFoundError, CorruptError, NoReplicasAvailableError):
                 yield name, self.array(name).stats()
 
     @property
     def regions(self) -> list[str]:
-        """Names of the regions, in order of creation; those whose objects expire come last."""
+        """The names of the regions in order of creation, with expiring regions last."""
         names = self._handle.region_names() + expiring_regions(self._handle)
         return [name for name in names if not name.startswith(OWN_REGIONS)]
 
@@ -304,14 +340,29 @@ class Data:
     def __contains__(self, key: Any) -> bool:
         return key in self.default
 
-    __iter__ = None  # item access alone would make a cluster look iterable
+    __iter__ = None  # item access alone would make a cluster iterable
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
-        """One over `default` and, by its `region(other)`, over all. See Region.transaction."""
+        """Start a transaction on `default`. Its `region(other)` method reaches other regions.
+
+        Args:
+            timeout: As for `Region.transaction`.
+
+        Returns:
+            The `Transaction`, for use in a `with` block.
+        """
         return self.default.transaction(timeout=timeout)
 
     def transact(self, function: Callable[[Transaction], Result], **options: Any) -> Result:
-        """Runs function(transaction) and commits, again if it must. See Region.transact."""
+        """Run a function in a transaction on `default` and commit, retrying after conflicts.
+
+        Args:
+            function: Called with the `Transaction`, once per attempt.
+            **options: As for `Region.transact`.
+
+        Returns:
+            The result of the call that committed.
+        """
         return self.default.transact(function, **options)
 
     def _all_regions(self) -> list[Region]:
@@ -319,7 +370,7 @@ class Data:
 
     @staticmethod
     def _count(region: Any) -> int:
-        """Of its objects, in the home's copy: its own `len` may wait for links, or read values."""
+        """Count the objects in the local replica. `len` could wait for links or read values."""
         if isinstance(region, RegionReader):
             return RegionReader.__len__(region)
         return int(region._stored_count())  # a cache that was opened as a region

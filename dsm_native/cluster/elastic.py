@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
+from dsm_native._base.deadline import deadline_after
 from dsm_native._base.stale_segments import control_of, segment_of
 from dsm_native._base.validation import START_TIMEOUT_S, check_count, check_node, check_seconds
 from dsm_native._native.handle import Handle
@@ -31,28 +32,23 @@ from dsm_native._native.nodes import (
     set_pace,
     weigh_node,
 )
+from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
 
 if TYPE_CHECKING:
     from dsm_native._native.ring import HashRing
     from dsm_native.health.reports import Rebalance
-    from dsm_native.nodes.supervisor import Supervisor
-    from dsm_native.tasks.executor import ClusterExecutor
 
-LOOK_S = 0.005
-PROMPT_S = 0.5  # for a node that has nothing to do
-LEAVE_S = 2.0  # for nodes that were added for a while; then they go unawaited
+POLL_S = 0.005
+IDLE_REPLY_S = 0.5  # the time that an idle node gets to answer
+REMOVAL_WAIT_S = 2.0  # for temporary nodes, whose removal then continues in the background
 PACE_MAX = 1 << 50
 NO_STRIPE = (1 << 32) - 1
 
 
-class Elastic:
-    """The methods of `Cluster` that change which nodes there are."""
-
-    _handle: Handle
-    _pool: Callable[[int, float | None], ClusterExecutor]
-    _supervisor: Supervisor | None
+class Elastic(Tasks):
+    """The methods of `Cluster` that add, remove and restart nodes."""
 
     @property
     def ring(self) -> HashRing:
@@ -131,16 +127,17 @@ class Elastic:
 
         if not _wait(gone, timeout):
             state = node_state(handle, node)
-            why = self.rebalancing.reason if state == "draining" else "its tasks have not ended"
+            why = self.rebalancing.reason if state == "draining" else "its tasks are still running"
             raise WaitTimeoutError(
                 f"node {node} of cluster {handle.name!r} is {state} after {timeout:g} s: "
-                f"{self.rebalancing.stripes_left} stripes are still to be moved"
-                f"{'; ' + why if why else ''}{_absent_coordinator(handle)}. The removal goes on"
+                f"{self.rebalancing.stripes_left} stripes are still to be "
+                f"moved{'; ' + why if why else ''}{_absent_coordinator(handle)}. The removal "
+                "continues in the background"
             )
 
     @contextlib.contextmanager
     def _at_least(self, count: int) -> Iterator[None]:
-        """So many nodes run tasks within the block; those that it adds get hardly any objects."""
+        """Provide `count` nodes within the block. Added nodes get almost no objects."""
         handle, added = self._handle, set()
         try:
             for _ in range(count - sum(entry[0] == "up" for entry in node_table(handle).values())):
@@ -150,9 +147,9 @@ class Elastic:
         finally:
             with contextlib.suppress(ClosedError):
                 for node in added:
-                    with contextlib.suppress(UsageError):  # somebody has removed it, or others
+                    with contextlib.suppress(UsageError):  # another process has removed nodes
                         drain_node(handle, node)
-                _wait(lambda: added.isdisjoint(node_table(handle)), LEAVE_S)
+                _wait(lambda: added.isdisjoint(node_table(handle)), REMOVAL_WAIT_S)
 
     def restart_nodes(self, *, timeout: float | None = None) -> None:
         """Replace the process of every node, so that edited modules are imported again.
@@ -174,42 +171,53 @@ class Elastic:
         handle, end = self._handle, math.inf
         own = attached.own()
         if own is not None and own.name == handle.name:
-            raise UsageError("a task cannot wait for the restart of its own node")
+            raise UsageError(
+                "cannot restart the nodes from a task: it would wait for its own node; call "
+                "restart_nodes() from another process"
+            )
         if unpacked(watching(handle))[1] == "none":
-            raise UsageError("nodes of a cluster with recovery='none' are not replaced")
+            raise UsageError(
+                f"cannot restart the nodes of cluster {handle.name!r}: with recovery='none' they "
+                "are not replaced; create the cluster with another recovery setting"
+            )
         if timeout is not None:
             end = time.monotonic() + check_seconds("timeout", timeout)
         if any(entry["kind"] == "node" for entry in handle.participants(clients=False)):
-            _wait(lambda: not _awaited(handle), START_TIMEOUT_S)  # they began before this call
-        former = _serving_pids(handle)
-        # All are told before the first one ends: where nobody owns the cluster, they start others.
-        told = (os.getcwd(), environment_of(handle))
-        busy = self._ask(former, end, note_surroundings, told)
-        busy += self._ask(former.keys() - busy, end, leave_soon, ())
+            _wait(
+                lambda: not _starting_nodes(handle), START_TIMEOUT_S
+            )  # they were started before this call
+        old_pids = _serving_pids(handle)
+        # Send this to all nodes first: in an ownerless cluster, nodes restart each other.
+        context = (os.getcwd(), environment_of(handle))
+        busy = self._run_on_nodes(old_pids, end, note_surroundings, context)
+        busy += self._run_on_nodes(old_pids.keys() - busy, end, leave_soon, ())
         for node in busy:
             report_kill(handle, node)
             with contextlib.suppress(NodeLostError):
                 signal_node(handle, node, "kill")
 
-        def renewed() -> bool:
+        def all_replaced() -> bool:
             ensure_nodes(handle)
             now, table = _serving_pids(handle), node_table(handle)
             return all(
-                now.get(node, pid) != pid or node not in table for node, pid in former.items()
+                now.get(node, pid) != pid or node not in table for node, pid in old_pids.items()
             )
 
-        if not _wait(renewed, None if timeout is None else START_TIMEOUT_S):
-            raise NodeLostError(f"new nodes were not ready within {START_TIMEOUT_S:g} s")
+        if not _wait(all_replaced, None if timeout is None else START_TIMEOUT_S):
+            raise NodeLostError(
+                f"cannot restart the nodes of cluster {handle.name!r}: the new processes were not "
+                f"ready within {START_TIMEOUT_S:g} s; check their standard error"
+            )
 
-    def _ask(
+    def _run_on_nodes(
         self, nodes: Iterable[int], end: float, function: Callable[..., None], call: tuple[Any, ...]
     ) -> list[int]:
-        """Has each node run the function; returns those that were too busy for it until `end`."""
+        """Run a function on each node. Return the nodes that were still busy at time `end`."""
         pool = self._pool(1, None)
-        asked = {node: pool.submit_to(node, function, call, {}) for node in nodes}
-        left = max(end - time.monotonic(), PROMPT_S)
-        _wait(lambda: all(future.done() for future in asked.values()), left)
-        return [node for node, future in asked.items() if future.cancel()]
+        futures = {node: pool.submit_to(node, function, call, {}) for node in nodes}
+        left = max(end - time.monotonic(), IDLE_REPLY_S)
+        _wait(lambda: all(future.done() for future in futures.values()), left)
+        return [node for node, future in futures.items() if future.cancel()]
 
     def set_weight(self, node: int, weight: float) -> None:
         """Change a node's share of the objects. They move in the background.
@@ -288,8 +296,8 @@ class Elastic:
             raise WaitTimeoutError(
                 f"cluster {self._handle.name!r} is not balanced after {timeout:g} s: "
                 f"{now.stripes_left} stripes are still to be moved"
-                f"{'; ' + now.reason if now.reason else ''}{_absent_coordinator(self._handle)}"
-                f". It goes on"
+                f"{'; ' + now.reason if now.reason else ''}{_absent_coordinator(self._handle)}. "
+                "The rebalance continues in the background"
             )
         return self.rebalancing
 
@@ -301,19 +309,19 @@ def _reason(state: dict[str, Any]) -> str:
     what = f"stripe {stripe}" if stripe < NO_STRIPE else "the node's memory or the registry"
     text = f"{what}: {state['blocked_why']}"
     if state["blocked_by"] is not None:
-        pid, letter = state["blocked_by"]
-        stopped = ", which is stopped" if letter in "Tt" else ""
-        text += f", held by pid {pid} (state {letter}){stopped}"
+        pid, code = state["blocked_by"]
+        stopped = ", which is stopped" if code in "Tt" else ""
+        text += f", held by pid {pid} (state {code}){stopped}"
     return text
 
 
 def _absent_coordinator(handle: Handle) -> str:
-    """Who should do it and does not, for messages: a stopped owner is left alone."""
+    """Return a clause for error messages if the coordinator is a stopped owner."""
     for entry in handle.participants():
         if entry["kind"] == "owner" and entry["alive"]:
-            letter = entry["process_state"]
-            if letter in ("T", "t"):
-                return f"; the owner, pid {entry['pid']}, is stopped (state {letter})"
+            code = entry["process_state"]
+            if code in ("T", "t"):
+                return f"; the owner, pid {entry['pid']}, is stopped (state {code})"
     return ""
 
 
@@ -327,7 +335,7 @@ def _thousandths(weight: float) -> int:
 
 
 def _serving_pids(handle: Handle) -> dict[int, int]:
-    """By node, the process that runs its tasks."""
+    """Map each ready node to the process that runs its tasks."""
     members = handle.participants(clients=False)
     return {
         entry["node"]: entry["pid"]
@@ -336,19 +344,19 @@ def _serving_pids(handle: Handle) -> dict[int, int]:
     }
 
 
-def _awaited(handle: Handle) -> set[int]:
-    """Nodes whose process is still on its way."""
+def _starting_nodes(handle: Handle) -> set[int]:
+    """Return the nodes whose process is not ready yet."""
     table = node_table(handle)
     return {node for node in table if table[node][0] == "up"} - _serving_pids(handle).keys()
 
 
 def _wait(done: Callable[[], bool], timeout: float | None) -> bool:
-    """Looks again and again; False when the time is over. ClosedError once the cluster stops."""
-    deadline = None if timeout is None else time.monotonic() + timeout
+    """Poll `done` and return False on timeout. Raises ClosedError if the cluster stops."""
+    deadline = deadline_after(timeout)
     while not done():
-        if deadline is not None and time.monotonic() >= deadline:
+        if time.monotonic() >= deadline:
             return False
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     return True
 
 

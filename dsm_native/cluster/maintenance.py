@@ -1,7 +1,4 @@
-"""Keeping what a cluster holds: verifying it, what to do about losses, saving it.
-
-A part of `Cluster` in a file of its own.
-"""
+"""The methods of `Cluster` that verify its data, handle losses and take checkpoints."""
 
 from __future__ import annotations
 
@@ -20,17 +17,24 @@ if TYPE_CHECKING:
 
 
 class Maintenance(Data, Nodes):
-    """The methods of `Cluster` that verify, give up, fill and save objects and arrays."""
+    """The methods of `Cluster` that verify, recover and save objects and arrays."""
 
     def check(self, repair: bool = False) -> CheckReport:
-        """Verifies everything in the segments, while they are used; see CheckReport.
-        Objects of synchronisation too, but for bare numbers (counters, atomic arrays, who has a
-        lock).
+        """Verify all segments while they are in use, locking one stripe at a time.
 
-        repair: damaged objects and tables are taken from a replica that validates, counts are
-        recomputed, memory that nothing refers to is freed, and a segment that is beyond repair is
-        replaced, for which it waits, at most lock_timeout. Blocks for one stripe at a time;
-        LockTimeoutError if a stopped process holds one.
+        Synchronization primitives are included, except for plain numbers: counters, atomic arrays
+        and lock holders.
+
+        Args:
+            repair: Restore corrupt objects and tables from a valid replica, recompute counts and
+                free unreferenced memory. A segment beyond repair is replaced, and the call waits up
+                to `lock_timeout` for that.
+
+        Returns:
+            A `CheckReport`.
+
+        Raises:
+            LockTimeoutError: If a stopped process holds a stripe.
         """
         from dsm_native.arrays.array import check_array
         from dsm_native.health.checking import check_objects, check_synchronisation
@@ -42,38 +46,54 @@ class Maintenance(Data, Nodes):
         return report
 
     def lost(self) -> LossReport:
-        """What no replica has any more; see LossReport. Looks at every key if there is anything.
+        """Report the objects that no replica has any more. If there are any, every key is read.
 
-        Reading a lost key raises NoReplicasAvailableError until it is put, deleted or accepted;
-        so does reading an absent key of a stripe that has lost keys which nobody knows.
+        Reading a lost key raises `NoReplicasAvailableError` until the key is written or deleted, or
+        the loss is accepted. So does reading an absent key in a stripe that has lost unknown keys.
+
+        Returns:
+            A `LossReport`.
         """
         from dsm_native.health.losses import find_lost
 
         return find_lost(self._handle, self._all_regions())
 
     def accept_loss(self) -> LossReport:
-        """Lets what is lost be absent from now on, and returns what that was.
+        """Treat all lost objects as absent from now on, locking one stripe at a time.
 
-        Blocks for one stripe at a time; LockTimeoutError.
+        Returns:
+            A `LossReport` of the accepted losses.
+
+        Raises:
+            LockTimeoutError: If a stopped process holds a stripe.
         """
         from dsm_native.health.losses import accept_lost
 
         return accept_lost(self._handle, self._all_regions())
 
     def recover_from(self, path: str | os.PathLike[str]) -> FillReport:
-        """Puts an older copy, from a checkpoint, in the place of each object that is lost.
+        """Replace each lost object with its older value from a checkpoint.
 
-        path: a directory of `checkpoint`, or a file. Only what `lost` tells comes back, with new
-        versions: keys that are known to be lost, and in stripes with unknown losses all keys that
-        are absent, so also ones that were deleted since the checkpoint. What was put meanwhile
-        stays. What is in no checkpoint, or of a cache or a region with `ttl`, stays lost, until it
-        is put or accepted. Recorded as an
-        event "filled" (see `failures`). Arrays are not touched.
+        Only the losses that `lost` reports are refilled, with new versions. In a stripe with
+        unknown losses that means every absent key, including keys deleted since the checkpoint.
+        Keys written in the meantime are unchanged, and so are arrays. An object stays lost if it is
+        in no checkpoint, or belongs to a cache or a region with `ttl`.
 
-        From any attached process; may be called again, also after a kill. Blocks for as long as the
-        saved stripes take to be read. CorruptError or OSError of a checkpoint that was needed,
-        after the ones before it were tried; UsageError if it is not of this cluster;
-        LockTimeoutError, StoreFullError.
+        Any attached process may call this, and may repeat it, also after a kill. The call blocks
+        while the saved stripes are read, and records a "filled" event.
+
+        Args:
+            path: A checkpoint directory or file.
+
+        Returns:
+            A `FillReport`.
+
+        Raises:
+            CorruptError: If a needed checkpoint is corrupt. Older ones are tried first.
+            OSError: If a needed checkpoint cannot be read. Older ones are tried first.
+            UsageError: If the checkpoint is from another cluster.
+            LockTimeoutError: If a stopped process holds a stripe.
+            StoreFullError: If there is not enough shared memory.
         """
         from dsm_native.checkpoints.directory import path_of
         from dsm_native.checkpoints.filling import fill_lost
@@ -83,19 +103,29 @@ class Maintenance(Data, Nodes):
     def checkpoint(
         self, path_or_file: Any, *, full: bool = False, timeout: float | None = None
     ) -> CheckpointReport:
-        """Saves all objects and arrays as they are at one instant, while everybody goes on.
+        """Save all objects and arrays as of one instant, while the cluster stays in use.
 
-        path_or_file: a directory (made if need be), which then keeps the two latest checkpoints
-        (and the latest that shares no file with them, if they share one), and into which only
-        changes are written when it can be (full: not even then); or anything with write(bytes),
-        which gets the whole as a stream. `dsm_native.restore` makes a cluster of
-        either. From any participant; one at a time: timeout, default lock_timeout, is how long to
-        wait for another one, then LockTimeoutError.
+        Any attached process may take a checkpoint, one at a time. Writers of objects do not wait.
+        Writers of arrays wait for milliseconds while the latest changes are copied. Locks, queues,
+        counters and other synchronization primitives are not saved. A failed checkpoint leaves
+        earlier ones intact. `dsm_native.restore` creates a cluster from the result.
 
-        Writers of objects do not wait; writers of arrays do, while the latest changes are copied,
-        for milliseconds. Not saved: locks, queues, counters and the like by name. StoreFullError if
-        /dev/shm has no room for what is replaced meanwhile; OSError of the disk; TornWriteError and
-        CorruptError for what is damaged: the checkpoints before stay as they were.
+        Args:
+            path_or_file: A directory, which is created if needed, or an object with `write(bytes)`,
+                which receives a complete stream. A directory keeps the two latest checkpoints. If
+                they share a file, it also keeps the latest that shares none with them.
+            full: Write everything. By default, a directory receives only the changes if possible.
+            timeout: Seconds to wait for another checkpoint. Defaults to `lock_timeout`.
+
+        Returns:
+            A `CheckpointReport`.
+
+        Raises:
+            LockTimeoutError: If another checkpoint is still running after the timeout.
+            StoreFullError: If /dev/shm cannot hold the values that are replaced meanwhile.
+            OSError: If writing fails.
+            TornWriteError: If an array has a torn tile.
+            CorruptError: If the data is corrupt.
         """
         check_flag("full", full)
         if timeout is not None:

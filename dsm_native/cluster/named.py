@@ -1,8 +1,8 @@
-"""What a cluster shares by kind and name: locks, semaphores, queues, counters and their like.
+"""The methods of `Cluster` that open named synchronization primitives.
 
-A part of `Cluster` in a file of its own. Names of different kinds do not meet: the lock "a" and the
-event "a" are two objects. Each is made by whoever opens it first. It stays while a process has it
-open or it holds something; `delete` gives its name back at once. Channels stay for good.
+Each kind has its own namespace: the lock "a" and the event "a" are two objects. The first process
+to open an object creates it. It exists while a process has it open or it holds state, and `delete`
+frees its name at once. Channels are permanent.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
-from dsm_native._native.handle import Handle
+from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -22,18 +22,25 @@ if TYPE_CHECKING:
     from dsm_native.sync.queues import Queue
 
 
-class NamedObjects:
-    """The methods of `Cluster` that open an object of synchronisation by name."""
-
-    _handle: Handle
+class NamedObjects(ClusterState):
+    """The methods of `Cluster` that open a synchronization primitive by name."""
 
     def lock(self, name: str, reentrant: bool | None = None) -> Lock:
-        """The lock of that name, made (not re-entrant by default) if there is none; see `Lock`.
+        """Open or create a lock that all attached processes share.
 
-        Objects of synchronisation are found by kind and name (a str of 1 to 64 bytes). A name is
-        free again once no process has its object open and that holds nothing: no item, no owner, no
-        flag that is set, no number that was given. Until then, settings that differ from those of
-        the object raise UsageError; left out, they are taken from it.
+        Synchronization primitives are identified by kind and name. A name becomes free when no
+        process has the object open and it holds no state, such as an item, an owner, a set flag or
+        an assigned number. Until then, an omitted setting is taken from the existing object.
+
+        Args:
+            name: The lock's name, 1 to 64 bytes.
+            reentrant: Whether the holder may acquire it again. Defaults to False.
+
+        Returns:
+            The `Lock`.
+
+        Raises:
+            UsageError: If the name is invalid, or a setting differs from that of the existing lock.
         """
         from dsm_native.sync.locks import Lock, agree
 
@@ -44,15 +51,27 @@ class NamedObjects:
     def semaphore(
         self, name: str, value: int | None = None, bounded: bool | None = None
     ) -> Semaphore:
-        """The semaphore of that name, made with `value` permits (default 1); see `Semaphore`."""
+        """Open or create a semaphore.
+
+        Args:
+            name: The semaphore's name, 1 to 64 bytes.
+            value: The initial number of permits. Defaults to 1.
+            bounded: Whether releasing beyond `value` is an error. Defaults to False.
+
+        Returns:
+            The `Semaphore`.
+
+        Raises:
+            UsageError: If an argument is invalid or differs from that of the existing semaphore.
+        """
         from dsm_native._native.lock import PERMITS_MAX
         from dsm_native.sync.locks import Semaphore, agree
 
-        first = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
-        made = Semaphore(self._handle, check_object_name(name), first, bool(bounded))
-        has, is_bounded = made.settings[:2]
-        agree("semaphore", name, value=(value, has), bounded=(bounded, bool(is_bounded)))
-        return made
+        permits = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
+        opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
+        stored, is_bounded = opened.settings[:2]
+        agree("semaphore", name, value=(value, stored), bounded=(bounded, bool(is_bounded)))
+        return opened
 
     def barrier(
         self,
@@ -61,10 +80,19 @@ class NamedObjects:
         action: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> Barrier:
-        """The barrier of that name for so many parties (threads of any processes).
+        """Open or create a barrier for threads of any attached processes.
 
-        action and timeout, the default of its waits in seconds, are those of this handle: see
-        `Barrier`.
+        Args:
+            name: The barrier's name, 1 to 64 bytes.
+            parties: The number of threads that must arrive.
+            action: Called before the parties are released. It applies only to this handle.
+            timeout: The default timeout of this handle's waits, in seconds.
+
+        Returns:
+            The `Barrier`.
+
+        Raises:
+            UsageError: If an argument is invalid, or the existing barrier has other `parties`.
         """
         from dsm_native._native.rendezvous import PARTIES_MAX
         from dsm_native.sync.barriers import Barrier
@@ -73,65 +101,109 @@ class NamedObjects:
         check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
-        made = Barrier(self._handle, check_object_name(name), parties, action, timeout)
-        agree("barrier", name, parties=(parties, made.parties))
-        return made
+        opened = Barrier(self._handle, check_object_name(name), parties, action, timeout)
+        agree("barrier", name, parties=(parties, opened.parties))
+        return opened
 
     def event(self, name: str) -> Event:
-        """The event of that name, made with its flag not set."""
+        """Open an event, or create it with its flag cleared.
+
+        Args:
+            name: The event's name, 1 to 64 bytes.
+
+        Returns:
+            The `Event`.
+        """
         from dsm_native.sync.locks import Event
 
         return Event(self._handle, check_object_name(name))
 
     def condition(self, name: str | Lock, lock: Lock | None = None) -> Condition:
-        """The condition of that name, or of a lock (then named after it).
+        """Open or create a condition variable.
 
-        Without a lock, it goes with the re-entrant lock of its own name.
+        Args:
+            name: The condition's name, or a lock, whose name the condition then shares.
+            lock: The condition's lock. Defaults to the reentrant lock of the same name.
+
+        Returns:
+            The `Condition`.
+
+        Raises:
+            UsageError: If two locks are given, or the lock belongs to another cluster.
         """
         from dsm_native.sync.locks import Condition, Lock
 
         if isinstance(name, Lock):
             if lock is not None:
-                raise UsageError("give a name and a lock, or a lock alone")
+                raise UsageError(
+                    "cannot open a condition with two locks; pass a name and a lock, or only a lock"
+                )
             lock = name
             name = lock.name
         if lock is None:
             lock = self.lock(name, True)
         if lock.handle is not self._handle and lock.handle.name != self._handle.name:
-            raise UsageError(f"lock {lock.name!r} belongs to cluster {lock.handle.name!r}")
+            raise UsageError(
+                f"cannot open condition {name!r}: lock {lock.name!r} belongs to cluster "
+                f"{lock.handle.name!r}; use a lock of this cluster"
+            )
         return Condition(self._handle, check_object_name(name), lock)
 
     def queue(
         self, name: str, maxsize: int | None = None, acknowledge: bool | None = None
     ) -> Queue:
-        """The queue of that name. maxsize as `queue.Queue` has it: 0, the default, is no bound.
+        """Open or create a first-in, first-out queue.
 
-        acknowledge: items must be acknowledged; those that a process took and did not acknowledge
-        before it died are delivered again. See `Queue`.
+        Args:
+            name: The queue's name, 1 to 64 bytes.
+            maxsize: The most items that it holds. The default, 0, means no limit.
+            acknowledge: Whether items must be acknowledged. An item is delivered again if its
+                consumer dies before acknowledging it.
+
+        Returns:
+            The `Queue`. Annotate it as `Queue[item type]` for type checkers.
+
+        Raises:
+            UsageError: If an argument is invalid or differs from that of the existing queue.
         """
         from dsm_native.sync.locks import agree
         from dsm_native.sync.queues import MAXSIZE_MAX, Queue
 
-        room = None if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
-        made = Queue(self._handle, check_object_name(name), room or 0, bool(acknowledge))
-        has = bool(made.acknowledge)
-        agree("queue", name, maxsize=(room, made.maxsize), acknowledge=(acknowledge, has))
-        made.remove_orphans()
-        return made
+        capacity = (
+            None if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
+        )
+        opened = Queue(self._handle, check_object_name(name), capacity or 0, bool(acknowledge))
+        stored = bool(opened.acknowledge)
+        agree("queue", name, maxsize=(capacity, opened.maxsize), acknowledge=(acknowledge, stored))
+        opened.remove_orphans()
+        return opened
 
     def channel(self, name: str, history: int | None = None, _read: int | None = None) -> Channel:
-        """A broadcast of that name: each reader gets each message that is put from now on.
+        """Open or create a broadcast channel. Every reader receives every later message.
 
-        history: how many messages are kept, default 1,024. Writers wait for no reader; who falls
-        further behind than that gets MessagesLostError. Each call returns a reader of its own; see
-        `Channel`.
+        Writers never wait for readers.
+
+        Args:
+            name: The channel's name, 1 to 64 bytes.
+            history: The number of messages retained. Defaults to 1,024. A reader that falls further
+                behind gets `MessagesLostError`.
+
+        Returns:
+            A `Channel` with its own read position.
         """
         from dsm_native.sync.channels import open_channel
 
         return open_channel(self._handle, name, history, _read)
 
     def counter(self, name: str) -> Counter:
-        """The counter of that name, made with value 0; see `Counter`."""
+        """Open an atomic counter, or create it with the value 0.
+
+        Args:
+            name: The counter's name, 1 to 64 bytes.
+
+        Returns:
+            The `Counter`.
+        """
         from dsm_native.sync.atomics import Counter
 
         return Counter(self._handle, check_object_name(name))
@@ -139,9 +211,18 @@ class NamedObjects:
     def atomic(
         self, name: str, dtype: Any = None, shape: int | tuple[int, ...] | None = None
     ) -> AtomicArray:
-        """The array of atomic numbers of that name, made with zeros; see `AtomicArray`.
+        """Open an array of atomic numbers, or create it filled with zeros.
 
-        dtype: default "int64". shape: default (), one number.
+        Args:
+            name: The array's name, 1 to 64 bytes.
+            dtype: The type of the numbers. Defaults to "int64".
+            shape: The shape. Defaults to `()`, a single number.
+
+        Returns:
+            The `AtomicArray`.
+
+        Raises:
+            UsageError: If an argument is invalid or differs from that of the existing array.
         """
         from dsm_native.sync.atomics import open_atomic
 

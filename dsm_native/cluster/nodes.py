@@ -1,12 +1,8 @@
-"""What a cluster knows of its members: who lives, what happened to whom, and telling of it.
-
-A part of `Cluster` in a file of its own.
-"""
+"""The methods of `Cluster` that report the state of its nodes and their events."""
 
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +10,7 @@ from dsm_native._base.aliases import with_former
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
+from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.subscription import Subscription
 
@@ -23,42 +20,39 @@ if TYPE_CHECKING:
     from dsm_native.health.injection import Faults
     from dsm_native.health.reports import NodeInfo
 
-_NOBODY: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
+_NO_PROCESS: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 
 
-def _unheard(entries: list[Any], suspect_s: float) -> bool:
-    """Whether nobody is left who could say of whom nothing is heard: all who would are silent."""
-    judges = [entry for entry in entries if entry["kind"] in ("owner", "node") and entry["alive"]]
-    return all(entry["beat_age_s"] >= suspect_s for entry in judges)
+def _monitors_unresponsive(entries: list[Any], suspect_s: float) -> bool:
+    """Return whether every process that could report a missed heartbeat is unresponsive itself."""
+    monitors = [entry for entry in entries if entry["kind"] in ("owner", "node") and entry["alive"]]
+    return all(entry["beat_age_s"] >= suspect_s for entry in monitors)
 
 
-def _state_of(handle: Handle, node: int, state: str, entry: Any, unheard: bool) -> str:
+def _state_of(handle: Handle, node: int, state: str, entry: Any, unmonitored: bool) -> str:
     if state == "draining":
         return state
-    if entry["unserved"]:  # its id may have had processes of a node before it
+    if entry["unserved"]:  # the entry may be from an earlier node with the same id
         return "joining"
     if not entry["alive"]:
         return "dead"
-    return "suspected" if unheard or suspected(handle, node, entry["incarnation"]) else "alive"
+    return "suspected" if unmonitored or suspected(handle, node, entry["incarnation"]) else "alive"
 
 
-class Nodes:
-    """The methods of `Cluster` that tell of its nodes."""
-
-    _handle: Handle
-    _subscriptions: weakref.WeakSet[Subscription]
+class Nodes(ClusterState):
+    """The methods of `Cluster` that report on its nodes."""
 
     @property
     def nodes(self) -> list[NodeInfo]:
-        """The nodes, by id, as of about now; see NodeInfo."""
+        """A snapshot of the nodes in order of id. See `NodeInfo`."""
         from dsm_native.health.reports import NodeInfo
 
         handle = self._handle
-        table = node_table(handle)  # first: what is told of a node then is not of one before it
+        table = node_table(handle)  # read first, so that no entry is from an earlier node
         members = handle.participants()
-        unheard = _unheard(members, watching(handle)[1] / 1000)
+        unmonitored = _monitors_unresponsive(members, watching(handle)[1] / 1000)
         entries = {entry["node"]: entry for entry in members}
-        found = []
+        results = []
         for node, (state, weight, _) in table.items():
             if state == "leaving":
                 continue
@@ -66,32 +60,31 @@ class Nodes:
                 usage = handle.usage(node)
             except UsageError:  # it was removed just now
                 continue
-            entry = entries.get(node, _NOBODY)
-            found.append(
+            entry = entries.get(node, _NO_PROCESS)
+            results.append(
                 NodeInfo(
                     id=node,
                     pid=entry["pid"] or None,
                     incarnation=entry["incarnation"],
-                    state=_state_of(handle, node, state, entry, unheard),
+                    state=_state_of(handle, node, state, entry, unmonitored),
                     heartbeat_age_s=entry["beat_age_s"],
                     objects=usage["objects"],
                     bytes=usage["used_bytes"],
                     weight=weight / WEIGHT_ONE,
                 )
             )
-        return found
+        return results
 
-    def _usages(self) -> dict[int, dict[str, object]]:
-        """Its process, what each node has in use, its tasks, and what its scrubber did; not of one
-        that goes meanwhile."""
+    def _node_stats(self) -> dict[int, dict[str, object]]:
+        """Return each node's process, memory, task and scrubber counts. Skip nodes that leave."""
         from dsm_native._native.check import scrubbed
         from dsm_native._native.mailbox import Mailbox
 
-        found = {}
+        results = {}
         for info in self.nodes:
             with contextlib.suppress(UsageError):
                 done, busy, queued, running = Mailbox(self._handle, info.id).counts()
-                found[info.id] = {
+                results[info.id] = {
                     "pid": info.pid,
                     "incarnation": info.incarnation,
                     "state": info.state,
@@ -103,33 +96,38 @@ class Nodes:
                     **self._handle.usage(info.id),
                     **with_former(scrubbed(self._handle, info.id)),
                 }
-        return found
+        return results
 
     @property
     def detection(self) -> Detection:
-        """When a silent node counts as hung, as the cluster was made."""
+        """The cluster's settings for detecting hung nodes."""
         from dsm_native.health.detection import unpacked
 
         return unpacked(watching(self._handle))[0]
 
     @property
     def recovery(self) -> str:
-        """What follows a node's death, as the cluster was made: "takeover", "rebuild" or "none"."""
+        """The cluster's response to a node's death: "takeover", "rebuild" or "none"."""
         from dsm_native.health.detection import unpacked
 
         return unpacked(watching(self._handle))[1]
 
     def failures(self) -> list[Failure]:
-        """Processes that have ended without leaving the cluster, in order; see Failure.
+        """List the processes that exited without detaching. This call never blocks.
 
-        As far back as the latest 1,023 events of the cluster go. Reads shared memory; blocks not.
+        Returns:
+            One `Failure` for each, oldest first, from the cluster's latest 1,023 events.
         """
         from dsm_native.health.failures import failures_of, recorded
 
         return failures_of(recorded(self._handle))
 
     def events(self) -> list[NodeEvent]:
-        """What happened to the members, in order, as far back as the latest 1,023 events go."""
+        """List the cluster's recent events.
+
+        Returns:
+            Up to 1,023 `NodeEvent` records, oldest first.
+        """
         from dsm_native.health.failures import recorded
 
         return list(recorded(self._handle))
@@ -137,22 +135,27 @@ class Nodes:
     def subscribe(
         self, callback: Callable[[NodeEvent], object], *, since: int | None = None
     ) -> Subscription:
-        """Calls `callback(event)` for each event from now on, in order, each exactly once.
+        """Call a function for each future event, in order and exactly once.
 
-        The calls come from a daemon thread of this process that sleeps meanwhile, normally within
-        a millisecond of a death. An exception of the callback goes to `sys.unraisablehook`, and the
-        next event is delivered. since: from that sequence number on, as far as it can be read. Who
-        is so slow that events were overwritten gets one of kind "missed" in their place. Ends by
-        `close()` of what is returned, or with the cluster. From any attached process; a forked
-        child gets nothing of its parent's subscriptions and subscribes itself.
+        A daemon thread of this process makes the calls, normally within a millisecond of a death. A
+        subscriber that falls behind until events are overwritten gets one event of kind "missed"
+        instead. Any attached process may subscribe. A forked child inherits no subscriptions.
+
+        Args:
+            callback: Called with each `NodeEvent`. Its exceptions go to `sys.unraisablehook`, and
+                delivery continues.
+            since: Start at this sequence number, as far as those events are still stored.
+
+        Returns:
+            A `Subscription`. It ends when it or the cluster is closed.
         """
-        made = Subscription(self._handle, callback, since)
-        self._subscriptions.add(made)
-        return made
+        subscription = Subscription(self._handle, callback, since)
+        self._subscriptions.add(subscription)
+        return subscription
 
     @property
     def faults(self) -> Faults:
-        """Kills, pauses and damages nodes on purpose; its calls need `faults=True`: UsageError."""
+        """Fault injection: kill, pause and corrupt nodes. Its methods need `faults=True`."""
         from dsm_native.health.injection import Faults
 
         return Faults(self._handle)

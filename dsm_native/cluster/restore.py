@@ -1,9 +1,9 @@
-"""Restoring a cluster from a checkpoint, and verifying one without a cluster.
+"""Restores a cluster from a checkpoint, and verifies a checkpoint without a cluster.
 
-A restored cluster has the hashes and stripes of the saved one, so objects keep their stripes and
-their versions, and no version is given twice; how many nodes and copies there are is chosen anew.
-Every frame is verified before anything in it is used; nothing is unpickled here at all. Nobody can
-attach before all is there, and a restoration that fails leaves nothing behind.
+A restored cluster has the hash seed and stripe count of the saved one. Objects therefore keep their
+stripes and versions, and no version is reused. The numbers of nodes and replicas may change. Every
+frame is verified before use, and nothing is unpickled. No process can attach before the restore is
+complete, and a failed restore leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -49,113 +49,121 @@ _CLOCKS = ("taken_at", "monotonic")
 
 
 class Loader:
-    """Fills a new, empty cluster from the files of a chain, the newest first."""
+    """Fills a new, empty cluster from a chain of files, starting with the newest."""
 
     def __init__(self, readers: list[FrameReader]) -> None:
         self._readers = readers
-        self.began = begin_of(readers[0])
+        self.header = begin_of(readers[0])
         self._marks: dict[int, bytearray] = {}
         self._parts: dict[int, list[bytes]] = {}
         self._fresh: dict[int, bytearray] = {}
-        self._gens = bytearray()
+        self._generations = bytearray()
         self._value = ValueParts()
-        self._counts: list[int] = []  # copies of each region's objects
+        self._replica_counts: list[int] = []  # by region
         self._reloader: Reloader | None = None
 
     def fill(self, handle: Handle) -> None:
-        """All of it, or an error."""
+        """Load the complete checkpoint, or raise an exception."""
         self._handle = handle
-        arrays = ArrayLoader(handle, self.began["replicas"], self._readers[0])
+        arrays = ArrayLoader(handle, self.header["replicas"], self._readers[0])
         before = ""
         for index, reader in enumerate(self._readers):
-            content = begin_of(reader) if index else self.began
-            if content["cluster"] != self.began["cluster"] or content["seed"] != self.began["seed"]:
-                raise reader.damaged("a file of another cluster, before the one")
+            content = begin_of(reader) if index else self.header
+            if (
+                content["cluster"] != self.header["cluster"]
+                or content["seed"] != self.header["seed"]
+            ):
+                raise reader.damaged("the file belongs to another cluster")
             if index and before != f"{reader.file:016x}":
-                raise reader.damaged(f"not the file {before!r} that a newer one builds on, before")
+                raise reader.damaged(f"the file is not {before!r}, on which a newer file is based")
             before = content["before"]
             if index:
                 arrays.next_file(reader)
             for frame in reader.all():
-                self._take(reader, frame, index, arrays)
+                self._load_frame(reader, frame, index, arrays)
             for stripe, marks in self._fresh.items():
                 self._marks.setdefault(stripe, marks)
             self._fresh = {}
         if before:
-            raise self._readers[-1].damaged(f"file {before!r}, on which this builds, is not given")
+            raise self._readers[-1].damaged(f"its base file {before!r} is missing")
         if self._reloader is None:
-            raise self._readers[0].damaged("no table of regions; the file ends")
-        self._reloader.raise_generations(self._gens)
+            raise self._readers[0].damaged("the table of regions is missing")
+        self._reloader.raise_generations(self._generations)
         arrays.finish()
-        if "monotonic" in self.began:  # else it holds no caches
+        if "monotonic" in self.header:  # else it holds no caches
             field = self._readers[0].field
-            taken_at, monotonic = (field(self.began, key, float) for key in _CLOCKS)
-            resume_caches(handle, taken_at, monotonic, self.began["format"])
+            taken_at, monotonic = (field(self.header, key, float) for key in _CLOCKS)
+            resume_caches(handle, taken_at, monotonic, self.header["format"])
 
-    def _take(self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader) -> None:
+    def _load_frame(
+        self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader
+    ) -> None:
         kind = frame.kind
         if kind in (OBJECTS, VALUE, LIVE):
             if self._reloader is None:
-                raise reader.damaged("an object before the table of regions, before the one")
+                raise reader.damaged("an object precedes the table of regions")
             try:
-                self._take_objects(self._reloader, frame)
+                self._load_objects(self._reloader, frame)
             except CorruptError as error:
-                raise CorruptError(f"{reader.name}: {error}, at offset {frame.offset:,}") from None
+                raise CorruptError(
+                    f"corrupt checkpoint file {reader.name}: {error}, at offset {frame.offset:,}; "
+                    "use an earlier checkpoint or a backup"
+                ) from None
         elif kind == REGIONS and index == 0:
-            self._make_regions(reader, frame)
+            self._create_regions(reader, frame)
         elif kind == GENS and index == 0:
-            self._gens += frame.payload
+            self._generations += frame.payload
         elif kind == ARRAY:
             arrays.take_array(frame)
         elif kind == TILE:
             arrays.take_tile(frame)
         elif kind not in (REGIONS, GENS, TILES, END):
-            raise reader.damaged(f"a frame of kind {kind}, before the one")
+            raise reader.damaged(f"unknown frame kind {kind}")
 
-    def _take_objects(self, reloader: Reloader, frame: Frame) -> None:
+    def _load_objects(self, reloader: Reloader, frame: Frame) -> None:
         stripe = frame.subject
         if frame.kind == OBJECTS:
             reloader.put(stripe, frame.payload, self._marks.get(stripe))
         elif frame.kind == VALUE:
-            if whole := self._value.add(frame):
-                reloader.put_value(stripe, *whole, self._marks.get(stripe))
+            if value := self._value.add(frame):
+                reloader.put_value(stripe, *value, self._marks.get(stripe))
         else:
             self._parts.setdefault(stripe, []).append(bytes(frame.payload))
             if frame.first:
                 marks = sorted_marks(self._parts.pop(stripe))
                 if marks is None:
-                    raise CorruptError("a mark is cut")
+                    raise CorruptError("the list of live objects is truncated")
                 self._fresh[stripe] = marks
 
-    def _make_regions(self, reader: FrameReader, frame: Frame) -> None:
+    def _create_regions(self, reader: FrameReader, frame: Frame) -> None:
         table = reader.text(frame)
         if type(table) is not list or not table:
-            raise reader.damaged("the table of regions makes no sense, before the one")
-        for number, entry in enumerate(table, len(self._counts)):
+            raise reader.damaged("invalid table of regions")
+        for number, entry in enumerate(table, len(self._replica_counts)):
             name = reader.field(entry, "name", str)
             saved = reader.field(entry, "replicas", int, 1, 5)
             pickles = reader.field(entry, "allow_pickle", bool)
-            replicas = replicas_of(saved, self.began["replicas"], self._handle.replicas)
+            replicas = replicas_of(saved, self.header["replicas"], self._handle.replicas)
             if "level" in entry:
-                index = self._make_copies(reader, entry, name, replicas, pickles)
+                index = self._create_replicated(reader, entry, name, replicas, pickles)
             else:
                 index, _, _ = self._handle.open_region(name, replicas, pickles, True)
             if index != number:
-                raise reader.damaged(f"two regions {name!r}, before the one")
-            self._counts.append(replicas)
-        self._reloader = Reloader(self._handle, self._counts)
+                raise reader.damaged(f"two regions are named {name!r}")
+            self._replica_counts.append(replicas)
+        self._reloader = Reloader(self._handle, self._replica_counts)
 
-    def _make_copies(
+    def _create_replicated(
         self, reader: FrameReader, entry: Any, name: str, replicas: int, pickles: bool
     ) -> int:
-        """A replicated region: its first copy is filled, and the others are made from that one."""
+        """Create a replicated region. Its first replica is loaded, and the others copy it."""
         level = reader.field(entry, "level", int, 1, len(LEVELS) - 1)
         choice = reader.field(entry, "conflict", str)
         protocol = reader.field(entry, "protocol", int, 0, 255) if "protocol" in entry else 0
         copies = seats_for(self._handle, reader.field(entry, "copies", int, 1, SEATS_MAX))
         learners = reader.field({"learners": 0} | entry, "learners", int, 0, len(copies) - 1)
         resolves = int(bool(choice) and not protocol)
-        made = open_group(
+        group = open_group(
             self._handle,
             name,
             replicas,
@@ -168,11 +176,11 @@ class Loader:
             learners,
         )
         entry = {"anti_entropy_us": DEFAULT_INTERVAL_US} | entry
-        replica = ReplicaReader(self._handle, name, made[0], replicas, pickles)
-        replica.join(made[0], 0)
+        replica = ReplicaReader(self._handle, name, group[0], replicas, pickles)
+        replica.join(group[0], 0)
         set_interval(replica, reader.field(entry, "anti_entropy_us", int, 0, 1 << 63) or None)
-        remake_copies(self._handle, made[0], reader.field(entry, "clock", int, 0, 1 << 63))
-        return made[0]
+        remake_copies(self._handle, group[0], reader.field(entry, "clock", int, 0, 1 << 63))
+        return group[0]
 
 
 def restore(
@@ -184,36 +192,51 @@ def restore(
     allow_previous: bool = False,
     **options: Any,
 ) -> Cluster:
-    """Starts a cluster that holds what a checkpoint holds, versions included.
+    """Start a new cluster with the contents of a checkpoint, including versions.
 
-    source: a directory of `Cluster.checkpoint`, or a file or anything with read(size) that holds a
-    stream; it need not be seekable. nodes, replication_factor: any; default: as saved. Regions and
-    arrays that had the saved factor get the new one, others keep theirs, at most the new one.
-    options: as for `Cluster`, but for `stripes`, which are the saved ones. `virtual_nodes`
-    defaults to the saved value.
+    The call takes about as long as reading the files. If it fails, no cluster remains.
 
-    CorruptError, which names file and offset, if anything does not verify: then no cluster is
-    left. allow_previous: of a directory, the newest checkpoint before that restores is taken then.
-    Blocks; about as long as reading the files takes.
+    Args:
+        source: A checkpoint directory, a checkpoint file, or an object with `read(size)`, which
+            need not be seekable.
+        nodes: The number of nodes. Defaults to that of the saved cluster.
+        replication_factor: Defaults to that of the saved cluster. Regions and arrays that had the
+            saved factor get this one. Others keep their own, up to this one.
+        name: The new cluster's name. Defaults to a random name.
+        allow_previous: If a directory's newest checkpoint is unreadable, use the newest one that
+            can be restored.
+        **options: Any keyword of `Cluster` except `stripes`. `virtual_nodes` defaults to the saved
+            value.
+
+    Returns:
+        The new `Cluster`, which the caller owns.
+
+    Raises:
+        CorruptError: If the checkpoint is corrupt. The message names the file and the offset.
+        NewerFormatError: If a newer release wrote the checkpoint.
+        UsageError: If a setting is invalid, or the directory holds no checkpoint.
     """
     if "stripes" in options:
-        raise UsageError("stripes are those of the saved cluster, so that versions stay true")
+        raise UsageError(
+            "cannot restore with stripes=: versions are valid only with the saved number of "
+            "stripes; omit the setting"
+        )
 
-    def restored(skip: int) -> Cluster:
+    def restore_one(skip: int) -> Cluster:
         with opened(source, skip) as readers:
             loader = Loader(readers)
-            began = loader.began
-            count = began["nodes"] if nodes is None else nodes
+            header = loader.header
+            count = header["nodes"] if nodes is None else nodes
             factor = replication_factor
             if factor is None:
                 factor = (
-                    min(began["replicas"], parse_count("nodes", count))
+                    min(header["replicas"], parse_count("nodes", count))
                     if as_integer(count)
                     else None
                 )
             return Cluster(
-                count, factor, name, stripes=began["stripes"], _seed=began["seed"],
-                _fill=loader.fill, **{"virtual_nodes": began["virtual_nodes"], **options},
+                count, factor, name, stripes=header["stripes"], _seed=header["seed"],
+                _fill=loader.fill, **{"virtual_nodes": header["virtual_nodes"], **options},
             )  # fmt: skip
 
     older = 0
@@ -221,8 +244,8 @@ def restore(
         older = max(len(numbers_of(path_of(source))) - 1, 0)
     for skip in range(older):
         with contextlib.suppress(CorruptError, OSError):
-            return restored(skip)
-    return restored(older)
+            return restore_one(skip)
+    return restore_one(older)
 
 
 @public
@@ -252,10 +275,14 @@ class VerifyReport:
 
 @with_aliases
 def verify(source: Any, on_file: Callable[[str], object] | None = None) -> VerifyReport:
-    """Reads a whole checkpoint and checks every byte of it, without a cluster.
+    """Check every byte of a checkpoint without starting a cluster.
 
-    source: as for `restore`; of a directory, both generations. on_file: is called with the name of
-    each file before it is read. Problems are collected, not raised.
+    Args:
+        source: As for `restore`. In a directory, all retained checkpoints are checked.
+        on_file: Called with the name of each file before it is read.
+
+    Returns:
+        A `VerifyReport`. Problems are listed in it instead of being raised.
     """
     problems: list[str] = []
     errors: list[Exception] = []
@@ -264,7 +291,7 @@ def verify(source: Any, on_file: Callable[[str], object] | None = None) -> Verif
     try:
         with each_opened(source) as chains:
             if not chains:
-                problems.append(f"{path_of(source)}: no checkpoint is in it")
+                problems.append(f"{path_of(source)}: the directory holds no checkpoint")
             for readers in chains:
                 if isinstance(readers, Exception):
                     errors.append(readers)
@@ -275,7 +302,7 @@ def verify(source: Any, on_file: Callable[[str], object] | None = None) -> Verif
                     raise
                 except (DSMError, OSError) as error:
                     errors.append(error)
-    except TimeoutError:  # a signal's handler has raised it: it says nothing of the checkpoint
+    except TimeoutError:  # raised by a signal handler, not by the checkpoint
         raise
     except OSError as error:
         problems.append(str(error))
@@ -293,10 +320,12 @@ def _verify_chain(
 ) -> None:
     before: str | None = None
     for reader in readers:
-        began = begin_of(reader)
+        header = begin_of(reader)
         if before is not None and before != f"{reader.file:016x}":
-            problems.append(f"{reader.name}: not the file {before!r} on which a newer one builds")
-        before = began["before"]
+            problems.append(
+                f"{reader.name}: this is not file {before!r}, on which a newer file is based"
+            )
+        before = header["before"]
         if reader.name in seen:
             continue
         seen.add(reader.name)
@@ -315,4 +344,4 @@ def _verify_chain(
             problems.append(str(error))
         totals[2] += reader.offset
     if before:
-        problems.append(f"{readers[-1].name}: builds on file {before!r}, which is not there")
+        problems.append(f"{readers[-1].name}: its base file {before!r} is missing")

@@ -1,8 +1,7 @@
-"""Running functions on a cluster's nodes: `executor`, `submit` and `map`.
+"""The methods of `Cluster` that run functions on its nodes: `executor`, `submit` and `map`.
 
-A part of `Cluster` in a file of its own. Any process of the cluster may run tasks, each by a
-scheduler of its own; the pools that `submit` and `map` use are made once per pair of settings and
-live as long as the cluster's handle.
+Any attached process may run tasks, and each has its own scheduler. `submit` and `map` share one
+executor per pair of settings, which lives as long as the cluster handle.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from dsm_native._base.threads import importing
 from dsm_native.cluster.data import Data
@@ -20,21 +19,17 @@ from dsm_native.nodes.import_guard import enclosing
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
-    from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
-    from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 class Tasks(Data):
     """The methods of `Cluster` that run functions on its nodes."""
 
-    _scheduler: Scheduler | None
-    _subtasks: Subtasks | None  # of a node's process
-    _pools: dict[Any, ClusterExecutor]
-    _supervisor: Supervisor | None
-    _owner_pid: int
     _making = threading.Lock()
 
     def executor(
@@ -45,21 +40,30 @@ class Tasks(Data):
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
     ) -> ClusterExecutor:
-        """A `concurrent.futures.Executor` on the nodes; any number of them at once.
+        """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
 
-        retries: how often a task runs again whose worker was lost; 0 for tasks that must not
-        repeat. task_timeout: seconds after which a task's worker is killed and replaced,
-        from when the task's function begins: initializers and imports before that do not count.
-        `initializer(*initargs)` runs once in each worker before the executor's first task there.
+        Args:
+            retries: How often a task runs again after its worker is lost. Use 0 for tasks that must
+                not repeat.
+            task_timeout: Seconds after which a task's worker is killed and replaced. They count
+                from the start of the function, after initializers and imports.
+            initializer: Runs once in each worker, before the executor's first task there.
+            initargs: The arguments of `initializer`.
+
+        Returns:
+            The executor.
+
+        Raises:
+            ClosedError: If the cluster is closed.
         """
-        backend = self._backend()
+        scheduler = self._backend()
         from dsm_native.tasks.executor import ClusterExecutor
 
-        return ClusterExecutor(backend, retries, task_timeout, initializer, initargs)
+        return ClusterExecutor(scheduler, retries, task_timeout, initializer, initargs)
 
     def submit(
         self,
-        function: Callable[..., Any],
+        function: Callable[..., Result],
         /,
         *args: Any,
         node: int | None = None,
@@ -68,105 +72,130 @@ class Tasks(Data):
         retries: int = 1,
         task_timeout: float | None = None,
         **kwargs: Any,
-    ) -> TaskFuture:
-        """Schedules `function(*args, **kwargs)` on a node; returns a `concurrent.futures.Future`.
+    ) -> TaskFuture[Result]:
+        """Schedule `function(*args, **kwargs)` on a node.
 
-        node: on that node. near: on the node that holds the primary of that key, of the region
-        `region` (default: the cluster's default region). retries, task_timeout: see executor().
-        For keyword arguments of these names, use executor().
+        Use `executor().submit` if the function has keywords with the same names as these.
+
+        Args:
+            function: The function to run.
+            *args: Its positional arguments.
+            node: Run on this node.
+            near: Run on the node that holds the primary replica of this key.
+            region: The region of `near`. Defaults to the cluster's default region.
+            retries: How often the task runs again after its worker is lost.
+            task_timeout: Seconds after which the task's worker is killed and replaced.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            A `concurrent.futures.Future` for the result.
+
+        Raises:
+            ClosedError: If the cluster is closed.
         """
-        pool = self._pool(retries, task_timeout)
+        executor = self._pool(retries, task_timeout)
         if near is not None and region is None:
             region = self.default
-        return pool.submit_to(pool._backend.place(node, near, region), function, args, kwargs)
+        return executor.submit_to(
+            executor._backend.place(node, near, region), function, args, kwargs
+        )
 
     def map(
         self,
-        function: Callable[[Any], Any],
-        items: Iterable[Any],
+        function: Callable[[Item], Result],
+        items: Iterable[Item],
         *,
         retries: int = 1,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: float | None = None,
-    ) -> list[Any]:
-        """Runs function(item) for each item on the nodes; returns the results in order.
+    ) -> list[Result]:
+        """Run `function(item)` for each item on the nodes, and wait for all results.
 
-        Functions travel by cloudpickle, so lambdas and functions of `__main__` work; in them,
-        `dsm_native.current()` is this cluster. An exception of a task is raised here, with the
-        remote traceback as its cause. If a worker is killed, it is replaced, and what it was
-        running runs again, up to `retries` times, then WorkerLostError: tasks should be idempotent.
-        `progress` is called with 1 for each finished task; True shows a bar on standard error.
-        Items are taken as tasks are done, some hundreds or 32 MiB ahead, each as it is just then.
-        task_timeout: see executor(). Blocks.
+        Functions are serialized with cloudpickle, so lambdas and functions of `__main__` work.
+        Inside them, `dsm_native.current()` is this cluster. A killed worker is replaced and its
+        task runs again, so tasks should be idempotent.
+
+        Args:
+            function: The function to run.
+            items: The arguments. They are consumed as tasks finish, a few hundred items or 32 MiB
+                ahead, and each is serialized when it is consumed.
+            retries: How often a task runs again after its worker is lost.
+            progress: True shows a bar on standard error. A function is called with 1 for each
+                finished task.
+            task_timeout: Seconds after which a task's worker is killed and replaced.
+
+        Returns:
+            The results, in the order of the items.
+
+        Raises:
+            WorkerLostError: If a task loses its worker more than `retries` times.
+            Exception: Any exception of a task, with the remote traceback as its cause.
         """
         from dsm_native._base.progress import Bar
         from dsm_native.tasks.maps import run_map
 
-        pool = self._pool(retries, task_timeout)
+        executor = self._pool(retries, task_timeout)
         if progress is not True:
-            return run_map(pool, function, items, progress or None)
+            return run_map(executor, function, items, progress or None)
         with Bar(length_hint(items)) as bar:
-            return run_map(pool, function, items, bar.advance)
+            return run_map(executor, function, items, bar.advance)
 
     def _backend(self) -> Scheduler:
-        """This process's scheduler, made when it is first needed: a forked child has its own.
+        """Return this process's scheduler, creating it on first use. A forked child gets its own.
 
-        A thread makes it: a signal's handler may ask for it, too, while we wait.
+        A separate thread creates it, because a signal handler may also need it during the wait.
         """
         scheduler = self._scheduler
-        while self._handle.closed or not _usable(scheduler):
+        while self._handle.closed or not _is_usable(scheduler):
             if self._handle.closed:
-                raise ClosedError(f"cluster {self.name!r} is closed")
-            depth = int(self.name in enclosing())  # begun by a task, which may wait for it
+                raise ClosedError(f"cannot run tasks: cluster {self.name!r} is closed")
+            depth = int(self.name in enclosing())  # started by a task, which may wait for it
             if self._subtasks is not None and self._subtasks.pid != os.getpid():
                 depth = self._subtasks.depth + 1  # the node is our parent
-            failed: list[BaseException] = []
-            thread = threading.Thread(target=self._make, args=(depth, failed), daemon=True)
+            errors: list[BaseException] = []
+            thread = threading.Thread(
+                target=self._create_scheduler, args=(depth, errors), daemon=True
+            )
             thread.start()
             thread.join()
-            if failed:
-                raise failed[0]
+            if errors:
+                raise errors[0]
             scheduler = self._scheduler
         return scheduler
 
-    def _make(self, depth: int, failed: list[BaseException]) -> None:
+    def _create_scheduler(self, depth: int, errors: list[BaseException]) -> None:
         try:
             with Tasks._making:
-                if not _usable(self._scheduler):
+                if not _is_usable(self._scheduler):
                     with importing:
-                        import dsm_native.tasks.executor  # noqa: F401 - whole, for handlers
-                        from dsm_native.nodes.observer import Observer
-                        from dsm_native.tasks.scheduler import Scheduler as Made
+                        from dsm_native.tasks.startup import start_scheduler
 
-                    self._pools = {}
-                    subtasks = self._subtasks
-                    if subtasks is not None and subtasks.pid != os.getpid():
-                        subtasks = None
-                    mine = self._supervisor if os.getpid() == self._owner_pid else None
-                    made = Made(self._handle, mine or Observer(self._handle), subtasks, depth)
-                    made.start()
-                    self._scheduler = made
+                    self._executors = {}
+                    supervisor = self._supervisor if os.getpid() == self._owner_pid else None
+                    self._scheduler = start_scheduler(
+                        self._handle, supervisor, self._subtasks, depth
+                    )
         except BaseException as error:
-            failed.append(error)
+            errors.append(error)
 
     def _pool(self, retries: int, task_timeout: float | None) -> ClusterExecutor:
-        backend = self._backend()
-        pool = self._pools.get((retries, task_timeout))
-        if pool is None:
+        scheduler = self._backend()
+        executor = self._executors.get((retries, task_timeout))
+        if executor is None:
             from dsm_native.tasks.executor import ClusterExecutor
 
-            pool = ClusterExecutor(backend, retries, task_timeout, at_exit=False)
-            self._pools[retries, task_timeout] = pool
-        return pool
+            executor = ClusterExecutor(scheduler, retries, task_timeout, at_exit=False)
+            self._executors[retries, task_timeout] = executor
+        return executor
 
 
-def _usable(scheduler: Scheduler | None) -> TypeGuard[Scheduler]:
-    """False if there is none, if it is the parent's, or if an error has ended it."""
+def _is_usable(scheduler: Scheduler | None) -> TypeGuard[Scheduler]:
+    """Return False if the scheduler is missing, inherited from the parent, or has failed."""
     return scheduler is not None and not scheduler.foreign and not scheduler.gave_up
 
 
-def _begin_again() -> None:
+def _after_fork() -> None:
     Tasks._making = threading.Lock()  # a thread that only the parent has may hold it
 
 
-os.register_at_fork(after_in_child=_begin_again)
+os.register_at_fork(after_in_child=_after_fork)

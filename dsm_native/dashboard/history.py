@@ -16,7 +16,7 @@ from dsm_native._native.mailbox import Mailbox, progress
 from dsm_native.health.figures import used_bytes
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
     from dsm_native.health.failures import Failure
 
 SPAN_S = 30.0
@@ -80,7 +80,7 @@ class History:
         self.memory: deque[tuple[float, float]] = deque()  # when, bytes in use
         self._done = -1
 
-    def look(self, cluster: Cluster) -> None:
+    def look(self, cluster: ClusterLike) -> None:
         """Takes the next sample."""
         before = self.now
         self.stats = cluster.stats()

@@ -37,7 +37,7 @@ from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus import generate_latest
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 ADDRESS = "127.0.0.1"
 HOSTS = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d*)?", re.I)  # ssh forwards ::1 too
@@ -67,7 +67,7 @@ class Dashboard:
     `url` is the link, which lets in whoever has it. In a notebook the object shows as one.
     """
 
-    def __init__(self, cluster: Cluster, port: int = 0) -> None:
+    def __init__(self, cluster: ClusterLike, port: int = 0) -> None:
         port = check_count("port", port, 0, 65535)
         self._cluster = weakref.ref(cluster)  # a page keeps no cluster open
         self._history, self._page = History(), Page()
@@ -118,7 +118,7 @@ class Dashboard:
         """All figures, for Prometheus."""
         return generate_latest(self._running())
 
-    def _running(self) -> Cluster:
+    def _running(self) -> ClusterLike:
         cluster = self._cluster()
         if cluster is None or cluster.closed or self._server.closing:
             raise ClosedError("the cluster has ended")

@@ -29,7 +29,6 @@ from dsm_native.etcd.lock import EtcdLock
 from dsm_native.etcd.reader import EtcdReader
 from dsm_native.etcd.transaction import EtcdTransaction
 from dsm_native.exceptions import (
-    CounterOverflowError,
     KeyNotFoundError,
     LockTimeoutError,
     NotOwnerError,
@@ -37,6 +36,7 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
+from dsm_native.regions.counters import add_to_counter, fits_counter
 from dsm_native.regions.transaction import RETRIES, Result, pause, transact
 
 _MISSING = object()
@@ -211,20 +211,13 @@ class EtcdRegion(EtcdReader):
         check_level(consistency)
         if type(difference) is not int:
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
-        if not -(1 << 63) <= difference < 1 << 63:
+        if not fits_counter(difference):
             raise UsageError(f"{difference} does not fit a signed 64-bit counter")
 
-        def sum_of(value: Any) -> int:
-            if type(value) is not int or not -(1 << 63) <= value < 1 << 63:
-                raise ValueTypeError(f"{key!r}: add() needs an int of 64 bits, not {value!r:.80}")
-            total: int = value + difference
-            if not -(1 << 63) <= total < 1 << 63:
-                raise CounterOverflowError(
-                    f"{key!r}: {value} plus {difference} leaves the 64-bit range"
-                )
-            return total
+        def add_delta(value: Any) -> int:
+            return add_to_counter(key, value, difference)
 
-        return int(EtcdRegion.apply(self, key, sum_of, default=0, timeout=timeout)[0])
+        return int(EtcdRegion.apply(self, key, add_delta, default=0, timeout=timeout)[0])
 
     def apply(
         self,

@@ -1,1 +1,1 @@
-"""What happened to a cluster: failures, damage and losses; and causing them on purpose."""
+"""Failure reports, losses, statistics and fault injection."""

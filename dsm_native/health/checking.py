@@ -1,4 +1,4 @@
-"""Checking all objects, and waiting for what only the coordinator can repair."""
+"""Verifies objects and synchronization primitives for `Cluster.check`."""
 
 from __future__ import annotations
 
@@ -9,32 +9,36 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.sync import check_named
 from dsm_native.health.reports import CheckReport
 
-PAUSE_S = 0.05
+POLL_S = 0.05
 
 
-def check_objects(handle: Handle, repair: bool, replaces: bool) -> CheckReport:
-    """What lies in the nodes' segments; see `Cluster.check`.
+def check_objects(handle: Handle, repair: bool, replaces_segments: bool) -> CheckReport:
+    """Verify the node segments, and repair them if requested.
 
-    replaces: whether the cluster has segments replaced that are beyond repair. If some are and
-    `repair`, waits for that, at most lock_timeout, and repairs what remains.
+    Only the coordinator can replace a segment that is beyond repair. If `replaces_segments` is
+    true, a repair waits up to `lock_timeout` for that, and then repairs the rest.
     """
-    stripes, objects, value_bytes, problems, repaired, texts, repairs, broken = check_segments(
+    stripes, objects, value_bytes, problems, repaired, messages, repairs, broken = check_segments(
         handle, repair
     )
-    if broken and repair and replaces:
+    if broken and repair and replaces_segments:
         deadline = time.monotonic() + handle.lock_timeout
-        left = broken
-        while left and time.monotonic() < deadline:
-            time.sleep(PAUSE_S)
-            left = check_segments(handle, False)[7]
-        stripes, objects, value_bytes, _, rest, _, more, left = check_segments(handle, True)
-        gone = max(broken - left, 0)
-        repaired += rest + gone
-        repairs += more + [f"segment beyond repair was replaced ({gone} in all)"] * (gone > 0)
-    return CheckReport(stripes, objects, value_bytes, problems, repaired, texts, repairs)
+        remaining = broken
+        while remaining and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            remaining = check_segments(handle, False)[7]
+        stripes, objects, value_bytes, _, repaired_later, _, later_repairs, remaining = (
+            check_segments(handle, True)
+        )
+        replaced = max(broken - remaining, 0)
+        repaired += repaired_later + replaced
+        repairs += later_repairs + [f"segment beyond repair was replaced ({replaced} in all)"] * (
+            replaced > 0
+        )
+    return CheckReport(stripes, objects, value_bytes, problems, repaired, messages, repairs)
 
 
 def check_synchronisation(handle: Handle, repair: bool) -> tuple[int, int, list[str], list[str]]:
-    """(problems, repaired, texts, texts of repairs) of locks, queues and their like."""
-    texts, repairs = check_named(handle, repair)
-    return len(texts), len(repairs), texts, repairs
+    """Verify synchronization primitives. Return (problems, repaired, messages, repairs)."""
+    messages, repairs = check_named(handle, repair)
+    return len(messages), len(repairs), messages, repairs

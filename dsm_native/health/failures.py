@@ -1,7 +1,7 @@
-"""Records of what happened to the members of a cluster: events, and failures put together of them.
+"""Decodes the cluster's events, and groups them into failures.
 
-The core records events in shared memory, each fact once (csrc/node/event.h). Here they get names.
-Pure, but for the reading.
+The core records each event once in shared memory (csrc/node/event.h). Only `recorded` reads shared
+memory. The other functions are pure.
 """
 
 from __future__ import annotations
@@ -29,30 +29,49 @@ DEATHS = {"dead": "node", "client_dead": "client", "owner_dead": "owner"}
 @public
 @dataclass(frozen=True)
 class NodeEvent:
-    """Something that happened to a member of the cluster.
+    """An event in a cluster. Its `kind` is one of these:
 
-    kind: "joined" (serves for the first time), "suspected" (silent for suspect_ms), "cleared",
-    "fenced" (hung, so it was sent SIGKILL), "dead" (the kernel ends its process: no task of it goes
-    on, though it may still be freeing memory; nothing is taken over before that is done),
-    "repaired" (`amount` locks that it held were put in order), "exited" (its parent learned
-    `exitcode`), "replaced" (the next incarnation serves, `recovery_ms` after the death, once
-    `amount` parts of its segment were repaired), "client_dead", "owner_dead";
-    "draining", "left", "segment_lost", "rebuild_started", "rebuild_done", "rebalance_started",
-    "rebalance_done", "checkpoint_done", "damage_found" (`amount` objects are lost),
-    "damage_repaired", "filled" (`amount` lost objects of `stripes` stripes came from `checkpoint`,
-    the number of one that was taken at `checkpoint_at`), "unfilled" (`stripes` stripes have lost
-    objects that are in no checkpoint), "array_repaired" (`amount` copies of
-    arrays were made anew), "array_lost" (no copy is left of `amount` arrays); and "missed":
-    `amount` events were overwritten or damaged before this subscriber came to read them.
+    - "joined": A node is ready for the first time.
+    - "suspected", "cleared": A node sent no heartbeat for `suspect_ms`, or sent one again.
+    - "fenced": A hung node was sent SIGKILL.
+    - "dead": The kernel is terminating a node's process, and none of its tasks can continue.
+        Its segment is taken over only after the kernel has freed the process's memory.
+    - "repaired": `amount` locks that the dead process held were repaired.
+    - "exited": The process's parent has received `exitcode`.
+    - "replaced": The node's next process is ready, `recovery_ms` after the death. It repaired
+        `amount` parts of the segment.
+    - "client_dead", "owner_dead": A client or the owner died.
+    - "draining", "left": The removal of a node has started or finished.
+    - "segment_lost", "rebuild_started", "rebuild_done": A segment is lost and rebuilt.
+    - "rebalance_started", "rebalance_done", "checkpoint_done": Background work started or ended.
+    - "damage_found": `amount` objects are lost.
+    - "damage_repaired": Corrupt data was repaired.
+    - "filled": `amount` lost objects in `stripes` stripes were refilled from `checkpoint`.
+    - "unfilled": `stripes` stripes have lost objects that are in no checkpoint.
+    - "array_repaired": `amount` replicas of arrays were recreated.
+    - "array_lost": `amount` arrays have no replica left.
+    - "missed": `amount` events were overwritten or corrupted before this subscriber read them.
 
-    sequence: grows by one with each event of the cluster. when: seconds since the epoch.
-    detected_by:
-    "kernel" (reported the end of the process), "heartbeat" (silence), "parent" (who started the
-    process ended it: task_timeout, or a vain start), "injected" (`cluster.faults`), "restart"
-    (`Cluster.restart_nodes`, which is no failure), "checksum", or "". exitcode: minus the signal,
-    or the exit status, None if it is not known. detection_ms: from the failure to this record: from
-    the last beat of a hung node, from the kernel's report (which is at once) of one that was
-    killed, from the call of one that was killed by `faults`.
+    Attributes:
+        sequence: The event's number, which increases by one with each event of the cluster.
+        when: The time of the event, in seconds since the epoch.
+        kind: The type of the event.
+        node: The node's id, or None if the event concerns no node.
+        incarnation: The number of the node's process, which increases with each replacement.
+        pid: The process id.
+        detected_by: "kernel" (the process exited), "heartbeat" (it was unresponsive), "parent" (its
+            parent killed it after a task timeout or a failed start), "injected" (`cluster.faults`),
+            "restart" (`Cluster.restart_nodes`, which is not a failure), "checksum" or "".
+        exitcode: The exit status or the negated signal number, or None if it is unknown.
+        amount: A count whose meaning depends on `kind`.
+        bytes: The number of bytes involved, if any.
+        detection_ms: The time from the failure to this event. It counts from the last heartbeat of
+            a hung node, from the kernel's immediate report of a kill, or from the call of `faults`.
+        recovery_ms: For "replaced", the time since the death.
+        monotonic: The value of `time.monotonic()` at the event.
+        stripes: For "filled" and "unfilled", the number of stripes.
+        checkpoint: For "filled", the number of the checkpoint.
+        checkpoint_at: For "filled", the time of the checkpoint, in seconds since the epoch.
     """
 
     sequence: int
@@ -67,29 +86,37 @@ class NodeEvent:
     bytes: int = 0
     detection_ms: float = 0.0
     recovery_ms: float = 0.0
-    monotonic: float = 0.0  # of time.monotonic(), when it was recorded
+    monotonic: float = 0.0
     stripes: int = 0
     checkpoint: int | None = None
-    checkpoint_at: float | None = None  # seconds since the epoch
+    checkpoint_at: float | None = None
 
 
 @public
 @dataclass(frozen=True)
 class Failure:
-    """A process of the cluster that has ended without leaving it, or a loss of objects.
+    """A process that exited without detaching, or a loss of objects.
 
-    member: "node", "client" or "owner"; "objects" if `lost` objects had no replica left.
-    when: seconds since the epoch at which it was found.
-    detected_by, detection_ms: see NodeEvent.
-    exitcode, signal: how it ended, as its parent has learned; None if
-    not known (yet). repaired: locks whose interrupted work was finished or undone. successor: the
-    incarnation that serves in its place, None while none does. recovery_ms: from the finding until
-    the successor served; None while there is none.
+    Consecutive losses are separate failures. Refilled objects are credited to the earliest first.
 
-    Of a loss: filled: objects that came back from a checkpoint, as far as one was allowed;
-    checkpoint, checkpoint_at: the number of the latest that was used, and when it was taken, in
-    seconds since the epoch; recovery_ms: from the finding until then. Losses that follow each other
-    before anything was filled are one failure each, of which the first gets what fits it.
+    Attributes:
+        when: The time of detection, in seconds since the epoch.
+        member: "node", "client" or "owner" for a process, and "objects" for a loss.
+        node: The node's id, or None.
+        pid: The process id.
+        incarnation: The number of the node's process.
+        detected_by: As in `NodeEvent`.
+        detection_ms: As in `NodeEvent`.
+        exitcode: The exit status or the negated signal number, or None while it is unknown.
+        signal: The name of the signal that killed the process, or None.
+        repaired: The number of locks whose interrupted work was finished or undone.
+        successor: The incarnation that replaced the process, or None while there is none.
+        recovery_ms: The time from detection until the successor was ready or the objects were
+            refilled. None until then.
+        lost: The number of objects that had no replica left.
+        filled: The number of those that were refilled from a checkpoint.
+        checkpoint: The number of the latest checkpoint that was used.
+        checkpoint_at: The time of that checkpoint, in seconds since the epoch.
     """
 
     when: float
@@ -112,23 +139,21 @@ class Failure:
     def __str__(self) -> str:
         if self.member == "objects":
             return f"{self.lost:,} objects lost, {self.filled:,} filled from a checkpoint"
-        who = self.member if self.node is None else f"node {self.node}"
+        subject = self.member if self.node is None else f"node {self.node}"
         ended = f", {self.signal}" if self.signal else ""
-        after = (
-            "" if self.recovery_ms is None else f", served again {self.recovery_ms:.0f} ms later"
-        )
+        after = "" if self.recovery_ms is None else f", replaced after {self.recovery_ms:.0f} ms"
         return (
-            f"{who}, pid {self.pid}, found by {self.detected_by}{ended}, {self.repaired} locks "
-            f"repaired{after}"
+            f"{subject}, pid {self.pid}, detected by {self.detected_by}{ended}, {self.repaired} "
+            f"locks repaired{after}"
         )
 
 
 def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
-    """A record as the core gives it; a number stands for so many events that are gone."""
+    """Decode an event from the core. An int is a count of missed events."""
     if isinstance(entry, int):
         return NodeEvent(sequence, 0.0, MISSED, amount=entry)
     kind = current_value(KINDS.get(entry["kind"], f"kind {entry['kind']}"))
-    as_they_are = ("sequence", "node", "incarnation", "pid", "amount", "bytes", "stripes")
+    copied_fields = ("sequence", "node", "incarnation", "pid", "amount", "bytes", "stripes")
     return NodeEvent(
         when=entry["realtime_ns"] / 1e9,
         kind=kind,
@@ -139,12 +164,12 @@ def event_of(entry: dict[str, Any] | int, sequence: int) -> NodeEvent:
         monotonic=entry["monotonic_ns"] / 1e9,
         checkpoint=entry["checkpoint"] if kind == "filled" else None,
         checkpoint_at=entry["checkpoint_ns"] / 1e9 if kind == "filled" else None,
-        **{name: entry[name] for name in as_they_are},
+        **{name: entry[name] for name in copied_fields},
     )
 
 
 def recorded(handle: Handle) -> Iterator[NodeEvent]:
-    """All events that can still be read, the oldest first."""
+    """Yield all events that are still stored, oldest first."""
     reader = Reader(handle, oldest(handle))
     try:
         while (entry := reader.take()) is not None:
@@ -154,84 +179,82 @@ def recorded(handle: Handle) -> Iterator[NodeEvent]:
 
 
 def failures_of(events: Iterable[NodeEvent]) -> list[Failure]:
-    """Puts together what was recorded of each death, in order of the deaths."""
-    found: list[Failure] = []
-    died: list[float] = []
-    waiting: dict[int, list[int]] = {}  # by node: places in `found` that have no successor yet
-    early: dict[tuple[int, int], NodeEvent] = {}  # a parent can learn of an end before the others
+    """Group events into failures, in the order in which the failures occurred."""
+    failures: list[Failure] = []
+    failed_at: list[float] = []
+    waiting: dict[int, list[int]] = {}  # by node: indexes of failures without a successor
+    early_exits: dict[tuple[int, int], NodeEvent] = {}  # a parent may report an exit first
     for event in events:
         member = DEATHS.get(event.kind)
         if event.detected_by == "restart":
             continue
         if member is not None:
             if event.node is not None:
-                waiting.setdefault(event.node, []).append(len(found))
-            died.append(event.monotonic)
-            found.append(
+                waiting.setdefault(event.node, []).append(len(failures))
+            failed_at.append(event.monotonic)
+            failures.append(
                 Failure(
-                    *(
-                        event.when,
-                        member,
-                        event.node,
-                        event.pid,
-                        event.incarnation,
-                        event.detected_by,
-                    ),
-                    event.detection_ms,
+                    when=event.when,
+                    member=member,
+                    node=event.node,
+                    pid=event.pid,
+                    incarnation=event.incarnation,
+                    detected_by=event.detected_by,
+                    detection_ms=event.detection_ms,
                 )
             )
-            exited = early.pop((event.pid, event.incarnation), None)
+            exited = early_exits.pop((event.pid, event.incarnation), None)
             if exited is not None:
-                found[-1] = _completed(found[-1], exited)
+                failures[-1] = _add_details(failures[-1], exited)
         elif event.kind == "damage_found":
-            died.append(event.monotonic)
+            failed_at.append(event.monotonic)
             loss = Failure(
                 event.when, "objects", None, 0, 0, event.detected_by, 0.0, lost=event.amount
             )
-            found.append(loss)
+            failures.append(loss)
         elif event.kind == "filled":
-            _fill(found, died, event)
+            _credit_refill(failures, failed_at, event)
         elif event.kind in ("repaired", "exited"):
             if event.kind == "exited":
-                early[event.pid, event.incarnation] = event
-            for place, failure in enumerate(found):
+                early_exits[event.pid, event.incarnation] = event
+            for index, failure in enumerate(failures):
                 if (failure.pid, failure.incarnation) == (event.pid, event.incarnation):
-                    found[place] = _completed(failure, event)
+                    failures[index] = _add_details(failure, event)
         elif event.kind == "replaced" and event.node is not None:
-            for place in waiting.pop(event.node, []):
-                found[place] = replace(
-                    found[place],
+            for index in waiting.pop(event.node, []):
+                failures[index] = replace(
+                    failures[index],
                     successor=event.incarnation,
-                    recovery_ms=(event.monotonic - died[place]) * 1000,
+                    recovery_ms=(event.monotonic - failed_at[index]) * 1000,
                 )
-    return found
+    return failures
 
 
-def _fill(found: list[Failure], died: list[float], event: NodeEvent) -> None:
-    """Shares what came back among the losses that lack something, the earliest first."""
-    left = event.amount
-    for place, failure in enumerate(found):
-        share = min(left, failure.lost - failure.filled)
+def _credit_refill(failures: list[Failure], failed_at: list[float], event: NodeEvent) -> None:
+    """Distribute refilled objects over the losses that still lack some, earliest first."""
+    remaining = event.amount
+    for index, failure in enumerate(failures):
+        share = min(remaining, failure.lost - failure.filled)
         if share <= 0:
             continue
-        left -= share
-        found[place] = replace(
+        remaining -= share
+        failures[index] = replace(
             failure,
             filled=failure.filled + share,
             checkpoint=event.checkpoint,
             checkpoint_at=event.checkpoint_at,
-            recovery_ms=(event.monotonic - died[place]) * 1000,
+            recovery_ms=(event.monotonic - failed_at[index]) * 1000,
         )
 
 
-def _completed(failure: Failure, event: NodeEvent) -> Failure:
+def _add_details(failure: Failure, event: NodeEvent) -> Failure:
     if event.kind == "repaired":
         return replace(failure, repaired=event.amount)
     return replace(failure, exitcode=event.exitcode, signal=signal_name(event.exitcode))
 
 
 def signal_name(exitcode: int | None) -> str | None:
-    """The signal that ended a process, if one did."""
+    """Return the name of the signal that an exit code denotes, or None."""
     if exitcode is None or exitcode >= 0:
         return None
     try:

@@ -1,6 +1,6 @@
-"""The figures of a cluster as plain data: for `Cluster.stats`, `dsm`, the dashboard and metrics.
+"""Collects and formats statistics for `Cluster.stats`, the `dsm` command and the dashboard.
 
-Read from shared memory, as of about now, without taking a lock that anybody else needs.
+They are read from shared memory without taking any lock that other processes need.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ KEY_LOCKS_MAX = 100
 
 
 def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
-    """{"queues": {name: …}, "locks": [{"kind", "name", "region", "holder", "state", "waiting"}]}.
+    """Describe the queues and locks, as {"queues": {name: …}, "locks": […]}.
 
-    Locks are those that are held or waited for, locks of keys included (`name` is then the key's
-    repr and `region` its region's name); of the other kinds, what is waited for. holder: a pid;
-    state: the kernel's letter for it, "T" being stopped. waiting: pids, one for each that waits.
+    "locks" lists the locks and key locks that are held or awaited, and other primitives that are
+    awaited. For a key lock, "name" is the key's repr and "region" is its region. "holder" is a pid,
+    and "state" is the kernel's state code for it, such as "T" for stopped. "waiting" has one pid
+    for each waiting thread.
     """
     waiting: dict[int, list[int]] = {}
     for entry in participants:
@@ -35,7 +36,7 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
     for index, (kind, name, state) in named_objects(region.handle).items():
         if name.startswith(OWN_REGIONS):
             continue
-        waits = waiting.get(index, [])
+        waiters = waiting.get(index, [])
         if kind == "queue":
             length, unfinished, maxsize, acknowledges = state or (None, None, None, None)
             queues[name] = {
@@ -43,17 +44,17 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
                 "unfinished": unfinished,
                 "maxsize": maxsize,
                 "acknowledge": acknowledges,
-                "waiting": waits,
+                "waiting": waiters,
             }
-        elif state or waits:
-            locks.append(_lock(kind, name, None, state, waits))
+        elif state or waiters:
+            locks.append(_lock(kind, name, None, state, waiters))
     for region_name, key, holder, index in held_locks(region, KEY_LOCKS_MAX):
         locks.append(_lock("key", repr(key), region_name, holder, waiting.get(index, [])))
     return {"queues": queues, "locks": locks}
 
 
 def _lock(
-    kind: str, name: str, region: str | None, holder: tuple[int, str] | None, waits: list[int]
+    kind: str, name: str, region: str | None, holder: tuple[int, str] | None, waiters: list[int]
 ) -> dict[str, Any]:
     pid, state = holder or (None, None)
     return {
@@ -62,20 +63,20 @@ def _lock(
         "region": region,
         "holder": pid,
         "state": state,
-        "waiting": waits,
+        "waiting": waiters,
     }
 
 
 def plain(value: Any) -> Any:
-    """The value as JSON has it: records become objects, keys text."""
+    """Convert a value for JSON. Records become objects, and keys become strings."""
     if is_dataclass(value) and not isinstance(value, type):
         value = asdict(value)
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         value = value._asdict()
     if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
-        value = value.tolist()  # its repr leaves elements out
+        value = value.tolist()  # its repr omits elements
     if type(value).__module__.startswith("pandas") and hasattr(value, "to_dict"):
-        value = value.to_dict()  # as does this one's
+        value = value.to_dict()  # its repr omits elements too
     if isinstance(value, float) and not math.isfinite(value):
         return repr(value)  # JSON has no such number
     if isinstance(value, dict):
@@ -89,7 +90,7 @@ def plain(value: Any) -> Any:
 
 
 def size(count: float) -> str:
-    """Bytes, as people read them."""
+    """Format a number of bytes with a binary unit."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -98,20 +99,20 @@ def size(count: float) -> str:
 
 
 def lifetime_text(stats: dict[str, Any]) -> str:
-    """When the cluster ends."""
+    """Describe when the cluster stops."""
     if stats["linger_s"] is not None:
         when = f"{stats['linger_s']:g} s after" if stats["linger_s"] else "when"
-        return f"ends {when} the last has left"
+        return f"ends {when} the last process has left"
     return "detached: it stays until it is stopped" if stats["detached"] else "ends with its owner"
 
 
 def state_text(node: dict[str, Any]) -> str:
-    """A node's state; those of an opened cluster have no process until the first task."""
+    """Describe a node's state. In an opened cluster, nodes start with the first task."""
     return "unstarted" if node["state"] == "joining" and not node["pid"] else str(node["state"])
 
 
 def used_bytes(stats: dict[str, Any]) -> int:
-    """Memory of all objects and arrays, with their copies."""
+    """Return the memory of all objects and arrays, including replicas."""
     arrays = (each["bytes"] * each["replication_factor"] for each in stats["arrays"].values())
     return int(sum(node["used_bytes"] for node in stats["nodes"].values()) + sum(arrays))
 
@@ -122,13 +123,13 @@ def repairs_text(totals: dict[str, Any]) -> str:
 
 
 def lag_text(lag: Lag) -> str:
-    """What the copy of a replicated region lacks."""
+    """Describe how far a replica is behind."""
     if lag.lost:
         return "is being rebuilt"
     return f"behind by {lag.records:,} ({lag.seconds:,.3f} s)" if lag.records else "up to date"
 
 
 def pids_text(waiting: list[int], names: dict[int, str] | None = None) -> str:
-    """Who waits: each process once, with the number of its threads if there are several."""
-    times = Counter((names or {}).get(pid, f"pid {pid}") for pid in waiting)
-    return ", ".join(who + f" ({n} threads)" * (n > 1) for who, n in times.items()) or "–"
+    """List each waiting process once, with its number of threads if there are several."""
+    counts = Counter((names or {}).get(pid, f"pid {pid}") for pid in waiting)
+    return ", ".join(name + f" ({n} threads)" * (n > 1) for name, n in counts.items()) or "–"

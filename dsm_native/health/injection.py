@@ -1,7 +1,7 @@
-"""Faults on purpose: killing and pausing nodes, damaging and unlinking their segments.
+"""Fault injection: kills and pauses nodes, and corrupts and unlinks their segments.
 
-Only in a cluster that was made with `faults=True`; from any process that is attached to it. What is
-done to a segment is done through its file, as a stray process or a bad memory cell would do it.
+It needs a cluster with `faults=True`, and works from any attached process. Segments are changed
+through their files, as a stray process or a faulty memory cell would change them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,15 @@ AREAS = ("header", "checksums_owed", "routes", "stripe_copies", "pages", "data",
 @public
 @dataclass(frozen=True)
 class Damage:
-    """What `corrupt` did: bytes changed, by their offset in the node's segment."""
+    """The corruption that `Faults.corrupt` or `Faults.corrupt_object` caused.
+
+    Attributes:
+        node: The node's id.
+        area: The area of its segment.
+        seed: The seed that selected the offsets.
+        zeroed: Whether a range was zeroed. Otherwise, bits were flipped.
+        offsets: The offsets of the changed bytes in the segment, or the range's start and end.
+    """
 
     node: int
     area: str
@@ -38,7 +46,10 @@ class Damage:
 
 
 class Faults:
-    """`cluster.faults`: does to nodes what failures do. Each call names its node by id."""
+    """Injects faults into nodes. Available as `cluster.faults`.
+
+    Every method raises `UsageError` if the cluster was created without `faults=True`.
+    """
 
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
@@ -47,17 +58,47 @@ class Faults:
         return f"<Faults of cluster {self._handle.name!r}>"
 
     def kill(self, node: int) -> int:
-        """SIGKILL of the node's process; returns its pid. NodeLostError if there is none."""
+        """Send SIGKILL to a node's process.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The process id.
+
+        Raises:
+            NodeLostError: If the node has no process.
+        """
         self.check()
         return signal_node(self._handle, node, "kill", True)
 
     def pause(self, node: int) -> int:
-        """SIGSTOP of the node's process: it hangs until `resume`, or until it is found hung."""
+        """Send SIGSTOP to a node's process. It stays stopped until `resume`, or is killed as hung.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The process id.
+
+        Raises:
+            NodeLostError: If the node has no process.
+        """
         self.check()
         return signal_node(self._handle, node, "stop")
 
     def resume(self, node: int) -> int:
-        """SIGCONT of the node's process; returns its pid."""
+        """Send SIGCONT to a node's process.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The process id.
+
+        Raises:
+            NodeLostError: If the node has no process.
+        """
         self.check()
         return signal_node(self._handle, node, "continue")
 
@@ -72,13 +113,25 @@ class Faults:
         size: int = 4096,
         seed: int = 0,
     ) -> Damage:
-        """Damages bytes of the node's segment that are in use; returns which.
+        """Corrupt allocated memory in a node's segment.
 
-        area: "header", "checksums_owed", "routes", "stripe_copies", "pages" (the page map), "data"
-        (tables and objects), or "any". flips: so many single bits, chosen by `seed`. zero: zeroes a
-        range of `size` bytes instead, from `offset` in the segment on, or from a place chosen by
-        `seed` (`flips` then means nothing; `offset` is for zeroing alone).
-        The same seed damages the same places while the segment has the same memory.
+        Args:
+            node: The node's id.
+            area: "header", "checksums_owed", "routes", "stripe_copies", "pages" (the page map),
+                "data" (tables and objects) or "any".
+            flips: The number of bits to flip. Ignored with `zero`.
+            zero: Zero a range instead of flipping bits.
+            offset: With `zero`, the range's offset in the segment. Defaults to a random one.
+            size: With `zero`, the length of the range in bytes.
+            seed: Selects the offsets. The same seed selects the same ones while the segment's
+                allocated memory is unchanged.
+
+        Returns:
+            A `Damage` with the offsets.
+
+        Raises:
+            UsageError: If an argument is invalid, or the area has no memory yet.
+            NodeLostError: If the segment has been unlinked.
         """
         self.check()
         area = current_value(as_choice(area, AREAS))
@@ -88,49 +141,74 @@ class Faults:
         flips, seed = parse_count("flips", flips), parse_count("seed", seed)
         for name, value, low in (("flips", flips, 1), ("size", size, 1), ("seed", seed, 0)):
             if value < low:
-                raise UsageError(f"{name} must be an int from {low} on, not {value!r}")
+                raise UsageError(f"{name} must be an int of at least {low}, not {value!r}")
         check_flag("zero", zero)
         end = areas(self._handle)["end"]
         if size > end:
             raise UsageError(f"size must be an int from 1 to {end:,}, not {size:,}")
         if offset is not None:
             if not zero:
-                raise UsageError("offset is where to zero: it needs zero=True; flips choose places")
+                raise UsageError(
+                    "cannot corrupt at an offset without zero=True: bit flips use random offsets"
+                )
             offset = parse_count("offset", offset)
             _check_range(offset, size, end)
-        chance = random.Random(seed)
-        with self._opened(node) as file:
-            ranges = list(_backed(file, *self._limits(area)))
+        generator = random.Random(seed)
+        with self._open_segment(node) as file:
+            ranges = list(_allocated_ranges(file, *self._area_bounds(area)))
             total = sum(end - start for start, end in ranges)
             if not total:
-                raise UsageError(f"area {area!r} of node {node} has no memory yet")
+                raise UsageError(
+                    f"cannot corrupt area {area!r} of node {node}: it has no memory yet; store "
+                    "data first"
+                )
             if zero:
-                first = _place(ranges, chance.randrange(total)) if offset is None else offset
+                first = _place(ranges, generator.randrange(total)) if offset is None else offset
                 first = min(first, end - size)
                 os.pwrite(file, bytes(size), first)
                 return Damage(node, area, seed, True, (first, first + size))
-            offsets = [_place(ranges, chance.randrange(total)) for _ in range(flips)]
+            offsets = [_place(ranges, generator.randrange(total)) for _ in range(flips)]
             for at in offsets:
-                _flip(file, at, chance)
+                _flip(file, at, generator)
             return Damage(node, area, seed, False, tuple(offsets))
 
     def holder(self, region: Region, key: Any) -> int:
-        """The node that holds the first copy of the object under the key, for the other calls.
+        """Find the node that holds the primary replica of an object.
 
-        KeyNotFoundError.
+        Args:
+            region: The object's region.
+            key: The object's key.
+
+        Returns:
+            The node's id.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
         """
         return self._place(region, key)[0]
 
     def corrupt_object(self, region: Region, key: Any, *, flips: int = 1, seed: int = 0) -> Damage:
-        """Flips so many bits, chosen by `seed`, in the first copy of the value under the key.
+        """Flip bits in the primary replica of a value.
 
-        KeyNotFoundError.
+        Args:
+            region: The object's region.
+            key: The object's key.
+            flips: The number of bits to flip.
+            seed: Selects the bits.
+
+        Returns:
+            A `Damage` with the offsets.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
         """
         flips = check_count("flips", flips, 1, 1 << 30)
         node, offset, size = self._place(region, key)
-        chance = random.Random(seed)
-        with self._opened(node) as file:
-            offsets = [_flip(file, offset + chance.randrange(size), chance) for _ in range(flips)]
+        generator = random.Random(seed)
+        with self._open_segment(node) as file:
+            offsets = [
+                _flip(file, offset + generator.randrange(size), generator) for _ in range(flips)
+            ]
         return Damage(node, "data", seed, False, tuple(offsets))
 
     def _place(self, region: Region, key: Any) -> tuple[int, int, int]:
@@ -176,7 +254,17 @@ class Faults:
         )
 
     def unlink(self, node: int) -> str:
-        """Removes the name of the node's segment; who has it mapped keeps it. Returns the name."""
+        """Remove a node's segment from /dev/shm. Processes that have mapped it keep their mapping.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The segment's name.
+
+        Raises:
+            NodeLostError: If the segment is already unlinked.
+        """
         self.check()
         with self._path(node) as path:
             os.unlink(path)
@@ -185,10 +273,11 @@ class Faults:
     # ---- inside ---------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Raises UsageError unless the cluster allows faults."""
+        """Raise UsageError unless the cluster was created with `faults=True`."""
         if not watching(self._handle)[-1]:
             raise UsageError(
-                f"cluster {self._handle.name!r} was made without faults=True, so none are injected"
+                f"cannot inject faults into cluster {self._handle.name!r}: it was created without "
+                "faults=True"
             )
 
     @contextlib.contextmanager
@@ -198,35 +287,37 @@ class Faults:
         try:
             yield f"{FOLDER}/{name}"
         except FileNotFoundError:
-            raise NodeLostError(f"the segment {name} of node {node} has no name any more") from None
+            raise NodeLostError(
+                f"cannot open segment {name} of node {node}: it has been unlinked"
+            ) from None
 
     @contextlib.contextmanager
-    def _opened(self, node: int) -> Iterator[int]:
+    def _open_segment(self, node: int) -> Iterator[int]:
         with self._path(node) as path, open(path, "r+b", buffering=0) as file:
             yield file.fileno()
 
-    def _limits(self, area: str) -> tuple[int, int]:
-        begins = areas(self._handle)
+    def _area_bounds(self, area: str) -> tuple[int, int]:
+        starts = areas(self._handle)
         if area == "any":
-            return 0, begins["end"]
-        names = list(begins)
-        return begins[area], begins[names[names.index(area) + 1]]
+            return 0, starts["end"]
+        names = list(starts)
+        return starts[area], starts[names[names.index(area) + 1]]
 
 
-def _flip(file: int, at: int, chance: random.Random) -> int:
-    """Flips one bit of that byte."""
+def _flip(file: int, at: int, generator: random.Random) -> int:
+    """Flip a random bit of the byte at an offset, and return the offset."""
     old = os.pread(file, 1, at)[0]
-    os.pwrite(file, bytes([old ^ 1 << chance.randrange(8)]), at)
+    os.pwrite(file, bytes([old ^ 1 << generator.randrange(8)]), at)
     return at
 
 
-def _backed(file: int, low: int, high: int) -> Iterator[tuple[int, int]]:
-    """The ranges between two offsets that have memory."""
+def _allocated_ranges(file: int, low: int, high: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges between two offsets that are backed by memory."""
     at = low
     while at < high:
         try:
             start = os.lseek(file, at, os.SEEK_DATA)
-        except OSError:  # nothing but a hole up to the end
+        except OSError:  # the rest of the file is a hole
             return
         end = os.lseek(file, start, os.SEEK_HOLE)
         if start < high:

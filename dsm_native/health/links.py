@@ -1,8 +1,8 @@
-"""Emulated links between nodes: late, narrow or cut, as those between machines are.
+"""Emulated network links between nodes, with delay, limited bandwidth, loss and partitions.
 
-One machine has no network that could fail; these links stand for one. They hold back the records
-that copies of replicated regions follow, so a program meets here, in seconds, what it will meet in
-a cluster. Only in a cluster that was made with `faults=True`; from any process, at once for all.
+The links hold back the traffic between replicas, so that a program can be tested against network
+faults on one machine. Changing them needs `faults=True`. Any attached process may change them, and
+the change applies to all processes at once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,16 @@ from dsm_native.health.injection import Faults
 @with_aliases
 @dataclass(frozen=True)
 class Link:
-    """From one node to another. Times in seconds, bandwidth in bytes per second (0: no limit)."""
+    """The state of the link from one node to another.
+
+    Attributes:
+        delay: The delay in seconds.
+        jitter: The largest additional random delay, in seconds.
+        bandwidth: The limit in bytes per second, or 0 for none.
+        loss: The fraction of messages that are dropped.
+        repeat: The fraction of messages that are delivered twice.
+        cut: Whether the link is cut.
+    """
 
     delay: float = 0.0
     jitter: float = 0.0
@@ -36,7 +45,7 @@ class Link:
     def __str__(self) -> str:
         parts = (
             (self.cut, "cut"),
-            (self.delay, f"{self.delay * 1000:g} ms late"),
+            (self.delay, f"{self.delay * 1000:g} ms delay"),
             (self.jitter, f"{self.jitter * 1000:g} ms of jitter"),
             (self.bandwidth, f"{self.bandwidth:,.0f} B/s"),
             (self.loss, f"{self.loss:.1%} lost"),
@@ -46,24 +55,35 @@ class Link:
 
 
 class Links:
-    """`cluster.links`: each call names two nodes, and means both directions unless `one_way`."""
+    """The emulated links of a cluster, available as `cluster.links`.
+
+    Methods that change a link raise `UsageError` if an argument is invalid or the cluster was
+    created without `faults=True`.
+    """
 
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
 
     def __getitem__(self, nodes: tuple[int, int]) -> Link:
-        """The link from the first node to the second: `cluster.links[0, 1]`."""
-        return self._found(*(check_node(self._handle, node) for node in nodes))
+        """Return the link from the first node to the second, as in `cluster.links[0, 1]`."""
+        return self._read(*(check_node(self._handle, node) for node in nodes))
 
-    def _found(self, *nodes: int) -> Link:
+    def _read(self, *nodes: int) -> Link:
         delay, jitter, kib, loss, repeat, cut = link_of(self._handle, *nodes)
         return Link(delay / 1e6, jitter / 1e6, kib * 1024, loss / 1000, repeat / 1000, cut)
 
     def delay(
         self, a: int, b: int, ms: float, *, jitter_ms: float = 0.0, one_way: bool = False
     ) -> None:
-        """What is sent arrives `ms` milliseconds later, and up to `jitter_ms` more, in its
-        order."""
+        """Delay the traffic between two nodes, preserving its order.
+
+        Args:
+            a: The id of one node.
+            b: The id of the other node.
+            ms: The delay in milliseconds.
+            jitter_ms: The largest additional random delay, in milliseconds.
+            one_way: Change only the direction from `a` to `b`.
+        """
         ms, jitter_ms = as_milliseconds("ms", ms), as_milliseconds("jitter_ms", jitter_ms)
         for name, value in (("ms", ms), ("jitter_ms", jitter_ms)):
             if not 0 <= value <= DELAY_US_MAX / 1000:
@@ -71,7 +91,14 @@ class Links:
         self._change(a, b, one_way, delay=ms / 1000, jitter=jitter_ms / 1000)
 
     def limit(self, a: int, b: int, bytes_per_s: float | str, *, one_way: bool = False) -> None:
-        """Lets so many bytes pass in a second (in steps of 1,024); 0: as many as come."""
+        """Limit the bandwidth between two nodes.
+
+        Args:
+            a: The id of one node.
+            b: The id of the other node.
+            bytes_per_s: The limit, rounded up to a multiple of 1,024. 0 removes it.
+            one_way: Change only the direction from `a` to `b`.
+        """
         if not isinstance(bytes_per_s, float):
             bytes_per_s = parse_size("bytes_per_s", bytes_per_s)
         if not 0 <= bytes_per_s < 1 << 42:
@@ -81,9 +108,16 @@ class Links:
     def lose(
         self, a: int, b: int, share: float, *, repeat: float = 0.0, one_way: bool = False
     ) -> None:
-        """Loses that share of the messages (0 to 1) and delivers the share `repeat` twice.
+        """Drop or duplicate protocol messages between two nodes.
 
-        For messages of protocols. Records of copies are a stream: it is late, and never has holes.
+        The change records of replicated regions are a stream, which may be late but has no gaps.
+
+        Args:
+            a: The id of one node.
+            b: The id of the other node.
+            share: The fraction of messages to drop, from 0 to 1.
+            repeat: The fraction of messages to deliver twice, from 0 to 1.
+            one_way: Change only the direction from `a` to `b`.
         """
         for name, value in (("share", share), ("repeat", repeat)):
             if not 0 <= value <= 1:
@@ -91,36 +125,48 @@ class Links:
         self._change(a, b, one_way, loss=share, repeat=repeat)
 
     def cut(self, a: int, b: int, *, one_way: bool = False) -> None:
-        """Nothing arrives any more, until `heal`: then what was held back does."""
+        """Hold back all traffic between two nodes until `heal` is called.
+
+        Args:
+            a: The id of one node.
+            b: The id of the other node.
+            one_way: Cut only the direction from `a` to `b`.
+        """
         self._change(a, b, one_way, cut=True)
 
     def partition(self, *sides: Iterable[int]) -> None:
-        """Cuts all links between the sides, each an iterable of nodes."""
+        """Cut all links between groups of nodes.
+
+        Args:
+            *sides: One iterable of node ids for each group.
+        """
         groups = [list(side) for side in sides]
-        for at, side in enumerate(groups):
-            for other in groups[at + 1 :]:
+        for index, side in enumerate(groups):
+            for other in groups[index + 1 :]:
                 for a in side:
                     for b in other:
                         self.cut(a, b)
 
     def heal(self) -> None:
-        """All links are whole, wide and without delay again. What was held back arrives."""
+        """Remove all faults from all links, and deliver the traffic that was held back."""
         Faults(self._handle).check()
         heal_links(self._handle)
 
     def __iter__(self) -> Iterator[tuple[int, int, Link]]:
-        """(from, to, link) for each link that is not clean."""
+        """Yield (source, destination, link) for each link that has a fault."""
         nodes = sorted(node_table(self._handle))
         for a in nodes:
             for b in nodes:
-                if a != b and (link := self._found(a, b)) != Link():
+                if a != b and (link := self._read(a, b)) != Link():
                     yield a, b, link
 
     def _change(self, a: int, b: int, one_way: bool, **settings: Any) -> None:
         Faults(self._handle).check()
         a, b = check_node(self._handle, a), check_node(self._handle, b)
         if a == b:
-            raise UsageError(f"node {a} has no link to itself")
+            raise UsageError(
+                f"cannot change the link: node {a} has no link to itself; pass two nodes"
+            )
         for pair in ((a, b),) if one_way else ((a, b), (b, a)):
             link = replace(self[pair], **settings)
             delay, jitter, bandwidth, loss, repeat, cut = astuple(link)[:6]

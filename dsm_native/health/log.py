@@ -1,8 +1,8 @@
-"""Deaths, replacements and losses go to the logger "dsm_native", each once for a cluster.
+"""Logs deaths, replacements and losses to the logger "dsm_native", once per cluster.
 
-Every process that has made or opened the cluster listens. Of those that have configured logging,
-the first to have something to tell takes a lock, and with it the log, until it ends; then the next
-one does. As libraries do, it is silent until a program says where its log goes.
+Every process that created or opened the cluster subscribes to its events. Among those that have
+configured logging, the first with an event to log takes a lock. It writes the log until it exits,
+and then another process takes over. Nothing is logged until the program configures a handler.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ if TYPE_CHECKING:
 
 INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`, which is slow to import
 _LOCK = OWN_REGIONS + "log"
-HANDOVER_S = 5.0  # what a dead process held is free long before
+HANDOVER_S = 5.0  # a dead holder's lock is released much sooner
 
-_TEXTS = {
-    "dead": (WARNING, "node {0.node} (pid {0.pid}) died, found by {0.detected_by}"),
-    "client_dead": (WARNING, "client (pid {0.pid}) died, found by {0.detected_by}"),
-    "owner_dead": (WARNING, "owner (pid {0.pid}) died, found by {0.detected_by}"),
+_MESSAGES = {
+    "dead": (WARNING, "node {0.node} (pid {0.pid}) died, detected by {0.detected_by}"),
+    "client_dead": (WARNING, "client (pid {0.pid}) died, detected by {0.detected_by}"),
+    "owner_dead": (WARNING, "owner (pid {0.pid}) died, detected by {0.detected_by}"),
     "replaced": (
         INFO,
-        "node {0.node} is served again, by pid {0.pid}, {0.recovery_ms:.0f} ms after the death",
+        "node {0.node} was replaced by pid {0.pid} after {0.recovery_ms:.0f} ms",
     ),
     "segment_lost": (WARNING, "the segment of node {0.node} is lost"),
-    "damage_found": (ERROR, "{0.amount} objects are lost: no copy of them is whole"),
-    "array_lost": (ERROR, "{0.amount} arrays are lost: no copy of them is whole"),
+    "damage_found": (ERROR, "{0.amount} objects are lost: no replica is intact; see lost()"),
+    "array_lost": (ERROR, "{0.amount} arrays are lost: no replica is intact; see lost()"),
 }
-_RESTART = INFO, "node {0.node} (pid {0.pid}) has ended, to be started anew as asked"
+_RESTART = INFO, "node {0.node} (pid {0.pid}) exited for a requested restart"
 
 
 def get_logger(level: int) -> logging.Logger | None:
@@ -73,30 +73,30 @@ class _LogSubscription(Subscription):
 
 
 class EventLog:
-    """Listens until the cluster ends, or is closed here."""
+    """Logs a cluster's events until the cluster stops or this process closes it."""
 
     def __init__(self, handle: Handle) -> None:
-        self._handle = weakref.ref(handle)  # who only listens keeps no cluster open
+        self._handle = weakref.ref(handle)  # the log must not keep the cluster open
         self._name = handle.name
-        self._is_ours = False
-        self.subscription = _LogSubscription(handle, self._note, None)
+        self._holds_lock = False
+        self.subscription = _LogSubscription(handle, self._log_event, None)
 
-    def _note(self, event: NodeEvent) -> None:
-        if event.kind not in _TEXTS:
+    def _log_event(self, event: NodeEvent) -> None:
+        if event.kind not in _MESSAGES:
             return
-        level, text = _RESTART if event.detected_by == "restart" else _TEXTS[event.kind]
+        level, text = _RESTART if event.detected_by == "restart" else _MESSAGES[event.kind]
         logger = get_logger(level)
-        if logger is not None and (self._is_ours or self._take_over(event)):
+        if logger is not None and (self._holds_lock or self._take_over(event)):
             logger.log(level, "cluster %r: %s", self._name, text.format(event))
 
     def _take_over(self, event: NodeEvent) -> bool:
         from dsm_native.sync.locks import Lock
 
         handle = self._handle()
-        with contextlib.suppress(DSMError):  # the cluster may end just now
+        with contextlib.suppress(DSMError):  # the cluster may be stopping
             if handle is not None:
                 lock = Lock(handle, _LOCK, False)
                 holder = lock.holder
                 died = holder is not None and holder.pid == event.pid
-                self._is_ours = lock.acquire(timeout=HANDOVER_S if died else 0)
-        return self._is_ours
+                self._holds_lock = lock.acquire(timeout=HANDOVER_S if died else 0)
+        return self._holds_lock

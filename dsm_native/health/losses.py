@@ -1,9 +1,9 @@
-"""What a cluster has lost: listing it, and accepting it.
+"""Lists and accepts the losses of a cluster.
 
-An object of which no replica was left stays as a key without a value, which reading reports by
-NoReplicasAvailableError. Objects whose keys are gone as well are counted per stripe, and make every
-absent key of the stripe suspect. Both last until the loss is accepted or the key is put. An array
-of which no copy is left raises the same, until the loss is accepted.
+An object without any replica remains as a key without a value, and reading it raises
+NoReplicasAvailableError. Objects whose keys are lost too are counted per stripe. Any absent key of
+such a stripe may be one of them. Both states last until the loss is accepted or the key is written.
+An array without any replica raises the same error until the loss is accepted.
 """
 
 from __future__ import annotations
@@ -23,8 +23,13 @@ from dsm_native.regions.replicated import ReplicatedRegion
 
 @dataclass(frozen=True)
 class LossReport:
-    """What is lost: (region, key) of each known key; per stripe, objects lost with their keys; the
-    names of arrays of which no copy is left."""
+    """The losses of a cluster. It is true if anything is lost.
+
+    Attributes:
+        keys: The region name and key of each lost object whose key is known.
+        unknown: By stripe, the number of objects that were lost together with their keys.
+        arrays: The names of the arrays that have no replica left.
+    """
 
     keys: list[tuple[str, Any]]
     unknown: dict[int, int]
@@ -36,7 +41,7 @@ class LossReport:
 
 
 def find_lost(handle: Handle, regions: Iterable[Region]) -> LossReport:
-    """Looks at every key if anything was ever lost, and at the files of every array."""
+    """List the losses. Checks every array, and every key if an object was ever lost."""
     keys: list[tuple[str, Any]] = []
     if counters(handle)["objects_lost"]:
         for region in regions:
@@ -46,14 +51,14 @@ def find_lost(handle: Handle, regions: Iterable[Region]) -> LossReport:
 
 
 def accept_lost(handle: Handle, regions: Iterable[Region]) -> LossReport:
-    """Deletes the keys and arrays that are lost, and forgets the keys that are not known."""
+    """Delete the lost keys and arrays, and reset the counts of unknown losses."""
     regions = list(regions)
     report = find_lost(handle, regions)
-    named = {region.name: region for region in regions}
+    by_name = {region.name: region for region in regions}
     for name, key in report.keys:
         with contextlib.suppress(KeyNotFoundError):
-            if _is_lost(named[name], key):
-                _forget(named[name], key)
+            if _is_lost(by_name[name], key):
+                _delete_lost(by_name[name], key)
     for stripe in report.unknown:
         accept_losses(handle, stripe)
     for name in report.arrays:
@@ -61,13 +66,13 @@ def accept_lost(handle: Handle, regions: Iterable[Region]) -> LossReport:
     return report
 
 
-def _forget(region: Region, key: Any) -> None:
+def _delete_lost(region: Region, key: Any) -> None:
     try:
         region.delete(key)
-    except KeyNotFoundError:  # lost by the copies, not the log: each is a region of its own
-        for copy in region.copies() if isinstance(region, ReplicatedRegion) else ():
+    except KeyNotFoundError:  # the replicas lost it but the log did not; delete it in each
+        for replica in region.copies() if isinstance(region, ReplicatedRegion) else ():
             with contextlib.suppress(KeyNotFoundError):
-                copy.delete(key)
+                replica.delete(key)
 
 
 def _is_lost(region: Region, key: Any) -> bool:
@@ -75,8 +80,8 @@ def _is_lost(region: Region, key: Any) -> bool:
         region.get_versioned(key)
     except NoReplicasAvailableError:
         return True
-    except Exception as error:  # absent; or there, and its class is not to be had here
-        unanswered = isinstance(error, DSMError | MemoryError | OSError)
-        if unanswered and not isinstance(error, KeyNotFoundError):
+    except Exception as error:  # the key is absent, or its value cannot be unpickled here
+        read_failed = isinstance(error, DSMError | MemoryError | OSError)
+        if read_failed and not isinstance(error, KeyNotFoundError):
             raise
     return False

@@ -1,4 +1,4 @@
-"""The figures of a cluster in Prometheus' text format (version 0.0.4)."""
+"""Formats a cluster's statistics in the Prometheus text format, version 0.0.4."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Sample = tuple[str, Mapping[str, Any], float]  # suffix of the name, labels, value
 
-OF_NODES = {  # name: (type, what it is, figure of Cluster.stats()["nodes"])
+NODE_METRICS = {  # name: (type, help text, key in Cluster.stats()["nodes"])
     "tasks": ("counter", "Tasks finished.", "tasks_done"),
     "busy_seconds": ("counter", "Time spent in tasks.", "tasks_busy_s"),
-    "tasks_running": ("gauge", "Tasks that have begun.", "tasks_running"),
-    "tasks_queued": ("gauge", "Tasks that wait at the node.", "tasks_queued"),
-    "objects": ("gauge", "Objects in the node's segment, copies included.", "objects"),
-    "used_bytes": ("gauge", "Memory of its objects.", "used_bytes"),
-    "free_bytes": ("gauge", "Memory that it has taken and can reuse.", "free_bytes"),
-    "heartbeat_age_seconds": ("gauge", "Since the node was last heard of.", "heartbeat_age_s"),
+    "tasks_running": ("gauge", "Tasks that are running.", "tasks_running"),
+    "tasks_queued": ("gauge", "Tasks queued at the node.", "tasks_queued"),
+    "objects": ("gauge", "Objects in the node's segment, with replicas.", "objects"),
+    "used_bytes": ("gauge", "Memory used by the node's objects.", "used_bytes"),
+    "free_bytes": ("gauge", "Allocated memory that the node can reuse.", "free_bytes"),
+    "heartbeat_age_seconds": ("gauge", "Time since the last heartbeat.", "heartbeat_age_s"),
 }
 
 
@@ -27,11 +27,13 @@ def _escaped(text: object, quoted: bool = False) -> str:
 
 
 def family(name: str, kind: str, text: str, samples: Iterable[Sample]) -> str:
-    """One metric with all its samples; the name of a counter gets its `_total`."""
+    """Format one metric with its samples. A counter's name gets the suffix `_total`."""
     name += "_total" if kind == "counter" else ""
     lines = [f"# HELP {name} {_escaped(text)}", f"# TYPE {name} {kind}"]
     for suffix, labels, value in samples:
-        inner = ",".join(f'{label}="{_escaped(given, True)}"' for label, given in labels.items())
+        inner = ",".join(
+            f'{label}="{_escaped(text_value, True)}"' for label, text_value in labels.items()
+        )
         lines.append(
             f"{name}{suffix}{{{inner}}} {value!r}" if inner else f"{name}{suffix} {value!r}"
         )
@@ -39,26 +41,31 @@ def family(name: str, kind: str, text: str, samples: Iterable[Sample]) -> str:
 
 
 def exposition(stats: dict[str, Any]) -> str:
-    """What `Cluster.stats` tells, as text."""
+    """Format the result of `Cluster.stats`."""
     nodes = stats["nodes"]
     found: list[tuple[str, str, str, list[Sample]]] = [
-        (f"node_{name}", kind, text, [("", {"node": node}, of[key]) for node, of in nodes.items()])
-        for name, (kind, text, key) in OF_NODES.items()
+        (
+            f"node_{name}",
+            kind,
+            text,
+            [("", {"node": node}, item[key]) for node, item in nodes.items()],
+        )
+        for name, (kind, text, key) in NODE_METRICS.items()
     ]
     found += [
         ("node_up", "gauge", "Whether the node's process is alive.",
-         [("", {"node": node}, int(of["state"] == "alive")) for node, of in nodes.items()]),
-        ("node_replacements", "counter", "Processes of the node that another one has followed.",
-         [("", {"node": node}, max(of["incarnation"] - 1, 0)) for node, of in nodes.items()]),
+         [("", {"node": node}, int(item["state"] == "alive")) for node, item in nodes.items()]),
+        ("node_replacements", "counter", "Times that the node's process was replaced.",
+         [("", {"node": node}, max(item["incarnation"] - 1, 0)) for node, item in nodes.items()]),
         ("region_objects", "gauge", "Objects in the region.",
          [("", {"region": name}, count) for name, count in stats["regions"].items()]),
         ("cache_entries", "gauge", "Entries of the cache.",
          [("", {"cache": name}, count) for name, count in stats["caches"].items()]),
-        ("shm_bytes", "gauge", "What the cluster takes of /dev/shm, arrays and queues included.",
+        ("shm_bytes", "gauge", "Memory used in /dev/shm, including arrays and queues.",
          [("", {}, stats["shm_bytes"])]),
-        ("copy_lag_records", "gauge", "Changes that a copy of a replicated region lacks.",
+        ("copy_lag_records", "gauge", "Changes that a replica has not applied yet.",
          _lags(stats, "records")),
-        ("copy_lag_seconds", "gauge", "Since the first of these was written.",
+        ("copy_lag_seconds", "gauge", "Age of the oldest change that a replica has not applied.",
          _lags(stats, "seconds")),
         ("anti_entropy_rounds", "counter", "Rounds of anti-entropy, and repairs after a partition.",
          _repairs(stats, "rounds")),
@@ -69,12 +76,12 @@ def exposition(stats: dict[str, Any]) -> str:
         ("anti_entropy_bytes_copied", "counter", "Bytes of the repaired keys and values.",
          _repairs(stats, "bytes_copied")),
         ("queue_items", "gauge", "Items that wait in the queue.",
-         [("", {"queue": name}, of["length"]) for name, of in stats["queues"].items()
-          if of["length"] is not None]),
-        ("lock_waiters", "gauge", "Threads that wait for what is held or awaited by name.",
-         [("", {"kind": of["kind"], "name": of["name"], "region": of["region"] or ""},
-           len(of["waiting"])) for of in stats["locks"]]),
-        ("pins", "gauge", "Objects that open views keep.",
+         [("", {"queue": name}, item["length"]) for name, item in stats["queues"].items()
+          if item["length"] is not None]),
+        ("lock_waiters", "gauge", "Threads waiting for a lock or another primitive.",
+         [("", {"kind": item["kind"], "name": item["name"], "region": item["region"] or ""},
+           len(item["waiting"])) for item in stats["locks"]]),
+        ("pins", "gauge", "Objects pinned by open views.",
          [("", {}, sum(entry["pins"] for entry in stats["participants"]))]),
         ("processes", "gauge", "Processes that are attached.",
          [("", {}, len(stats["participants"]))]),

@@ -1,4 +1,4 @@
-"""What a cluster tells of itself: plain records, as of about when they were asked for."""
+"""The snapshots that a cluster returns about its nodes, checks and rebalances."""
 
 from __future__ import annotations
 
@@ -10,25 +10,44 @@ from dsm_native._base.aliases.names import public
 @public
 @dataclass(frozen=True)
 class NodeInfo:
-    """One node: its process, and what its segment holds. A dead node's segment goes on serving."""
+    """The state of one node. The segment of a dead node stays readable and writable.
+
+    Attributes:
+        id: The node's id.
+        pid: Its process id, or None if it has no process yet.
+        incarnation: The number of its process, which increases with each replacement.
+        state: "alive", "suspected" (heartbeats are overdue), "dead", "joining" (its process is not
+            ready yet) or "draining" (it is being removed).
+        heartbeat_age_s: Seconds since its last heartbeat.
+        objects: The number of objects in its segment, including replicas.
+        bytes: The memory in use in its segment.
+        weight: Its share of the objects, relative to other nodes.
+    """
 
     id: int
-    pid: int | None  # None while it has no process yet: 0 would be a group to os.kill()
+    pid: int | None  # never 0, which os.kill() would take for a process group
     incarnation: int
     state: str
-    """"alive"; "suspected": silent for longer than it should; "dead"; "joining": added, and its
-    process not ready yet; "draining": being removed."""
-    heartbeat_age_s: float  # since its service thread was last seen at work
+    heartbeat_age_s: float
     objects: int
     bytes: int
-    weight: float = 1.0  # its share, in relation to other nodes
+    weight: float = 1.0
 
 
 @public
 @dataclass(frozen=True)
 class CheckReport:
-    """Outcome of `Cluster.check`: what was seen, the problems as text, and, item by item, what was
-    repaired (at most 256 messages of each sort and part)."""
+    """The result of `Cluster.check`.
+
+    Attributes:
+        stripes: The number of stripes that were checked.
+        objects: The number of objects that were checked.
+        value_bytes: The size of their values.
+        problems: The number of problems found.
+        repaired: The number of problems repaired.
+        messages: Descriptions of the problems, at most 256 for each part of the check.
+        repairs: Descriptions of the repairs, at most 256 for each part of the check.
+    """
 
     stripes: int
     objects: int
@@ -41,7 +60,7 @@ class CheckReport:
     def joined(
         self, problems: int, repaired: int, texts: list[str], repairs: list[str]
     ) -> CheckReport:
-        """This report with what else was found."""
+        """Return a copy of this report with more problems and repairs added."""
         return replace(
             self,
             problems=self.problems + problems,
@@ -52,18 +71,28 @@ class CheckReport:
 
     @property
     def clean(self) -> bool:
-        """Whether nothing was wrong."""
+        """Whether no problem was found."""
         return self.problems == 0
 
 
 @dataclass(frozen=True)
 class Rebalance:
-    """How far the rebalance has come, since the nodes last changed."""
+    """The progress of the rebalance since the nodes last changed.
+
+    Attributes:
+        done: Whether all stripes are in place.
+        stripes_left: The number of stripes that still have to move.
+        moved_stripes: The number of stripes moved.
+        moved_objects: The number of objects moved.
+        moved_bytes: The number of bytes moved.
+        blocked: The number of stripes that cannot move now. They are retried.
+        reason: Why one of those is blocked, including the process that holds it.
+    """
 
     done: bool
-    stripes_left: int  # whose route is not yet what it is to be
+    stripes_left: int
     moved_stripes: int
     moved_objects: int
     moved_bytes: int
-    blocked: int  # stripes that could not be moved now; they are tried again and again
-    reason: str  # why, of one of them: which stripe, and which process has it
+    blocked: int
+    reason: str

@@ -56,7 +56,7 @@ class Subscription:
                     self._call(entry, sequence)
                 elif not reader.wait():
                     break
-            # What was recorded before the cluster stopped is still told.
+            # Deliver the events that were recorded before the cluster stopped.
             while not reader.over and (entry := reader.take()) is not None:
                 self._call(entry, reader.next - 1)
         finally:

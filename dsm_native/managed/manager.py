@@ -10,7 +10,7 @@ import operator
 import os
 import secrets
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, cast
 
 from dsm_native._base.validation import check_name
 from dsm_native.attached import PRIVATE, reattach
@@ -44,7 +44,7 @@ class Manager:
 
     def __init__(self, cluster: Cluster | str | None = None) -> None:
         if isinstance(cluster, str):
-            cluster = reattach(check_name(cluster))
+            cluster = cast(Cluster, reattach(check_name(cluster)))
         self._given = cluster
         self._cluster = cluster or open_cluster(f"manager{os.getpid()}.{_RUN}{PRIVATE}")
         self._region = managed_region(self._cluster._handle)

@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
 from dsm_native._native.parsing import parse_count
@@ -56,7 +56,7 @@ class Pool:
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if isinstance(cluster, str):
-            cluster = reattach(check_name(cluster))
+            cluster = cast(Cluster, reattach(check_name(cluster)))
         self._own = None
         first, arguments = initializer, () if initializer is None else tuple(initargs)
         if cluster is None:

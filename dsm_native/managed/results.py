@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import Any
 
+from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import deadline_of
 
 AHEAD = 1024  # tasks of an iterator that are submitted before their results are taken
-SLICE_S = 0.05  # a signal that another thread has got wakes nobody
 
 Parts = list["Future[Any]"]
 
@@ -95,8 +95,8 @@ class AsyncResult:
         with _over(end):
             for part in self._parts:
                 with contextlib.suppress(CancelledError):
-                    part.exception(None if end is None else max(0.0, end - time.monotonic()))
-            self._told.wait(None if end is None else max(0.0, end - time.monotonic()))
+                    part.exception(time_left(end))
+            self._told.wait(time_left(end))
 
     def get(self, timeout: float | None = None) -> Any:
         """The result, or what the call has raised; multiprocessing.TimeoutError."""
@@ -207,7 +207,7 @@ class ResultIterator:
             future = self._due[0]
         with _over(end):
             with contextlib.suppress(CancelledError):
-                future.exception(None if end is None else max(0.0, end - time.monotonic()))
+                future.exception(time_left(end))
             return future
         raise multiprocessing.TimeoutError
 

@@ -24,7 +24,7 @@ from dsm_native._base import stale_segments
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:
-    from dsm_native.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 DEPTH_MAX = 3
 WITHIN = "DSM_NATIVE_WITHIN"  # variable of a node's process: the clusters that it stands in
@@ -72,8 +72,8 @@ def enclosing() -> list[str]:
 
 
 def existing(
-    name: str | None, own: Cluster | None, attach: Callable[[str], Cluster]
-) -> Cluster | None:
+    name: str | None, own: ClusterLike | None, attach: Callable[[str], ClusterLike]
+) -> ClusterLike | None:
     """The cluster that `Cluster(name)` means here, because it has made it; None: a new one.
 
     own: the cluster of which this process is a node. UsageError if a new one is refused.
@@ -101,7 +101,7 @@ def existing(
     return None
 
 
-def _imports_again(own: Cluster | None, modules: list[str]) -> bool:
+def _imports_again(own: ClusterLike | None, modules: list[str]) -> bool:
     """Whether these modules have run before: in a process for which this one works, or here, since
     the script that runs imports itself, as it does by `uvicorn.run("app:app")`."""
     script = _file("__main__")
@@ -134,8 +134,8 @@ def _ancestors() -> set[int]:
 
 
 def _made_before(
-    name: str | None, own: Cluster | None, attach: Callable[[str], Cluster]
-) -> list[Cluster]:
+    name: str | None, own: ClusterLike | None, attach: Callable[[str], ClusterLike]
+) -> list[ClusterLike]:
     """The running clusters that may be meant, of those for which this process works."""
     start, family, found = f"anon.{_place()}.", _ancestors(), []
     for known in stale_segments.running():

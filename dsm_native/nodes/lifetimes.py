@@ -133,8 +133,17 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
-        *(interpreter(), "-I", "-S", program, str(LOCK_DESCRIPTOR), str(linger), str(patience)),
-        *(interpreter(), "-P", "-c", remove),
+        interpreter(),
+        "-I",
+        "-S",
+        program,
+        str(LOCK_DESCRIPTOR),
+        str(linger),
+        str(patience),
+        interpreter(),
+        "-P",
+        "-c",
+        remove,
     ]
     start_guard(
         handle,

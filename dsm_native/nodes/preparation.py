@@ -19,8 +19,11 @@ from dsm_native.nodes import import_guard, script
 
 # What BLAS, OpenMP and NumExpr take for the number of their threads.
 THREADS = (
-    *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"),
-    *("BLIS_NUM_THREADS", "NUMEXPR_NUM_THREADS"),
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
 )
 NUMBA = "NUMBA_NUM_THREADS"  # which numba does not want to see changed
 _FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))

@@ -15,7 +15,7 @@ from dsm_native.prometheus import store
 from dsm_native.prometheus.samples import Metric, format_page, warn
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 defined_here: weakref.WeakSet[Any] = weakref.WeakSet()  # the metrics that this process has defined
 # (cluster, name, label values) -> (gauge, function), for Gauge.set_function
@@ -42,7 +42,7 @@ class CollectorRegistry:
     """
 
     def __init__(
-        self, auto_describe: bool = False, *, cluster: str | Cluster | None = None
+        self, auto_describe: bool = False, *, cluster: str | ClusterLike | None = None
     ) -> None:
         self._cluster: str | None = cluster_name_of(cluster)
         self._reports_all = False
@@ -74,13 +74,13 @@ class CollectorRegistry:
                     return sample.value
         return None
 
-    def _find_cluster(self) -> Cluster | None:
+    def _find_cluster(self) -> ClusterLike | None:
         if not self._metrics and not self._reports_all:
             return None
         name = self._cluster or next((one._cluster for one in self._metrics.values()), None)
         return attached.only(name, "generate_latest()")
 
-    def _collect(self, cluster: Cluster | None) -> Iterator[Metric]:
+    def _collect(self, cluster: ClusterLike | None) -> Iterator[Metric]:
         if cluster is not None:
             publish_local_state(cluster)
             yield from store.collect(cluster._handle, None if self._reports_all else self._metrics)
@@ -97,7 +97,7 @@ REGISTRY = CollectorRegistry()
 REGISTRY._reports_all = True
 
 
-def publish_local_state(cluster: Cluster) -> None:
+def publish_local_state(cluster: ClusterLike) -> None:
     """Store what only this process knows: unused metrics, and the results of gauge functions."""
     names = (cluster.name, None) if attached.meant() == [cluster.name] else (cluster.name,)
     # In a full or blocked store, the existing values are needed most.
@@ -114,7 +114,7 @@ def publish_local_state(cluster: Cluster) -> None:
 
 
 def generate_latest(
-    cluster: Cluster | str | Collector | None = None, *, registry: Collector | None = None
+    cluster: ClusterLike | str | Collector | None = None, *, registry: Collector | None = None
 ) -> bytes:
     """Return a scrape in the Prometheus text format. Serve it as `CONTENT_TYPE_LATEST`.
 

@@ -149,7 +149,8 @@ def format_page(metrics: Iterable[Metric], preamble: str = "") -> bytes:
         if not used.isdisjoint(names):
             warn(
                 "cannot report metric %r: another metric has the series %s; rename one of them",
-                *(metric.name, min(used & names)),
+                metric.name,
+                min(used & names),
             )
             continue
         used |= names

@@ -1,1 +1,1 @@
-"""Regions of objects, transactions over them, and locks and waits by key."""
+"""Regions of objects, with their transactions, key locks and waits."""

@@ -1,4 +1,4 @@
-"""Regions of the package itself, for what it keeps as objects: no user sees them."""
+"""Opens the internal regions in which the package stores its own objects."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from dsm_native.exceptions import KeyNotFoundError
 
 
 def hidden_region(handle: Handle, name: str, copies: int | None = None) -> RegionCore:
-    """Opened or made; its name begins with OWN_REGIONS. copies: default, the cluster's."""
-    made = handle.open_region(name, handle.replicas if copies is None else copies, True, False)
-    return RegionCore(handle, name, *made)
+    """Open or create a region named with OWN_REGIONS. `copies` defaults to the cluster's factor."""
+    settings = handle.open_region(name, handle.replicas if copies is None else copies, True, False)
+    return RegionCore(handle, name, *settings)
 
 
 def kept_region(handle: Handle, name: str) -> RegionCore:
-    """The same, opened once for the attachment."""
-    found: RegionCore | None = handle.kept.get(name)
-    if found is None:
-        found = handle.kept[name] = hidden_region(handle, name)
-    return found
+    """Return an internal region that is opened once per attachment."""
+    region: RegionCore | None = handle.kept.get(name)
+    if region is None:
+        region = handle.kept[name] = hidden_region(handle, name)
+    return region
 
 
 def versioned(region: RegionCore, key: Any, absent: Any = None) -> tuple[Any, int]:
-    """Value and version; (absent, 0) of a key that is not there, which `if_version` takes."""
+    """Return a key's value and version, or (absent, 0). The version suits `if_version`."""
     try:
         return region.get_versioned(key)
     except KeyNotFoundError:

@@ -1,8 +1,8 @@
-"""Wakes who waits for a key when the process that holds it ends.
+"""Wakes the waiters of a key lock when the process that holds it exits.
 
-Nodes and the owner do that for every death (csrc/node/watch.h), but a cluster that was opened may
-have neither. So who waits has a thread sleep on the holder's process, for a second at a time. It
-only says when to look: without it, the waiter looks after its slice.
+Nodes and the owner do this after every death (csrc/node/watch.h), but an opened cluster may have
+neither. A waiter therefore starts a thread that watches the holder for one second at a time. This
+only reduces latency: without it, the waiter checks again after its time slice.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ os.register_at_fork(after_in_child=_watched.clear)
 
 
 def watch_holder(handle: Handle, pid: int) -> None:
-    """Before each slice of a wait for that process."""
+    """Make sure that a thread watches the process. Call this before each slice of a wait."""
     if not handle.owner and pid != os.getpid() and (handle, pid) not in _watched:
         _watched.add((handle, pid))
-        with contextlib.suppress(RuntimeError):  # no thread can be had
+        with contextlib.suppress(RuntimeError):  # the thread cannot be started
             Thread(_watch, (handle, pid), name="dsm-holder").start()
 
 

@@ -1,9 +1,9 @@
-"""The lock of one address: as many as there are keys, each made when it is first taken.
+"""Per-key locks, which use no memory while they are free.
 
-Who holds the lock of a key has an object in a region of the package's own that says so: process,
-start time, thread. Taking and passing on are conditional puts, waiting is a wait for that object.
-So a lock costs nothing while nobody has it, is replicated like any object, and a holder that was
-killed is told by its process: the next one takes the lock over, and can see that.
+A held lock is an object in an internal region that records the holder's pid, start time and thread.
+Acquiring and releasing are conditional writes, and waiting is a wait for that object. The lock is
+therefore replicated like any object. A waiter that finds the holder's process dead takes the lock
+over and reports that in `owner_died`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.deadline import SLICE_S, deadline_after
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.completion import Taken
 from dsm_native._native.parsing import optional_timeout, parse_seconds
@@ -47,10 +48,9 @@ if TYPE_CHECKING:
 
 _REGION = OWN_REGIONS + "locks"
 _HOLDER = struct.Struct("<IQQ")  # pid, start in clock ticks, thread
-_SLICE_S = 0.05
 
 
-def _text(holder: bytes) -> str:
+def _describe_holder(holder: bytes) -> str:
     pid, start, thread = _HOLDER.unpack(holder)
     state = process_state(pid, start)
     text = f"pid {pid}, thread {thread}, state {state}"
@@ -58,9 +58,9 @@ def _text(holder: bytes) -> str:
 
 
 def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, str], int]]:
-    """(region's name, key, (pid, letter of its state), what its waiters await) of held locks.
+    """List up to `limit` held key locks of all regions in the cluster.
 
-    Of all regions of the region's cluster, as of about now, at most `limit`.
+    Each entry is (region name, key, (pid, process state), index that its waiters await).
     """
     names = region.handle.region_names()
     held: list[tuple[str, Any, tuple[int, str], int]] = []
@@ -81,25 +81,27 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
 
 
 def limit_of(blocking: bool, timeout: float) -> float:
-    """How many seconds an `acquire` with these arguments may take, as `threading.Lock` has them."""
+    """Convert the arguments of `threading.Lock.acquire` to a time limit in seconds."""
     if type(timeout) is not int:
         timeout = parse_seconds("timeout", timeout)
     if not blocking and timeout != -1:
-        raise UsageError("a time-out makes sense for a blocking acquire only")
+        raise UsageError("cannot use a timeout with blocking=False; omit one of them")
     if timeout != -1 and not timeout >= 0:
-        raise UsageError(f"timeout must be -1 or a number of seconds from 0 on, not {timeout!r}")
+        raise UsageError(f"timeout must be -1 or a non-negative number of seconds, not {timeout!r}")
     return 0.0 if not blocking else math.inf if timeout == -1 else timeout
 
 
 @public
 class KeyLock(Taken):
-    """Made by `Region.lock(key)`. Interface of `threading.Lock`; the owner is process and thread.
+    """The lock of one key, with the interface of `threading.Lock`. Created by `Region.lock`.
 
-    It excludes who takes the same lock, in whatever process, and nothing else: get, put, delete and
-    transactions on the key go on. Not re-entrant: a second acquire by its holder is a UsageError.
-    When the holder's process ends without a release, in whatever way, the next one acquires, and
-    its `owner_died` is that pid. Waiting is woken, not polled; Ctrl-C and close end it. Handles
-    pickle, and mean the same lock everywhere.
+    It excludes other holders of the same lock in any process. Reads, writes and transactions on the
+    key continue. The lock belongs to one thread and is not reentrant. Waiters are woken without
+    polling, and Ctrl-C or closing the cluster ends a wait. An unpickled handle refers to the same
+    lock.
+
+    Attributes:
+        owner_died: The pid of the previous holder if it exited without releasing, or else None.
     """
 
     owner_died: int | None
@@ -107,32 +109,46 @@ class KeyLock(Taken):
     def __init__(self, region: Region, key: Any) -> None:
         self._region = region
         self._key = key
-        # By thread: pid and version. While one gives the lock up, the next one has it already.
+        # By thread: pid and version. The next thread may acquire before a release has returned.
         self._held: dict[int, tuple[int, int]] = {}
         self.owner_died = None
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Takes the lock; False if it was not free, or did not become so within `timeout` seconds.
+        """Acquire the lock. The GIL is released while waiting.
 
-        timeout -1 waits without a bound. Blocks without the GIL.
+        Args:
+            blocking: Whether to wait if the lock is held.
+            timeout: Seconds to wait, or -1 for no limit.
+
+        Returns:
+            True if the lock was acquired.
+
+        Raises:
+            UsageError: If this thread already holds the lock, or an argument is invalid.
         """
-        return self._take(time.monotonic() + limit_of(blocking, timeout)) is None
+        return self._acquire(time.monotonic() + limit_of(blocking, timeout)) is None
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
-        """As `acquire`, in an event loop; whether it was taken in time (None: no limit).
+        """Acquire the lock without blocking the event loop.
 
-        The loop's thread becomes the owner, and still the loop's tasks exclude each other.
+        The loop's thread becomes the owner, but the loop's tasks still exclude each other.
+
+        Args:
+            timeout: Seconds to wait. Defaults to no limit.
+
+        Returns:
+            True if the lock was acquired.
         """
         timeout = optional_timeout(timeout)
         locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        while self._take(0.0, among_tasks=True) is not None:
-            left, (_, version) = end - time.monotonic(), versioned(locks, name)
-            if left <= 0:
+        deadline = deadline_after(timeout)
+        while self._acquire(0.0, among_tasks=True) is not None:
+            remaining, (_, version) = deadline - time.monotonic(), versioned(locks, name)
+            if remaining <= 0:
                 return False
             if version:
                 with Awaited(locks, name):
-                    await wait_version_async(locks, name, version, min(left, _SLICE_S))
+                    await wait_version_async(locks, name, version, min(remaining, SLICE_S))
         return True
 
     async def __aenter__(self) -> KeyLock:
@@ -142,76 +158,88 @@ class KeyLock(Taken):
     async def __aexit__(self, *exception: object) -> None:
         self.release()
 
-    def _take(self, end: float, among_tasks: bool = False) -> bytes | None:
-        """None once the lock is taken; its holder if the time is over."""
+    def _acquire(self, deadline: float, among_tasks: bool = False) -> bytes | None:
+        """Acquire the lock and return None, or return its holder's record after the deadline."""
         locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
         thread = threading.get_ident()
-        mine = _HOLDER.pack(*process_self(), thread)
+        own_record = _HOLDER.pack(*process_self(), thread)
         while True:
             holder, version = versioned(locks, name)
-            if holder == mine and not among_tasks:
-                raise UsageError(f"this thread holds the lock of {self._key!r} already")
-            died = None
+            if holder == own_record and not among_tasks:
+                raise UsageError(
+                    f"cannot acquire the lock of {self._key!r}: this thread already holds it, and "
+                    "it is not reentrant"
+                )
+            dead_pid = None
             if holder is not None:
                 pid, start, _thread = _HOLDER.unpack(holder)
                 if process_alive(pid, start):
-                    left = end - time.monotonic()
-                    if left <= 0:
+                    remaining = deadline - time.monotonic()
+                    if remaining <= 0:
                         return bytes(holder)
                     watch_holder(locks.handle, pid)
                     with Awaited(locks, name):
-                        wait_version(locks, name, version, min(left, _SLICE_S), True)
+                        wait_version(locks, name, version, min(remaining, SLICE_S), True)
                     continue
-                died = pid
+                dead_pid = pid
             try:
-                taken = locks.put(name, mine, if_version=version)
+                taken = locks.put(name, own_record, if_version=version)
                 self._held[thread] = (os.getpid(), taken)
-                self.owner_died = died
-                take_by(self._region.handle, died is not None, "key", *name)
+                self.owner_died = dead_pid
+                take_by(self._region.handle, dead_pid is not None, "key", *name)
                 return None
             except VersionConflictError:
                 continue
             except BaseException:
-                self._let_go(locks, name, mine)
+                self._undo_acquire(locks, name, own_record)
                 raise
 
-    def _let_go(self, locks: RegionCore, name: Any, mine: bytes) -> None:
-        # An interrupt: had it come after the put, nobody would know that the lock is taken.
+    def _undo_acquire(self, locks: RegionCore, name: Any, own_record: bytes) -> None:
+        # After an interrupt that follows the put, no caller would ever release the lock.
         self._held.pop(threading.get_ident(), None)
         with contextlib.suppress(DSMError):
             holder, version = versioned(locks, name)
-            if holder == mine:
+            if holder == own_record:
                 locks.delete(name, if_version=version)
 
     def release(self) -> None:
-        """Gives the lock up, and wakes who waits. NotOwnerError (a RuntimeError) unless this thread
-        holds it through this handle.
+        """Release the lock and wake its waiters.
+
+        Raises:
+            NotOwnerError: If this thread does not hold the lock through this handle.
+            ForkedError: If the parent of this process holds it.
         """
         thread = threading.get_ident()
         held = self._held.get(thread)
         if held is None:
             raise NotOwnerError(
-                f"the lock of {self._key!r} is not held through this handle by thread {thread}, "
-                f"but by {[*self._held] or 'none'}"
+                f"cannot release the lock of {self._key!r}: it is not held through this handle by "
+                f"thread {thread}; its holders are {[*self._held] or 'none'}"
             )
         if held[0] != os.getpid():
-            raise ForkedError(f"the lock of {self._key!r} is held by the parent process {held[0]}")
+            raise ForkedError(
+                f"cannot release the lock of {self._key!r} in a forked child: it is held by the "
+                f"parent process {held[0]}"
+            )
         locks = kept_region(self._region.handle, _REGION)
         try:
             give_by(self._region.handle, "key", self._region.number, self._key)
         finally:
-            self._give_up(locks, thread, held[1])
+            self._release(locks, thread, held[1])
 
-    def _give_up(self, locks: RegionCore, thread: int, version: int) -> None:
+    def _release(self, locks: RegionCore, thread: int, version: int) -> None:
         try:
             locks.delete((self._region.number, self._key), if_version=version)
             del self._held[thread]
         except (VersionConflictError, KeyNotFoundError) as error:
             del self._held[thread]
-            raise DSMError(f"the lock of {self._key!r} was taken from its living holder") from error
+            raise DSMError(
+                f"cannot release the lock of {self._key!r}: its record was changed while it was "
+                "held, so another process may hold it"
+            ) from error
 
     def locked(self) -> bool:
-        """Whether a living process holds the lock."""
+        """Return whether a live process holds the lock."""
         locks = kept_region(self._region.handle, _REGION)
         holder, _version = versioned(locks, (self._region.number, self._key))
         if holder is None:
@@ -220,16 +248,20 @@ class KeyLock(Taken):
         return process_alive(pid, start)
 
     def acquire_within(self, timeout: float) -> None:
-        """acquire(), but LockTimeoutError, which names the holder and its state, instead of False.
+        """Acquire the lock, or raise an exception that names its holder.
 
-        Blocks for at most `timeout` seconds.
+        Args:
+            timeout: Seconds to wait.
+
+        Raises:
+            LockTimeoutError: If the lock is still held after the timeout.
         """
         timeout = check_lock_timeout(timeout, "timeout")
-        holder = self._take(time.monotonic() + timeout)
+        holder = self._acquire(time.monotonic() + timeout)
         if holder is not None:
             raise LockTimeoutError(
-                f"the lock of {self._key!r} was not granted within {timeout} s; it is held by "
-                f"{_text(holder)}"
+                f"cannot acquire the lock of {self._key!r} within {timeout} s: it is held by "
+                f"{_describe_holder(holder)}"
             )
 
     def __repr__(self) -> str:

@@ -1,16 +1,16 @@
-"""Waiting for a change of one key, blocking or in asyncio.
+"""Waits for a key to change, in a thread or in asyncio.
 
-Who changes the key's stripe wakes who waits for it (csrc/stripe/change_notify.h). All waits are
-sliced to 50 ms, after which the key is looked at in any case. Those in asyncio share a few threads
-(shared_wait.py).
+A writer wakes the waiters of the key's stripe (csrc/stripe/change_notify.h). Waiters also check the
+key every 50 ms. Waits in asyncio share a few threads (shared_wait.py). Replicated regions use the
+same checks and errors, but compare timestamps (stamped_wait.py).
 """
 
 from __future__ import annotations
 
-import math
 import time
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native.parsing import optional_timeout, parse_count
 from dsm_native._native.waiting import version_of, wait_version
@@ -21,28 +21,40 @@ if TYPE_CHECKING:
     from dsm_native.regions.region import Region
 
 
-def _start(region: Region, key: Any, newer_than: int | None, timeout: float | None) -> int:
+def wait_deadline(timeout: float | None) -> float:
+    """Validate the timeout of a wait and return its deadline."""
     if timeout is not None:
         check_lock_timeout(timeout, "timeout")
-    if newer_than is None:
-        return version_of(region, key)
-    if not 0 <= (newer_than := parse_count("newer_than", newer_than)) < 1 << 44:
-        raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")
-    return newer_than
+    return deadline_after(timeout)
 
 
-def _outcome(region: Region, key: Any, newer_than: int) -> tuple[Any, int] | None:
-    """What a wait returns; None if it must go on, since the key came and went, or has expired."""
+def check_newer_than(version: Any, bits: int) -> int:
+    """Return `newer_than` if it fits a version of that width, or raise UsageError."""
+    if not 0 <= (number := parse_count("newer_than", version)) < 1 << bits:
+        raise UsageError(f"newer_than must be a version or 0, not {number!r}")
+    return number
+
+
+def timeout_error(
+    region: Region, key: Any, base: int, timeout: float | None, location: str = ""
+) -> WaitTimeoutError:
+    """Return the error for a wait that timed out. `location` names the replica, if any."""
+    return WaitTimeoutError(
+        f"the wait for {key!r} in region {region.name!r} timed out: it had no version above "
+        f"{base}{location and ' '}{location} within {timeout} s"
+    )
+
+
+def _base_version(region: Region, key: Any, newer_than: int | None) -> int:
+    return version_of(region, key) if newer_than is None else check_newer_than(newer_than, 44)
+
+
+def _read_result(region: Region, key: Any, newer_than: int) -> tuple[Any, int] | None:
+    """Return the wait's result, or None if the key appeared and was removed or has expired."""
     try:
         return region.get_versioned(key)
     except KeyNotFoundError:
         return (None, 0) if newer_than else None
-
-
-def _late(region: Region, key: Any, newer_than: int, timeout: float | None) -> WaitTimeoutError:
-    return WaitTimeoutError(
-        f"{key!r} of region {region.name!r} had no version above {newer_than} within {timeout} s"
-    )
 
 
 def wait_for(
@@ -50,15 +62,15 @@ def wait_for(
 ) -> tuple[Any, int]:
     """See Region.wait."""
     timeout = optional_timeout(timeout)
-    base = version = _start(region, key, newer_than, timeout)
-    end = math.inf if timeout is None else time.monotonic() + timeout
+    deadline = wait_deadline(timeout)
+    base = version = _base_version(region, key, newer_than)
     while True:
-        newer = wait_version(region, key, version, max(0.0, end - time.monotonic()))
+        newer = wait_version(region, key, version, max(0.0, deadline - time.monotonic()))
         if newer is None:
-            raise _late(region, key, base, timeout)
-        found, version = _outcome(region, key, base), newer
-        if found is not None:
-            return found
+            raise timeout_error(region, key, base, timeout)
+        result, version = _read_result(region, key, base), newer
+        if result is not None:
+            return result
 
 
 async def wait_for_async(
@@ -66,12 +78,12 @@ async def wait_for_async(
 ) -> tuple[Any, int]:
     """See Region.wait_async."""
     timeout = optional_timeout(timeout)
-    base = version = _start(region, key, newer_than, timeout)
-    end = math.inf if timeout is None else time.monotonic() + timeout
+    deadline = wait_deadline(timeout)
+    base = version = _base_version(region, key, newer_than)
     while True:
-        newer = await wait_version_async(region, key, version, end - time.monotonic())
+        newer = await wait_version_async(region, key, version, deadline - time.monotonic())
         if newer is None:
-            raise _late(region, key, base, timeout)
-        found, version = _outcome(region, key, base), newer
-        if found is not None:
-            return found
+            raise timeout_error(region, key, base, timeout)
+        result, version = _read_result(region, key, base), newer
+        if result is not None:
+            return result

@@ -1,9 +1,9 @@
-"""Which implementation a region has: chosen here, when it is opened, and nowhere else.
+"""Opens a region and selects its class. No other module makes that choice.
 
-strong                          DirectRegion       one object, kept on several nodes
-sequential, causal, eventual    ReplicatedRegion  a copy at each of several nodes (replicated.py)
-… with concurrent values        ResolvingRegion
-strong, by a protocol           ConsensusRegion       the same; a majority agrees on the order
+strong                          DirectRegion      each object is stored on several nodes
+sequential, causal, eventual    ReplicatedRegion  several nodes each have a full replica
+eventual, with siblings         ResolvingRegion   readers resolve concurrent writes
+strong, with a protocol         ConsensusRegion   a majority agrees on the order of changes
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dsm_native.regions.region import DirectRegion, Region
 if TYPE_CHECKING:
     from dsm_native.regions.replicated import ReplicatedRegion
 
-SEATS = 3  # fewer cannot show all that the weaker levels allow
+DEFAULT_REPLICAS = 3  # the fewest that can show every anomaly of the weaker levels
 
 
 def open_region(
@@ -36,9 +36,9 @@ def open_region(
     learners: int | None = None,
     interval: float | None = None,
 ) -> Region:
-    """Opens or makes the region. UsageError if it exists with other settings than those given.
+    """Open or create a region. Raise UsageError if it exists with other settings.
 
-    `interval` is the `anti_entropy_interval`, with infinity for no rounds and None for not given.
+    `interval` is the `anti_entropy_interval`: infinity disables it, and None means not given.
     """
     settings = consistency, replication_factor, allow_pickle, conflict, protocol, learners
     # A region without settings needs none of the replication modules.
@@ -78,71 +78,85 @@ def _open_with_settings(
         replication_factor = parse_count("replication_factor", replication_factor)
     if learners is not None:
         learners = parse_count("learners", learners)
-    agreed = protocol_number(protocol)
-    if agreed and consistency not in (None, "strong"):
+    consensus = protocol_number(protocol)
+    if consensus and consistency not in (None, "strong"):
         raise UsageError(
-            f"a protocol makes a strong region; reads of it take consistency={consistency!r}"
+            f"cannot open region {name!r} with consistency={consistency!r}: a protocol makes it "
+            "strong; pass that level to single reads instead"
         )
-    level = LEVELS.index("sequential" if agreed else consistency or "strong")
-    choice = chooser_name(conflict)
+    level = LEVELS.index("sequential" if consensus else consistency or "strong")
+    resolver = chooser_name(conflict)
     is_new, interval_us = name not in handle.region_numbers(), _interval_microseconds(interval)
-    _check_conflict(conflict, bool(choice), consistency, bool(agreed), is_new)
+    _check_conflict(name, conflict, bool(resolver), consistency, bool(consensus), is_new)
     wants_rounds = interval is not None and interval_us is not None
-    if wants_rounds and (agreed or (is_new and not level)):
+    if wants_rounds and (consensus or (is_new and not level)):
         raise _no_rounds_error(name)
-    if agreed == CUSTOM:
-        choice = str(protocol)
+    if consensus == CUSTOM:
+        resolver = str(protocol)
         note_path(handle, name)
     nodes = seats_for(handle, replication_factor) if level else ()
     copies = handle.replicas if level or replication_factor is None else replication_factor
     if not level:
         check_count("replication_factor", copies, 1, handle.replicas)
-    _check_learners(learners, protocol, len(nodes))
-    number, has_copies, pickles, has_level, seats, voteless, has_choice, has_protocol = open_group(
+    _check_learners(name, learners, protocol, len(nodes))
+    number, has_copies, pickles, has_level, seats, nonvoters, rule, has_protocol = open_group(
         handle, name, copies, allow_pickle is not False, level, nodes,
-        int(bool(choice) and not agreed), choice, agreed, learners or 0,
+        int(bool(resolver) and not consensus), resolver, consensus, learners or 0,
     )  # fmt: skip
-    for label, asked, found in (
-        ("protocol", protocol, protocol_name(has_protocol, has_choice)),
+    for label, requested, found in (
+        ("protocol", protocol, protocol_name(has_protocol, rule)),
         ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
         ("replication_factor", replication_factor, seats or has_copies),
-        ("learners", learners, voteless),
+        ("learners", learners, nonvoters),
         ("allow_pickle", allow_pickle, pickles),
-        ("conflict", None if conflict is None else choice or LAST, has_choice or LAST),
+        ("conflict", None if conflict is None else resolver or LAST, rule or LAST),
     ):
-        if asked is not None and asked != found:
-            raise UsageError(f"region {name!r} exists with {label}={found!r}, not {asked!r}")
+        if requested is not None and requested != found:
+            raise UsageError(
+                f"region {name!r} exists with {label}={found!r}, not {requested!r}; omit the "
+                "setting, or use another name"
+            )
     if wants_rounds and (has_protocol or not has_level):
         raise _no_rounds_error(name)
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
-    kind, choice = (ConsensusRegion, "") if has_protocol else (ReplicatedRegion, has_choice)
-    region = open_replicated(handle, name, number, has_copies, pickles, seats, choice, kind)
+    kind, resolver = (ConsensusRegion, "") if has_protocol else (ReplicatedRegion, rule)
+    region = open_replicated(handle, name, number, has_copies, pickles, seats, resolver, kind)
     if is_new or interval is not None:
         _set_interval(region, interval_us, interval is not None)
     return seen_by(handle).only(region)
 
 
 def _check_conflict(
-    conflict: Any, choice: bool, consistency: str | None, agreed: bool, is_new: bool
+    name: str, conflict: Any, resolver: bool, consistency: str | None, consensus: bool, is_new: bool
 ) -> None:
     from dsm_native.regions.replicated import LAST
 
     if conflict is not None and consistency not in (None, "eventual", "causal"):
-        raise UsageError(f"a {consistency} region has one order of all changes, and no conflicts")
-    if choice and consistency is None and not agreed and is_new:
-        raise UsageError(f'conflict={conflict!r} is for regions with consistency="eventual"')
-    if choice and consistency == "causal":
         raise UsageError(
-            f"conflict={conflict!r} is for eventual regions; causal ones have {LAST!r}"
+            f"cannot set conflict for region {name!r}: a {consistency} region orders all changes "
+            "and has no conflicts; omit the setting"
         )
-    if agreed and conflict is not None:
-        raise UsageError("a protocol gives all changes one order, so there are no conflicts")
+    if resolver and consistency is None and not consensus and is_new:
+        raise UsageError(
+            f"cannot create region {name!r} with conflict={conflict!r}: it needs "
+            'consistency="eventual"'
+        )
+    if resolver and consistency == "causal":
+        raise UsageError(
+            f"cannot open region {name!r} with conflict={conflict!r}: causal regions use "
+            f"{LAST!r}; other rules are for eventual regions"
+        )
+    if consensus and conflict is not None:
+        raise UsageError(
+            f"cannot set conflict for region {name!r}: a protocol orders all changes, so there "
+            "are no conflicts; omit the setting"
+        )
 
 
-def _check_learners(learners: int | None, protocol: Any, replicas: int) -> None:
+def _check_learners(name: str, learners: int | None, protocol: Any, replicas: int) -> None:
     if learners and protocol != "raft":
-        raise UsageError('learners are for regions with protocol="raft"')
+        raise UsageError(f'cannot open region {name!r} with learners: they need protocol="raft"')
     if learners is not None:
         check_count("learners", learners, 0, max(replicas - 1, 0))
 
@@ -173,9 +187,9 @@ def _no_rounds_error(name: str) -> UsageError:
 
 
 def seats_for(handle: Handle, count: int | None) -> tuple[int, ...]:
-    """The nodes that get a copy: the lowest. With fewer nodes than copies some have two."""
+    """Return a node for each replica, lowest ids first. Nodes repeat if there are too few."""
     nodes = sorted(node for node, (state, *_) in node_table(handle).items() if state == "up")
     if count is None:
-        count = min(SEATS, len(nodes))
+        count = min(DEFAULT_REPLICAS, len(nodes))
     check_count("replication_factor", count, 1, SEATS_MAX)
-    return tuple(nodes[seat % len(nodes)] for seat in range(count))
+    return tuple(nodes[slot % len(nodes)] for slot in range(count))

@@ -46,7 +46,7 @@ _MISSING = object()
 
 
 class _Items(ItemsView):  # type: ignore[type-arg]
-    """Pairs of keys and values; a key that is deleted meanwhile is left out."""
+    """The items of a region. Keys that are deleted during the iteration are skipped."""
 
     _mapping: Region
 
@@ -489,14 +489,14 @@ class Region(MutableMapping[Key, Value]):
 
 
 class DirectRegion(RegionCore, Region):
-    """The strong region: a change is on every copy before it returns, and everybody reads it.
+    """A strong region. A write returns when all replicas have it and all processes can read it.
 
-    Its hot methods (`get put delete add get_many put_many view …`) are the native type's own.
+    The native base type implements the fast methods, such as `get`, `put`, `add` and `view`.
     """
 
     __slots__ = ()
 
-    __reduce__ = Region.__reduce__  # the native type has one that refuses
+    __reduce__ = Region.__reduce__  # the native type refuses to be pickled
 
 
 adopt_native_methods(DirectRegion, "get", "put", "add", "delete", "view")

@@ -129,7 +129,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     __slots__ = ()
 
-    __reduce__ = Region.__reduce__  # the native type has one that refuses
+    __reduce__ = Region.__reduce__  # the native type refuses to be pickled
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -147,7 +147,13 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return list(dict.fromkeys((self.home, *self.members)))
 
     def at(self, node: int) -> ReplicatedRegion:
-        """Return a handle that reads and writes the home replica of a node.
+        """Return a handle of this region that uses another node's home replica.
+
+        Args:
+            node: The node's id.
+
+        Returns:
+            The new handle.
 
         Raises:
             UsageError: If the cluster has no such node.
@@ -156,19 +162,19 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     def from_node(self, node: int) -> ReplicatedRegion:
         """Return the handle that `at` would, even if the node has been removed."""
-        made = type(self)(
+        region = type(self)(
             self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
         )
-        made.share(self, self.home_of(node))
-        if isinstance(made, ResolvingRegion) and isinstance(self, ResolvingRegion):
-            made.conflict = self.conflict
-        return made
+        region.share(self, self.home_of(node))
+        if isinstance(region, ResolvingRegion) and isinstance(self, ResolvingRegion):
+            region.conflict = self.conflict
+        return region
 
     def copies(self) -> list[RegionCore]:
         """Return the hidden strong regions that hold the replicas, for use in repairs."""
-        first, kept = self.number + FIRST_COPY, self.replication_factor
+        first, factor = self.number + FIRST_COPY, self.replication_factor
         return [
-            RegionCore(self.handle, self.name, first + seat, kept, True)
+            RegionCore(self.handle, self.name, first + seat, factor, True)
             for seat in range(len(self.members))
         ]
 
@@ -222,7 +228,14 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         }
 
     def get_stamped(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
-        """Return the value of a key and the timestamp of its write, by `cluster.clock`.
+        """Read a value with the timestamp of its write, like `get_versioned`.
+
+        Args:
+            key: The key to read.
+            consistency: Overrides the region's level for this call.
+
+        Returns:
+            The value and its timestamp by `cluster.clock`.
 
         Raises:
             KeyNotFoundError: If the key is absent.
@@ -230,14 +243,14 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         pair: tuple[Any, int] = self.get_versioned(key, consistency=consistency)
         return pair
 
-    # ---- what needs one order of all changes ----------------------------------------------------
+    # ---- operations that need a total order -----------------------------------------------------
 
-    def _ordered(self, what: str) -> None:
+    def _require_order(self, operation: str) -> None:
         if not self.ordered:
             raise UsageError(
-                f"{what} needs one order of all changes, which region {self.name!r} at level "
+                f"{operation} needs a total order of changes, which region {self.name!r} at level "
                 f"{self.consistency!r} does not have; use a strong or a sequential region, or "
-                f"region.lock(key)"
+                "region.lock(key)"
             )
 
     def _is_stronger(self, level: str | None) -> bool:
@@ -245,20 +258,27 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return level is not None and LEVELS.index(level) < LEVELS.index(self.consistency)
 
     def pop(self, key: Any, default: Any = _MISSING, *, consistency: str | None = None) -> Any:
-        """Remove a key and return its value.
+        """Remove a key. This is atomic only in a sequential region.
 
-        This is atomic in a sequential region. At the other levels it is a read and a delete, so two
-        processes can pop the same value.
+        At weaker levels it is a read and a delete, so two callers may get the same value.
+
+        Args:
+            key: The key to remove.
+            default: The result if the key is absent.
+            consistency: Overrides the region's level for this call.
+
+        Returns:
+            The key's value, or `default`.
 
         Raises:
-            KeyNotFoundError: If the key is absent and no `default` is given.
-            UsageError: If a causal or eventual region is asked for a stronger `consistency`.
+            KeyNotFoundError: If the key is absent and no default is given.
+            UsageError: If a stronger level is requested from a causal or eventual region.
         """
         if self.ordered or self._is_stronger(consistency):
-            self._ordered(f"pop(consistency={consistency!r})")
-            return super().pop(
-                key, *(() if default is _MISSING else (default,)), consistency=consistency
-            )
+            self._require_order(f"pop(consistency={consistency!r})")
+            if default is _MISSING:
+                return super().pop(key, consistency=consistency)
+            return super().pop(key, default, consistency=consistency)
         value = self.get(key, _MISSING)
         if value is _MISSING:
             if default is _MISSING:
@@ -271,16 +291,23 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return value
 
     def setdefault(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
-        """Return the value of a key. If the key is absent, store and return `default`.
+        """Store a value if the key is absent. This is atomic only in a sequential region.
 
-        This is atomic in a sequential region. At the other levels it is a read and a write, so two
-        processes can each store their own default.
+        At weaker levels it is a read and a write, so two callers may both store their values.
+
+        Args:
+            key: The key.
+            default: The value to store.
+            consistency: Overrides the region's level for this call.
+
+        Returns:
+            The existing value, or else `default`.
 
         Raises:
-            UsageError: If a causal or eventual region is asked for a stronger `consistency`.
+            UsageError: If a stronger level is requested from a causal or eventual region.
         """
         if self.ordered or self._is_stronger(consistency):
-            self._ordered(f"setdefault(consistency={consistency!r})")
+            self._require_order(f"setdefault(consistency={consistency!r})")
             return super().setdefault(key, default, consistency=consistency)
         value = self.get(key, _MISSING)
         if value is _MISSING:
@@ -289,24 +316,38 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return value
 
     def apply(self, key: Any, function: Callable[[Any], Any], **options: Any) -> tuple[Any, int]:
-        """Replace the value of a key with `function(value)` atomically, like `Region.apply`.
+        """Replace a value atomically with `function(value)`.
+
+        Args:
+            key: The key.
+            function: Computes the new value. It runs again after a conflict.
+            **options: As for `Region.apply`.
+
+        Returns:
+            The new value and its version.
 
         Raises:
             UsageError: If the region is causal or eventual.
         """
-        self._ordered("apply()")
+        self._require_order("apply()")
         return super().apply(key, function, **options)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
         """Start a strictly serializable transaction.
 
-        Its `region(other)` adds other sequential or consensus regions. Its reads are strong, and
-        other writers wait while it commits.
+        Its reads are strong, and other writers wait while it commits. Its `region(other)` method
+        includes other sequential or consensus regions.
+
+        Args:
+            timeout: Seconds that the transaction may wait. Defaults to `lock_timeout`.
+
+        Returns:
+            A `ConsensusTransaction`.
 
         Raises:
             UsageError: If the region is causal or eventual.
         """
-        self._ordered("a transaction")
+        self._require_order("a transaction")
         return ConsensusTransaction(self, timeout)
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
@@ -334,9 +375,9 @@ class ResolvingRegion(ReplicatedRegion):
 
     __slots__ = ("conflict",)
 
-    conflict: str  # looked up when it is needed: who only watches a cluster imports nothing
+    conflict: str  # imported on use, so that an observer imports no user code
 
-    def _chosen(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
+    def _resolve(self, key: Any, siblings: list[tuple[int, Any]]) -> tuple[Any, int]:
         if len(siblings) == 1:
             return siblings[0][1], siblings[0][0]
         found = _as_siblings(siblings)
@@ -352,7 +393,14 @@ class ResolvingRegion(ReplicatedRegion):
             ) from error
 
     def siblings(self, key: Any) -> list[Sibling]:
-        """Return the concurrent values of a key, oldest first. An absent key has none."""
+        """Read all concurrent values of a key.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The values that no other write has replaced, oldest first. Empty if the key is absent.
+        """
         return _as_siblings(super().get(key) or ())
 
     def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
@@ -362,7 +410,7 @@ class ResolvingRegion(ReplicatedRegion):
             ConflictError: If the conflict function cannot be imported, or raises.
         """
         found = super().get(key, consistency=consistency)
-        return default if found is None else self._chosen(key, found)[0]
+        return default if found is None else self._resolve(key, found)[0]
 
     def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
         """Return the resolved value of a key and the timestamp of its latest sibling."""
@@ -372,18 +420,18 @@ class ResolvingRegion(ReplicatedRegion):
 
     def _merged(self, key: Any, level: str | None) -> tuple[Any, int, Any]:
         siblings = super().get_versioned(key, consistency=level)[0]
-        return *self._chosen(key, siblings), [stamp for stamp, _ in siblings]
+        return *self._resolve(key, siblings), [stamp for stamp, _ in siblings]
 
     def __getitem__(self, key: Any) -> Any:
-        return self._chosen(key, super().__getitem__(key))[0]
+        return self._resolve(key, super().__getitem__(key))[0]
 
     def get_many(
         self, keys: Any, default: Any = None, *, consistency: str | None = None
     ) -> list[Any]:
         """Return the resolved value of each key, or `default` where a key is absent."""
-        asked = list(keys)
-        found = zip(asked, super().get_many(asked, consistency=consistency), strict=True)
-        return [default if each is None else self._chosen(key, each)[0] for key, each in found]
+        key_list = list(keys)
+        found = zip(key_list, super().get_many(key_list, consistency=consistency), strict=True)
+        return [default if each is None else self._resolve(key, each)[0] for key, each in found]
 
     def add(
         self,
@@ -396,12 +444,15 @@ class ResolvingRegion(ReplicatedRegion):
     ) -> int:
         """Raise `UsageError`, because counters need a region in which the last write wins."""
         raise UsageError(
-            f"region {self.name!r} keeps concurrent values; count in one with conflict={LAST!r}"
+            f"cannot add() in region {self.name!r}: it keeps concurrent values; use a region with "
+            f"conflict={LAST!r}"
         )
 
     def view(self, key: Any, *, consistency: str | None = None) -> Any:
         """Raise `UsageError`, because a resolved value is not stored in shared memory."""
-        raise UsageError(f"region {self.name!r} keeps concurrent values; use get()")
+        raise UsageError(
+            f"cannot view() in region {self.name!r}: it keeps concurrent values; use get()"
+        )
 
 
 def first_written(siblings: list[Sibling]) -> Any:
@@ -417,9 +468,9 @@ def named(setting: str, name: str) -> Callable[..., Any]:
         for part in path.split("."):
             found = getattr(found, part)
     except (ImportError, AttributeError, ValueError) as error:
-        raise UsageError(f"{setting}={name!r} cannot be found here: {error}") from error
+        raise UsageError(f"cannot import {setting}={name!r} in this process: {error}") from error
     if not callable(found):
-        raise UsageError(f"{setting}={name!r} cannot be called")
+        raise UsageError(f"{setting}={name!r} is not callable; name a function or a class")
     function: Callable[..., Any] = found
     return function
 

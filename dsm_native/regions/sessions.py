@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from _blake2 import blake2b  # hashlib's own; that would load OpenSSL into every node
+from _blake2 import blake2b  # importing hashlib would load OpenSSL into every node
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dsm_native._base.aliases.names import pickled_as
@@ -40,17 +40,17 @@ from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
 REGION = OWN_REGIONS + "handovers"
-SWEEP_EVERY = 8  # new notes of hand-overs; about so many old ones stay in a stripe
+SWEEP_EVERY = 8  # new handover records per sweep; about this many old ones stay in a stripe
 _ENTRY = struct.Struct("<HB")  # number of the region, count of stamps
-_SEAL_BYTES = 8
+_SIGNATURE_BYTES = 8
 
 
-class Copy(Protocol):
+class Replica(Protocol):
     """A replica that sessions track: a `ReplicatedRegion`, or an application in etcd."""
 
     @property
@@ -66,10 +66,10 @@ class Seen:
     """The vector clocks that a set of region handles has seen or received."""
 
     def __init__(self) -> None:
-        self._regions: dict[int, Copy] = {}
-        self._waiting: Stamps = {}  # handed for regions that are not open here
-        self._all = False  # … and whatever is in their logs
-        self.sessions: list[Seen] = []  # with homes of their own, which give and take with us
+        self._regions: dict[int, Replica] = {}
+        self._pending: Stamps = {}  # received for regions that are not open here
+        self._needs_all_logs = False  # those regions must also apply their complete logs
+        self.sessions: list[Seen] = []  # sessions with their own home, which share our handovers
 
     def only(self, region: ReplicatedRegion) -> ReplicatedRegion:
         """Return the first handle opened for this region, which holds the pending clock."""
@@ -78,18 +78,18 @@ class Seen:
             self.add(region)
         return first
 
-    def add(self, region: Copy) -> None:
+    def add(self, region: Replica) -> None:
         """Track a region that was just opened."""
         self._regions[region.number] = region
-        stamps = self._waiting.pop(region.number, None)
+        stamps = self._pending.pop(region.number, None)
         if stamps is not None:
             region.owe(stamps)
-        if self._all and region.consistency != "eventual":
+        if self._needs_all_logs and region.consistency != "eventual":
             region.owe(region.ends())
 
     def stamps(self, eventual: bool) -> Stamps:
         """Return the clocks by region. Handovers leave out `eventual` regions; tokens do not."""
-        found = dict(self._waiting)
+        found = dict(self._pending)
         for number, region in list(self._regions.items()):
             if eventual or region.consistency != "eventual":
                 stamps = region.seen()
@@ -102,12 +102,12 @@ class Seen:
 
     def take(self, stamps: Stamps) -> None:
         """Make the next call on each region wait until its home covers these clocks."""
-        for number, theirs in stamps.items():
+        for number, incoming in stamps.items():
             region = self._regions.get(number)
             if region is None:
-                self._waiting[number] = merge_stamps(self._waiting.get(number, ()), theirs)
+                self._pending[number] = merge_stamps(self._pending.get(number, ()), incoming)
             else:
-                region.owe(theirs)
+                region.owe(incoming)
         for session in list(self.sessions):
             session.take(stamps)
 
@@ -115,13 +115,13 @@ class Seen:
         """Open every causal and sequential region that the program has not opened."""
         for number, name in enumerate(handle.region_names()):
             if number not in self._regions:
-                _, copies, pickles, level, seats, *_, agreed = open_group(
+                _, copies, pickles, level, seats, *_, protocol = open_group(
                     handle, name, 1, True, 0, (), 0, ""
                 )
                 if LEVELS[level] in ("sequential", "causal"):
-                    kind = ConsensusRegion if agreed else ReplicatedRegion
-                    made = open_replicated(handle, name, number, copies, pickles, seats, "", kind)
-                    self.only(made)
+                    kind = ConsensusRegion if protocol else ReplicatedRegion
+                    region = open_replicated(handle, name, number, copies, pickles, seats, "", kind)
+                    self.only(region)
 
     def is_everywhere(self, handle: Handle, stamps: Stamps) -> bool:
         """Return True if every replica covers these clocks."""
@@ -138,11 +138,11 @@ class Seen:
         self.open_all(handle)
         for number, row in stamps.items():
             if isinstance(region := self._regions.get(number), ReplicatedRegion):
-                region.spread(row, "a hand-over", "No note of it could be stored either")
+                region.spread(row, "a handover", "The handover could not be recorded either")
 
     def take_all(self) -> None:
         """Treat every record in the logs as seen, unless it is behind a cut link."""
-        self._all = True
+        self._needs_all_logs = True
         for region in list(self._regions.values()):
             if region.consistency != "eventual":
                 region.owe(region.ends())
@@ -158,32 +158,32 @@ def seen_by(handle: Handle) -> Seen:
     return found
 
 
-def _sealed(handle: Handle, body: bytes) -> bytes:
+def _sign(handle: Handle, body: bytes) -> bytes:
     """Add a keyed hash. Tokens return as cookies, and a false timestamp would never be reached."""
     key = sizes(handle)["identity"].to_bytes(8, "little")
-    return blake2b(body, digest_size=_SEAL_BYTES, key=key).digest() + body
+    return blake2b(body, digest_size=_SIGNATURE_BYTES, key=key).digest() + body
 
 
-def _packed(handle: Handle, stamps: Stamps) -> bytes:
+def _encode_token(handle: Handle, stamps: Stamps) -> bytes:
     parts = []
     for number, row in stamps.items():
         parts += [_ENTRY.pack(number, len(row)), struct.pack(f"<{len(row)}Q", *row)]
-    return _sealed(handle, b"".join(parts))
+    return _sign(handle, b"".join(parts))
 
 
-def _unpacked(handle: Handle, token: bytes) -> Stamps:
-    at = _SEAL_BYTES
-    if not isinstance(token, bytes | bytearray) or token != _sealed(handle, token[at:]):
+def _decode_token(handle: Handle, token: bytes) -> Stamps:
+    offset = _SIGNATURE_BYTES
+    if not isinstance(token, bytes | bytearray) or token != _sign(handle, token[offset:]):
         raise UsageError(
-            f"after must be what token() returned; {token!r} was changed, or is of another cluster "
-            f"than {handle.name!r}, or of an earlier one"
+            f"cannot start the session: after must be a result of token(), but {token!r} was "
+            f"modified, or is from another cluster than {handle.name!r} or an earlier run of it"
         )
     stamps: Stamps = {}
-    while at < len(token):
-        number, count = _ENTRY.unpack_from(token, at)
-        at += _ENTRY.size
-        stamps[number] = struct.unpack_from(f"<{count}Q", token, at)
-        at += 8 * count
+    while offset < len(token):
+        number, count = _ENTRY.unpack_from(token, offset)
+        offset += _ENTRY.size
+        stamps[number] = struct.unpack_from(f"<{count}Q", token, offset)
+        offset += 8 * count
     return stamps
 
 
@@ -203,28 +203,33 @@ class Session:
     even after the block has ended.
     """
 
-    def __init__(self, cluster: Cluster, home: int | None, after: bytes | None) -> None:
+    def __init__(self, cluster: ClusterLike, home: int | None, after: bytes | None) -> None:
         if home is not None:
             home = check_node(cluster._handle, home, "home")
-        self._cluster, self._home = cluster, home  # if that node goes, others do what it did
+        self._cluster, self._home = cluster, home  # other nodes take over if that node leaves
         self._process = seen_by(cluster._handle)
         self._seen = self._process if home is None else Seen()
         if after is not None:
-            self._seen.take(_unpacked(cluster._handle, after))
+            self._seen.take(_decode_token(cluster._handle, after))
 
     def region(self, name: str, **settings: Any) -> Region:
-        """Open or create a region, like `Cluster.region`, at the home of this session.
+        """Open or create a region for use in this session.
 
-        A strong region is the same in every session.
+        Args:
+            name: The region's name.
+            **settings: As for `Cluster.region`.
+
+        Returns:
+            The region at the session's home node. A strong region is the same in all sessions.
         """
-        region = self._cluster.region(name, **settings)
+        region: Region = self._cluster.region(name, **settings)
         if self._home is None or not isinstance(region, ReplicatedRegion):
             return region
         return self._seen.only(region.from_node(self._home))
 
     def token(self) -> bytes:
         """Return a token of all that the session has seen, for `session(after=)` in any process."""
-        return _packed(self._cluster._handle, self._seen.stamps(eventual=True))
+        return _encode_token(self._cluster._handle, self._seen.stamps(eventual=True))
 
     def __enter__(self) -> Session:
         if self._home is not None:
@@ -236,7 +241,7 @@ class Session:
             self._process.sessions.remove(self._seen)
 
 
-# ---- along with what processes hand to each other ----
+# ---- handovers ----
 
 
 class _Handed:
@@ -269,23 +274,23 @@ def handed(handle: Handle, value: Any) -> Any:
 def give(handle: Handle, *by: Any) -> None:
     """Record the clocks of this process before it releases the lock or event that `by` names."""
     seen: Seen | None = handle.kept.get(SEEN)
-    mine = seen.stamps(eventual=False) if seen is not None else None
-    if mine:
+    own_stamps = seen.stamps(eventual=False) if seen is not None else None
+    if own_stamps:
         try:
-            _note(handle, by, mine)
+            _record_handover(handle, by, own_stamps)
         except (StoreFullError, LimitError, NoReplicasAvailableError):
-            seen_by(handle).spread(handle, mine)  # then nobody need be told
+            seen_by(handle).spread(handle, own_stamps)  # then no record is needed
 
 
-def _note(handle: Handle, by: Any, mine: Stamps) -> None:
+def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
     region = kept_region(handle, REGION)
     while True:
-        stamps, found, version = dict(mine), None, 0
+        stamps, found, version = dict(own_stamps), None, 0
         with contextlib.suppress(KeyNotFoundError):
             found, version = region.get_versioned(by)
-            for number, row in _unpacked(handle, found).items():
+            for number, row in _decode_token(handle, found).items():
                 stamps[number] = merge_stamps(stamps.get(number, ()), row)
-        packed = _packed(handle, stamps)
+        packed = _encode_token(handle, stamps)
         if packed == found:
             return
         try:
@@ -304,7 +309,7 @@ def _sweep(handle: Handle) -> None:
     for by in region.stripe_keys(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
             found, version = region.get_versioned(by)
-            if seen_by(handle).is_everywhere(handle, _unpacked(handle, found)):
+            if seen_by(handle).is_everywhere(handle, _decode_token(handle, found)):
                 region.delete(by, if_version=version)
 
 
@@ -316,14 +321,14 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     """
     try:
         found = kept_region(handle, REGION).get(by)
-    except (StoreFullError, LimitError):  # nobody could make the region, so there are no notes
+    except (StoreFullError, LimitError):  # the region could not be created, so it has no records
         found = None
     except NoReplicasAvailableError:
         found, died = None, True
     if found is not None:
-        seen_by(handle).take(_unpacked(handle, found))
+        seen_by(handle).take(_decode_token(handle, found))
     if died:
-        seen_by(handle).open_all(handle)  # or we could not hand on what we inherit
+        seen_by(handle).open_all(handle)  # so that the inherited timestamps can be passed on
         seen_by(handle).take_all()
 
 

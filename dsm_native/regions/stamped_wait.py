@@ -1,7 +1,7 @@
-"""Waiting for a change where the version of an object is not that of the copy which one reads.
+"""Waits for a key to change in a replicated region, where versions are timestamps.
 
-Copies follow others by ordinary puts, which wake who waits for the key (key_wait.py); but the
-version that counts is the one that comes with the value.
+A replica applies changes with ordinary puts, which wake the key's waiters (key_wait.py). The local
+version of such a put only triggers a check. The result depends on the timestamp in the value.
 """
 
 from __future__ import annotations
@@ -11,24 +11,25 @@ import time
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.validation import check_lock_timeout
-from dsm_native._native.parsing import optional_timeout, parse_count
+from dsm_native._base.deadline import SLICE_S, deadline_after
+from dsm_native._native.parsing import optional_timeout
 from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
-from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, UsageError, WaitTimeoutError
+from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
+from dsm_native.regions.key_wait import check_newer_than, timeout_error, wait_deadline
 from dsm_native.regions.region import Region
-from dsm_native.regions.shared_wait import SLICE_S, wait_version_async
+from dsm_native.regions.shared_wait import wait_version_async
 
-LOOK_S = 1.0  # in a loop, where the key is there: what changes it wakes us
+ASYNC_SLICE_S = 1.0  # for a key that exists, because every change of it wakes the waiter
 Found = tuple[Any, int, Any]
 
 
 class StampedWait(Region):
-    """The waits of regions whose values end with their version."""
+    """The `wait` methods of regions that store a timestamp with each value."""
 
     __slots__ = ()
 
-    # Brought by each kind: whether the copy has the write with that version; where the copy is.
+    # Each kind reports whether its replica has applied a write, and where the replica is.
     if TYPE_CHECKING:
 
         def has_applied(self, stamp: int) -> bool: ...
@@ -36,50 +37,46 @@ class StampedWait(Region):
         def _place(self) -> str: ...
 
     def _merged(self, key: Any, level: str | None) -> Found:
-        """Value, version, and what tells the value from others of that version."""
-        unshown = copy_context()
-        value, version = unshown.run(self.get_versioned, key, consistency=level)
+        """Return the value, its version, and data that distinguishes values of one version."""
+        context = copy_context()
+        value, version = context.run(self.get_versioned, key, consistency=level)
         return value, version, value if type(value) is int else None
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
-        """What a read at that level would wait for; ReplicaBehindError after so many seconds."""
+        """Wait as a read at that level would, or raise ReplicaBehindError after `seconds`."""
 
-    def _look(self, key: Any, base: int, level: str | None, end: float) -> tuple[int, Found | None]:
-        """The copy's own version of the object, then what there is; None if it has not come yet."""
+    def _poll(
+        self, key: Any, base: int, level: str | None, deadline: float
+    ) -> tuple[int, Found | None]:
+        """Return the local version and the key's state, which is None if `base` has not arrived."""
         try:
-            left = None if end == math.inf else max(end - time.monotonic(), SLICE_S)
-            self._await_copy(level, left)
+            remaining = None if deadline == math.inf else max(deadline - time.monotonic(), SLICE_S)
+            self._await_copy(level, remaining)
         except ReplicaBehindError as error:
-            if end == math.inf:
+            if deadline == math.inf:
                 raise
             raise WaitTimeoutError(str(error)) from error
         local = version_of(self, key)
-        applied = base > 0 and self.has_applied(base)  # first: it may come after the read
+        applied = base > 0 and self.has_applied(base)  # the write may follow the read
         try:
             return local, self._merged(key, level)
         except KeyNotFoundError:
             return local, (None, 0, None) if applied else None
 
-    def _is_news(self, key: Any, base: int, found: Found) -> bool:
+    def _is_change(self, key: Any, base: int, found: Found) -> bool:
         _, version, parts = found
         version_shown, parts_shown = shown.get().get((self.index, key), (0, None))
         note_shown(self, key, version, parts)
         return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 
-    def _base(self, key: Any, newer_than: int | None, level: str | None, end: float) -> int:
+    def _base_version(
+        self, key: Any, newer_than: int | None, level: str | None, deadline: float
+    ) -> int:
         if newer_than is None:
-            _, version, parts = self._look(key, 0, level, end)[1] or (None, 0, None)
+            _, version, parts = self._poll(key, 0, level, deadline)[1] or (None, 0, None)
             note_shown(self, key, version, parts)
             return version
-        if not 0 <= (newer_than := parse_count("newer_than", newer_than)) < 1 << 64:
-            raise UsageError(f"newer_than must be a version, or 0, not {newer_than!r}")
-        return newer_than
-
-    def _late(self, key: Any, base: int, timeout: float | None) -> WaitTimeoutError:
-        return WaitTimeoutError(
-            f"{key!r} of region {self.name!r} had no version above {base} {self._place} within "
-            f"{timeout} s"
-        )
+        return check_newer_than(newer_than, 64)
 
     def wait(
         self,
@@ -89,20 +86,31 @@ class StampedWait(Region):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
-        """As in a strong region: until the home's copy has a version above `newer_than`."""
+        """Wait until the local replica has a newer version of a key.
+
+        Args:
+            key: The key to watch.
+            newer_than: The version to exceed. Defaults to the current one.
+            timeout: Seconds to wait. Defaults to no limit.
+            consistency: Overrides the region's level for this call.
+
+        Returns:
+            The value and its version, or `(None, 0)` if the key was deleted.
+
+        Raises:
+            WaitTimeoutError: If the timeout expires.
+        """
         timeout = optional_timeout(timeout)
-        if timeout is not None:
-            check_lock_timeout(timeout, "timeout")
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        base = self._base(key, newer_than, consistency, end)
+        deadline = wait_deadline(timeout)
+        base = self._base_version(key, newer_than, consistency, deadline)
         while True:
-            local, found = self._look(key, base, consistency, end)
-            if found is not None and self._is_news(key, base, found):
+            local, found = self._poll(key, base, consistency, deadline)
+            if found is not None and self._is_change(key, base, found):
                 return found[:2]
-            left = end - time.monotonic()
-            if left <= 0:
-                raise self._late(key, base, timeout)
-            wait_version(self, key, local, min(SLICE_S, left), True)
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise timeout_error(self, key, base, timeout, self._place)
+            wait_version(self, key, local, min(SLICE_S, remaining), True)
 
     async def wait_async(
         self,
@@ -112,21 +120,26 @@ class StampedWait(Region):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
-        """wait() for asyncio. A thread of the loop's executor looks, and none sleeps there."""
+        """Wait for a change like `wait`, without blocking the event loop.
+
+        Reads run in the loop's executor, but its threads do not sleep between them.
+        """
         import asyncio  # here, so that whoever never awaits does not pay for it
 
         timeout = optional_timeout(timeout)
-        end = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = deadline_after(timeout)
         try:
             self._await_copy(consistency, 0)
-        except ReplicaBehindError:  # not in the loop
-            await asyncio.to_thread(self._look, key, 0, consistency, end)
-        base = self._base(key, newer_than, consistency, end)
+        except ReplicaBehindError:  # wait outside the event loop
+            await asyncio.to_thread(self._poll, key, 0, consistency, deadline)
+        base = self._base_version(key, newer_than, consistency, deadline)
         while True:
-            local, found = await asyncio.to_thread(self._look, key, base, consistency, end)
-            if found is not None and self._is_news(key, base, found):
+            local, found = await asyncio.to_thread(self._poll, key, base, consistency, deadline)
+            if found is not None and self._is_change(key, base, found):
                 return found[:2]
-            left = end - time.monotonic()
-            if left <= 0:
-                raise self._late(key, base, timeout)
-            await wait_version_async(self, key, local, min(LOOK_S if local else SLICE_S, left))
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise timeout_error(self, key, base, timeout, self._place)
+            await wait_version_async(
+                self, key, local, min(ASYNC_SLICE_S if local else SLICE_S, remaining)
+            )

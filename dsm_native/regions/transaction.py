@@ -1,7 +1,7 @@
-"""Transactions: many keys of many regions, read and written as one.
+"""Transactions: atomic reads and writes of many keys in many regions.
 
-Optimistic: reading takes no lock, writing is kept in the transaction, and the commit compares what
-was read with what there is, changes everything, or nothing. See docs/guarantees.md.
+They are optimistic. Reads take no locks, and writes are buffered. The commit validates the versions
+that were read, and then applies all writes or none. See docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from dsm_native._native.parsing import deadline_of, parse_count
+from dsm_native._base.deadline import deadline_after, time_left
+from dsm_native._native.parsing import parse_count
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
 from dsm_native.exceptions import (
-    CounterOverflowError,
     KeyNotFoundError,
     TransactionAbortedError,
     UsageError,
-    ValueTypeError,
 )
+from dsm_native.regions.counters import add_to_counter
 
 if TYPE_CHECKING:
     from dsm_native._native.region import RegionCore
@@ -34,7 +34,7 @@ _REQUIRED = object()
 
 
 class TransactionSteps:
-    """What a view of a region within a transaction can do with its `get`, `put` and `delete`."""
+    """The methods that a transaction's view of a region builds on `get`, `put` and `delete`."""
 
     __slots__ = ()
 
@@ -43,28 +43,39 @@ class TransactionSteps:
     delete: Callable[[Any], None]
 
     def add(self, key: Any, difference: int = 1, *, delta: int | None = None) -> int:
-        """Adds to the counter under the key and returns its new value; a missing one counts as 0.
+        """Add to a counter. An absent key counts as 0.
 
-        ValueTypeError if the object is no int of 64 bits, CounterOverflowError beyond them.
+        Args:
+            key: The counter's key.
+            difference: The former name of `delta`, and its positional form.
+            delta: The amount to add. Defaults to 1.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ValueTypeError: If the value or the amount is not a signed 64-bit int.
+            CounterOverflowError: If the sum leaves that range.
         """
         if delta is not None:
             difference = delta
-        value = self.get(key, 0)
-        for number in (value, difference):
-            if type(number) is not int or not -(1 << 63) <= number < 1 << 63:
-                raise ValueTypeError(
-                    f"{key!r}: add() needs ints of 64 bits, not {type(number).__name__}"
-                )
-        total: int = value + difference
-        if not -(1 << 63) <= total < 1 << 63:
-            raise CounterOverflowError(
-                f"{key!r}: {value} plus {difference} leaves the 64-bit range"
-            )
+        total = add_to_counter(key, self.get(key, 0), difference)
         self.put(key, total)
         return total
 
     def pop(self, key: Any, default: Any = _REQUIRED) -> Any:
-        """Removes the key and returns its value; `default`, or KeyNotFoundError."""
+        """Remove a key.
+
+        Args:
+            key: The key to remove.
+            default: The result if the key is absent.
+
+        Returns:
+            The key's value, or `default`.
+
+        Raises:
+            KeyNotFoundError: If the key is absent and no default is given.
+        """
         value = self.get(key, _REQUIRED)
         if value is not _REQUIRED:
             self.delete(key)
@@ -74,7 +85,15 @@ class TransactionSteps:
         return default
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
-        """The value of the key; if it is absent, writes and returns `default`."""
+        """Write a value if the key is absent.
+
+        Args:
+            key: The key.
+            default: The value to write.
+
+        Returns:
+            The existing value, or else `default`.
+        """
         value = self.get(key, _REQUIRED)
         if value is not _REQUIRED:
             return value
@@ -82,7 +101,11 @@ class TransactionSteps:
         return default
 
     def update(self, other: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:
-        """Writes all items."""
+        """Write several items.
+
+        Args:
+            other: A mapping, or an iterable of (key, value) pairs.
+        """
         pairs = other.items() if isinstance(other, Mapping) else other
         for key, value in pairs:
             self.put(key, value)
@@ -102,11 +125,11 @@ class TransactionSteps:
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
 
-    __iter__ = None  # a transaction is over keys that are named
+    __iter__ = None  # a transaction cannot enumerate keys
 
 
 class TransactionEnd:
-    """How a transaction ends, and what came of it."""
+    """The methods that finish a transaction and report its outcome."""
 
     __slots__ = ()
 
@@ -114,41 +137,47 @@ class TransactionEnd:
 
     @property
     def error(self) -> Exception | None:
-        """What has aborted it."""
+        """The exception that aborted the transaction, or None."""
         error: Exception | None = self.core.error
         return error
 
     @property
     def state(self) -> str:
-        """ "open", "committed", "discarded" or "aborted"."""
+        """The transaction's state: "open", "committed", "discarded" or "aborted"."""
         state: str = self.core.state
         return state
 
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
-        """(region name, key) → version, of what was read so far; 0: it was absent."""
+        """The version of each key read so far, by (region name, key). 0 means absent."""
         reads: dict[tuple[str, Any], int] = self.core.reads
         return reads
 
     @property
     def versions(self) -> dict[tuple[str, Any], int]:
-        """After the commit: (region name, key) → version, of the objects that it wrote."""
+        """After the commit, the version of each written key, by (region name, key)."""
         versions: dict[tuple[str, Any], int] = self.core.versions
         return versions
 
     def commit(self) -> None:
-        """Makes all writes visible at once, on every copy, or none of them.
+        """Apply all writes atomically on every replica.
 
-        TransactionAbortedError: something that was read has changed; run the transaction again.
-        Nothing was changed then, nor with any other error. Strong regions: LockTimeoutError names
-        who held a stripe for the `timeout`; StoreFullError; LimitError beyond 4,096 copies of
-        objects written; blocks for locks only. Sequential and agreed regions: UnreachableError,
-        ReplicaBehindError: one did not agree within `timeout`.
+        After any of the errors below, nothing was changed. On strong regions, the call waits only
+        for locks.
+
+        Raises:
+            TransactionAbortedError: If a key that was read has changed. Run the transaction again.
+            LockTimeoutError: If a stripe of a strong region stayed locked for `timeout`. The
+                message names the holder.
+            StoreFullError: If there is not enough shared memory.
+            LimitError: If more than 4,096 replicas of objects in strong regions would be written.
+            UnreachableError: If the link to a sequential or consensus region is cut.
+            ReplicaBehindError: If such a region did not accept the transaction within `timeout`.
         """
         self.core.commit()
 
     def discard(self) -> None:
-        """Ends the transaction without a change. Idempotent."""
+        """End the transaction without writing anything. Calling this again does nothing."""
         self.core.discard()
 
     def __repr__(self) -> str:
@@ -156,10 +185,10 @@ class TransactionEnd:
 
 
 class TransactionBlock(TransactionEnd):
-    """What the native transactions have of themselves: the end of one whose core is Python."""
+    """The context manager of transactions whose core is written in Python."""
 
     def discard(self) -> None:
-        """Ends the transaction without a change. Idempotent."""
+        """End the transaction without writing anything. Calling this again does nothing."""
         if self.core.state == "open":
             self.core.state = "discarded"
 
@@ -177,53 +206,65 @@ class TransactionBlock(TransactionEnd):
 
 
 class TransactionRegion(TransactionView, TransactionSteps):
-    """One region as a transaction sees it: item access, `get`, `put`, `delete`, `add`, `pop`, ….
+    """A transaction's view of one region, with item access, `get`, `put`, `delete` and more.
 
-    Reads show the transaction's own writes first. Values written are encoded at once: changing them
-    later changes nothing. There is no iteration and no length: a transaction is over keys.
+    Reads see the transaction's own writes. A written value is encoded at once, so modifying it
+    later has no effect. The view has no length and cannot be iterated.
     """
 
     __slots__ = ()
 
 
 class Transaction(TransactionEnd, TransactionRegion):
-    """Made by `Region.transaction` and `Cluster.transaction`; itself a view of that region.
+    """A transaction, and its view of the region on which it was started.
 
-    As a context manager it commits at the end of the block, and discards if the block raises.
+    `Region.transaction` and `Cluster.transaction` create it. As a context manager, it commits at
+    the end of the block, or discards its writes if the block raises an exception.
     """
 
     __slots__ = ()
 
     def region(self, region: Region) -> TransactionRegion:
-        """The view of another region of the same cluster within this transaction."""
+        """Include another region in this transaction.
+
+        Args:
+            region: A strong region that was opened through the same cluster handle.
+
+        Returns:
+            The transaction's view of that region.
+
+        Raises:
+            UsageError: If the region is replicated or belongs to another handle.
+        """
         if region.handle is not self.core.handle:
             raise UsageError(
-                f"region {region.name!r} is of cluster {region.handle.name!r}, or was opened by "
-                f"another handle; the transaction is of cluster {self.core.handle.name!r}"
+                f"cannot add region {region.name!r} to the transaction: it was opened through "
+                f"another handle (of cluster {region.handle.name!r}); open it through the "
+                f"transaction's handle of cluster {self.core.handle.name!r}"
             )
         if isinstance(region, ReplicaReader):
             raise UsageError(
-                f"region {region.name!r} has copies of its own, which a transaction over strong "
-                f"regions does not write; sequential and agreed regions have transactions among "
-                f"themselves"
+                f"cannot add region {region.name!r} to a transaction over strong regions: it is "
+                "replicated; start the transaction on a sequential or consensus region, which "
+                "can include others of those kinds"
             )
         return TransactionRegion(region, core=self.core)
 
 
 def await_commit(region: RegionCore, *keys: Any) -> None:
-    """Returns when the keys have what a commit wrote there that was seen under another key before.
+    """Wait until any commit in progress has finished writing these keys.
 
-    A commit changes its keys one after another, so who reads two of them without a transaction may
-    find one new and one old. LockTimeoutError if its process was stopped in between.
+    A commit writes its keys one after another, so reads outside a transaction can see one new and
+    one old value. Raises LockTimeoutError if the committing process is stopped.
     """
     for key in keys:
         transaction = Transaction(region)
-        _there = key in transaction
+        _present = key in transaction
         transaction.discard()
 
 
 def pause(attempt: int) -> None:
-    """Sleeps before the next attempt: a random time up to a bound that doubles."""
+    """Sleep before a retry, with exponential backoff and jitter."""
     from dsm_native._base.entropy import chance
 
     bound = min(_LONGEST_PAUSE_S, _FIRST_PAUSE_S * 2.0 ** min(attempt, 20))
@@ -237,24 +278,22 @@ def transact(
     timeout: float | None,
     begin: Callable[..., Any] | None = None,
 ) -> Result:
-    """Runs function(transaction) and commits, again and again until a commit succeeds."""
+    """Run a function in a transaction and commit, retrying after conflicts."""
     if type(retries) is not int:
         retries = parse_count("retries", retries)
     if retries < 0:
-        raise UsageError(f"retries must be an int from 0 on, not {retries!r}")
-    end = None if timeout is None else deadline_of(timeout)
+        raise UsageError(f"retries must be a non-negative int, not {retries!r}")
+    deadline = None if timeout is None else deadline_after(timeout)
     for attempt in range(retries + 1):
-        left = None if end is None else max(0.0, end - time.monotonic())
-        transaction = (begin or Transaction)(region, timeout=left)
+        transaction = (begin or Transaction)(region, timeout=time_left(deadline))
         try:
             with transaction:
                 return function(transaction)
         except TransactionAbortedError as error:
-            # One that belongs to another transaction, which the function ran inside, is its own.
+            # Do not retry the abort of another transaction that the function has used.
             if error is not transaction.error:
                 raise
-            late = end is not None and time.monotonic() >= end
-            if attempt == retries or late:
+            if attempt == retries or time_left(deadline) == 0:
                 error.add_note(f"attempts made: {attempt + 1}")
                 raise
         pause(attempt)

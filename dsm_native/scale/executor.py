@@ -10,7 +10,6 @@ import itertools
 import os
 import pickle
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
@@ -18,6 +17,7 @@ from hashlib import blake2b
 from operator import length_hint
 from typing import Any
 
+from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.mirror import encoded_key
@@ -121,7 +121,7 @@ class HostsExecutor(futures.Executor):
 
     def _outcomes(self, chunk: futures.Future[bytes], end: float | None) -> list[bytes]:
         try:
-            left = None if end is None else max(0.0, end - time.monotonic())
+            left = time_left(end)
             outcomes: list[bytes] = pickle.loads(chunk.result(left))
             return outcomes
         except Exception as error:

@@ -12,6 +12,7 @@ import threading
 from functools import partial
 from typing import Any, NamedTuple
 
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import revisions, see_all
 from dsm_native.exceptions import UsageError
@@ -82,7 +83,7 @@ def _opened(
 ) -> ClusterExecutor:
     name = os.environ.get(NAME, name)
     try:
-        cluster = open_cluster(name, **{"linger": LINGER_S, **options})
+        cluster: Cluster = open_cluster(name, **{"linger": LINGER_S, **options})
     except UsageError:  # it is there, and was made with other settings
         if options:
             raise

@@ -63,7 +63,8 @@ def open_atomic(
     number = DTYPES.index(described.name)
     made = AtomicArray(handle, check_object_name(name), number, lengths)
     agree(
-        *("atomic", name),
+        "atomic",
+        name,
         dtype=(None if dtype is None else described.name, made.dtype),
         shape=(None if shape is None else lengths, made.shape),
     )

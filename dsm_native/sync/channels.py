@@ -10,9 +10,9 @@ stores nothing in shared memory. A slow, stopped or killed reader therefore dela
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
+from dsm_native._base.deadline import time_left
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import deadline_of
@@ -72,7 +72,7 @@ class Channel:
         """
         end = deadline_of(timeout)
         while not isinstance(found := self._next(), tuple):
-            left = 0.0 if not block else None if end is None else max(0.0, end - time.monotonic())
+            left = 0.0 if not block else time_left(end)
             try:
                 wait_for(self._region, (self.name,), found, left)
             except WaitTimeoutError:
@@ -83,7 +83,7 @@ class Channel:
         """Return the next message without blocking the event loop. See `get`."""
         end = deadline_of(timeout)
         while not isinstance(found := self._next(), tuple):
-            left = None if end is None else max(0.0, end - time.monotonic())
+            left = time_left(end)
             try:
                 await wait_for_async(self._region, (self.name,), found, left)
             except WaitTimeoutError:
@@ -161,7 +161,10 @@ class Channel:
     def __reduce__(self) -> tuple[Any, ...]:
         return reattach_object, (
             self._region.handle.name,
-            *("channel", self.name, self.history, self._read),
+            "channel",
+            self.name,
+            self.history,
+            self._read,
         )
 
 

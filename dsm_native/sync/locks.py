@@ -8,11 +8,11 @@ locks and permits are released, and the next owner of a lock can see why. Open t
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.deadline import time_left
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
 from dsm_native._native.parsing import deadline_of, optional_timeout, parse_count
@@ -226,8 +226,8 @@ class Condition(Guarded):
         end = deadline_of(timeout)
         result = predicate()
         while not result:
-            left = None if end is None else end - time.monotonic()
-            if left is not None and left <= 0:
+            left = time_left(end)
+            if left == 0:
                 break
             self.wait(left)
             result = predicate()
@@ -273,8 +273,8 @@ class Condition(Guarded):
         end = deadline_of(timeout)
         result = predicate()
         while not result:
-            left = None if end is None else end - time.monotonic()
-            if left is not None and left <= 0:
+            left = time_left(end)
+            if left == 0:
                 break
             await self.wait_async(left)
             result = predicate()

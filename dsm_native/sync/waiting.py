@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import concurrent.futures
 import os
-import time
 from collections.abc import Callable
 
+from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import deadline_of
 from dsm_native._native.sync import SyncCore
-from dsm_native.regions.shared_wait import SLICE_S, sleep
+from dsm_native.regions.shared_wait import sleep
 
 _sleeps: dict[tuple[int, int, int, int], concurrent.futures.Future[None]] = {}
 os.register_at_fork(after_in_child=_sleeps.clear)
@@ -42,8 +42,8 @@ async def until(
         prepared = core.prepare(which)
         if attempt():
             return True
-        left = None if deadline is None else deadline - time.monotonic()
-        if left is not None and left <= 0:
+        left = time_left(deadline)
+        if left == 0:
             return False
         told = asyncio.wrap_future(_sleep(core, which, prepared))
         try:

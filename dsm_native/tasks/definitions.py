@@ -32,7 +32,7 @@ from dsm_native.tasks import pickling
 from dsm_native.tasks.namespaces import globals_of
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 REGION = "\0definitions"  # by name, process and script: its pickle, or why there is none
 BYTES_MAX = 16 << 20  # of one definition, with the globals that it takes along
@@ -64,13 +64,13 @@ class _Shared:
         return self._region
 
 
-_clusters: WeakKeyDictionary[Cluster, _Shared] = WeakKeyDictionary()
+_clusters: WeakKeyDictionary[ClusterLike, _Shared] = WeakKeyDictionary()
 # On a node. Weak, since functions hold on to what they take along.
 _arrived: WeakValueDictionary[tuple[Script, str], Any] = WeakValueDictionary()
 _arrived_at: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # see script.renewed
 
 
-def _shared(cluster: Cluster) -> _Shared:
+def _shared(cluster: ClusterLike) -> _Shared:
     shared = _clusters.get(cluster)
     if shared is None or shared.handle is not cluster._handle:  # it was stopped and made anew
         shared = _clusters[cluster] = _Shared(cluster._handle)

@@ -14,7 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
@@ -31,6 +31,9 @@ from dsm_native.tasks.pickling import tasks_are_submitted
 if TYPE_CHECKING:
     from dsm_native.tasks.functions import Functions
     from dsm_native.tasks.scheduler import Scheduler
+
+Params = ParamSpec("Params")
+Result = TypeVar("Result")
 
 _open: weakref.WeakSet[ClusterExecutor]
 
@@ -65,7 +68,7 @@ class ClusterExecutor(futures.Executor):
     def _begin(self, backend: Scheduler) -> None:
         self._functions: Functions | None = None
         self._broken: BaseException | None = None
-        self._futures: set[TaskFuture] = set()
+        self._futures: set[TaskFuture[Any]] = set()
         self._unfinished_maps: set[MapResults] = set()  # maps that are not done
         self.calls = Calls()  # of add_done_callback
         if self._settings[-1]:
@@ -77,7 +80,9 @@ class ClusterExecutor(futures.Executor):
 
     # ---- submitting ----------------------------------------------------------------------------
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> TaskFuture:
+    def submit(
+        self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> TaskFuture[Result]:
         """Schedules `fn(*args, **kwargs)` on a node and returns its future.
 
         What cannot be pickled raises here. RuntimeError after shutdown(), InitializerError once
@@ -87,7 +92,7 @@ class ClusterExecutor(futures.Executor):
 
     def submit_to(
         self, node: int, fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> TaskFuture:
+    ) -> TaskFuture[Any]:
         """The same on one node, or with -1 on any. `fn` may be what `prepared` has returned."""
         self._check()
         backend = self._backend
@@ -100,7 +105,7 @@ class ClusterExecutor(futures.Executor):
                 body, codec, payloads = backend.payloads.encode(body)
         else:
             body, codec, payloads = backend.payloads.encode_call(args, kwargs)
-        future = TaskFuture(backend, self)
+        future: TaskFuture[Any] = TaskFuture(backend, self)
         task = Task(entry, future, -1, body, codec, self._retries, node, self._timeout)
         task.payloads = payloads
         future._task = task
@@ -170,12 +175,12 @@ class ClusterExecutor(futures.Executor):
 
     def map(
         self,
-        fn: Callable[..., Any],
+        fn: Callable[..., Result],
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
         buffersize: int | None = None,
-    ) -> Iterator[Any]:
+    ) -> Iterator[Result]:
         """As the standard library's: an iterator of the results, in order.
 
         The iterables are consumed at once, and what is changed after this call arrives unchanged:
@@ -208,7 +213,7 @@ class ClusterExecutor(futures.Executor):
     def _buffered(
         self, fn: Callable[..., Any], iterables: tuple[Any, ...], end: float | None, size: int
     ) -> Iterator[Any]:
-        waiting: list[TaskFuture] = []
+        waiting: list[TaskFuture[Any]] = []
         rows = zip(*iterables, strict=False)
         try:
             for row in itertools.islice(rows, size):
@@ -285,7 +290,9 @@ class Placed:
         self._pool = pool
         self.node = node
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> TaskFuture:
+    def submit(
+        self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> TaskFuture[Result]:
         """As the executor's, on this node."""
         return self._pool.submit_to(self.node, fn, args, kwargs)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent import futures
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.threads import guarded
 from dsm_native._native.completion import Condition, complete, keep
@@ -21,8 +21,10 @@ if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
 
+Result = TypeVar("Result")
 
-class TaskFuture(futures.Future[Any]):
+
+class TaskFuture(futures.Future[Result]):
     """The future of one task. Waiting for it may take in the results of others as well.
 
     What the task came to is unpickled by the first who asks for it, in his thread. If that fails,
@@ -107,7 +109,7 @@ class TaskFuture(futures.Future[Any]):
         if unread is not None:
             keep(self, unread, *self._pool.read(unread))
 
-    def result(self, timeout: float | None = None) -> Any:
+    def result(self, timeout: float | None = None) -> Result:
         """The task's result. TimeoutError, CancelledError, or what the task raised.
 
         Ctrl-C while it waits ends the task, too; a time-out does not.

@@ -21,8 +21,13 @@ from typing import Any
 from dsm_native.tasks.pickling import pickled
 
 _CALLERS = {
-    *("node.py", "worker_endpoint.pyx", "namespaces.py"),
-    *("maps.py", "pool.py", "workers.py", "joblib_backend.py"),
+    "node.py",
+    "worker_endpoint.pyx",
+    "namespaces.py",
+    "maps.py",
+    "pool.py",
+    "workers.py",
+    "joblib_backend.py",
 }
 _WITHOUT_LINE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 

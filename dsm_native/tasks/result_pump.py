@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.threads import green
 from dsm_native._native.completion import call_holding
 from dsm_native._native.handle import Handle
@@ -29,8 +30,6 @@ from dsm_native._native.worker_channel import Wakeup
 
 if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler
-
-SLICE_S = 0.05
 
 
 class ResultPump:

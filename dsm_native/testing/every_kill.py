@@ -24,8 +24,17 @@ from dsm_native.testing.invariants import InvariantError
 _PACKAGE = __name__.partition(".")[0]
 _FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _OPERATORS = {
-    *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__len__", "__iter__"),
-    *("__enter__", "__exit__", "__aenter__", "__aexit__", "__next__"),
+    "__getitem__",
+    "__setitem__",
+    "__delitem__",
+    "__contains__",
+    "__len__",
+    "__iter__",
+    "__enter__",
+    "__exit__",
+    "__aenter__",
+    "__aexit__",
+    "__next__",
 }
 _TOLD_MAX = 60  # characters of a call's arguments
 

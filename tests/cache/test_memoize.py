@@ -168,7 +168,7 @@ def test_without_a_cluster_it_says_what_to_do():
         "try: f()\n"
         "except dsm.UsageError as error: print(error)"
     )
-    assert "call dsm.open(...) before it is used" in ran.stdout, ran.stderr
+    assert "call dsm.open(...) first" in ran.stdout, ran.stderr
 
 
 @pytest.mark.parametrize("function", [lambda: 1, functools.partial(print, 1)])

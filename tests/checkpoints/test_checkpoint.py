@@ -246,8 +246,8 @@ def test_intervals_and_the_last_one(path):
 
 def test_a_failing_interval_is_warned_of(tmp_path):
     blocked = tmp_path / "file"
-    blocked.write_text("no directory")
-    with pytest.warns(RuntimeWarning, match="no directory"):
+    blocked.write_text("not a directory")
+    with pytest.warns(RuntimeWarning, match="not a directory"):
         dsm.Cluster(
             nodes=1, stripes=16, checkpoint_interval=100, checkpoint_path=str(blocked)
         ).close()

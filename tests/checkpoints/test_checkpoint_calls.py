@@ -138,14 +138,14 @@ def test_a_file_with_more_behind_its_end_does_not_verify(tmp_path):
 
 
 def test_a_warning_that_is_an_error_keeps_no_cluster_open(tmp_path):
-    (tmp_path / "file").write_text("no directory")
+    (tmp_path / "file").write_text("not a directory")
     name = fresh_name()
     cluster = dsm.Cluster(
         1, name=name, checkpoint_interval=math.inf, checkpoint_path=str(tmp_path / "file")
     )
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        with pytest.raises(RuntimeWarning, match="no directory"):
+        with pytest.raises(RuntimeWarning, match="not a directory"):
             cluster.close()
     assert cluster.closed
     gone(name)

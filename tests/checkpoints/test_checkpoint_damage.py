@@ -116,7 +116,7 @@ def test_cut_files_are_refused(saved, tmp_path, cut):
 def test_files_of_others_are_refused(saved, tmp_path):
     path = copy_of(saved, tmp_path)
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
-        cluster["text"] = "of another cluster"
+        cluster["text"] = "to another cluster"
         cluster.checkpoint(tmp_path / "other")
     shutil.copy(tmp_path / "other" / "00000001.full", path / "00000001.full")
     with pytest.raises(dsm.CorruptError):

@@ -183,7 +183,7 @@ def test_checkpoints_of_others_are_refused(tmp_path):
         stranger.checkpoint(tmp_path)
         flip(cluster, [1])
         assert outcome(cluster, "key 1") == "lost"
-        with pytest.raises(dsm.UsageError, match="neither the one that was saved"):
+        with pytest.raises(dsm.UsageError, match="neither the saved cluster"):
             cluster.recover_from(tmp_path)
 
 

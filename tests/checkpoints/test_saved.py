@@ -50,7 +50,7 @@ def test_every_object_is_found_with_its_version(chain):
 
 def test_a_delta_alone_is_not_taken_for_the_whole(chain):
     delta = max(chain[1].glob("*.delta"))
-    with pytest.raises(dsm.CorruptError, match="open their directory"):
+    with pytest.raises(dsm.CorruptError, match="open its directory"):
         dsm.SavedCheckpoint(delta)
 
 

@@ -85,7 +85,7 @@ def test_stat_tells_nodes_regions_and_participants(cluster):
     assert f"node 0: alive, pid {cluster.nodes[0].pid}" in result.stdout
     assert f"node 2: alive, pid {cluster.nodes[2].pid}" in result.stdout
     assert "region 'the prices': 50 objects" in result.stdout
-    assert f"node 2, pid {killed}, found by kernel" in result.stdout
+    assert f"node 2, pid {killed}, detected by kernel" in result.stdout
     assert f"owner: pid {os.getpid()}" in result.stdout
 
 

@@ -67,7 +67,7 @@ def test_a_node_that_is_being_removed_is_named_as_that(cluster):
     pool, go = cluster.executor(), cluster.event("go")
     busy = pool.at(node=2).submit(go.wait)
     eventually(lambda: busy.running(), "the task has begun")
-    with pytest.raises(dsm.WaitTimeoutError, match="its tasks have not ended"):
+    with pytest.raises(dsm.WaitTimeoutError, match="its tasks are still running"):
         cluster.remove_node(2, timeout=0.2)
     with pytest.raises(dsm.UsageError, match=r"one of \[0, 1\], not 2, which is being removed"):
         cluster.submit(abs, 1, node=2)

@@ -161,7 +161,7 @@ def test_settings_that_were_given_and_differ_are_refused(name):
 
 
 def test_who_attaches_waits_for_the_maker(name):
-    made = Handle.create(name, 1, 1, 64, 0, (100, 1000, 3000, 0, 0), 7)
+    made = Handle.create(name, 1, 1, 64, 0, (100, 1000, 3000, 0, 3000, 8000, 500, 1, 0), 7)
     found = []
     thread = threading.Thread(target=lambda: found.append(dsm.attach(name)))
     thread.start()

@@ -118,7 +118,7 @@ def test_an_unlinked_segment_serves_those_who_have_it(faulty):
     name = faulty.faults.unlink(1)
     assert name not in segments_of(faulty.name)
     assert faulty[7] == bytes([7]) * 2000
-    with pytest.raises(dsm.NodeLostError, match="no name any more"):
+    with pytest.raises(dsm.NodeLostError, match="has been unlinked"):
         faulty.faults.unlink(1)
 
 

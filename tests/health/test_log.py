@@ -44,11 +44,11 @@ def test_each_death_is_logged_once_by_one_process(name):
             def replaced():
                 while not other.silent(0):
                     told.append(other.hears())
-                return any("node 1 is served again" in text for text in told)
+                return any("node 1 was replaced" in text for text in told)
 
             eventually(replaced, "the death has its end")
             assert sum(f"node 1 (pid {pid}) died" in text for text in told) == 1
-            assert sum("served again" in text for text in told) == 1
+            assert sum("was replaced" in text for text in told) == 1
             other.kill()  # perhaps it had the log
             dead = f"client (pid {other.pid}) died"
             eventually(lambda: any(dead in text for text in told), "the next one has it")

@@ -305,7 +305,7 @@ def test_it_comes_back_from_a_checkpoint(cluster, region, tmp_path):
         ({"protocol": "raft", "consistency": "causal"}, "strong"),
         ({"protocol": "raft", "conflict": "first_write_wins"}, "order"),
         ({"protocol": "__main__:Class"}, "module that nodes can import"),
-        ({"protocol": "nowhere:Class"}, "cannot be found"),
+        ({"protocol": "nowhere:Class"}, "cannot import"),
         ({"protocol": "raft", "replication_factor": 9}, "9"),
     ],
 )

@@ -253,7 +253,7 @@ def test_what_cannot_be_stored_is_told_at_once(cluster, regions):
     cash = regions[0]
     with cash.transaction() as change, pytest.raises(dsm.KeyTooLongError):
         change["k" * 70_000] = 1
-    with pytest.raises(dsm.UsageError, match="agreed regions have transactions among themselves"):
+    with pytest.raises(dsm.UsageError, match="on a sequential or consensus region"):
         cluster.transaction().region(cash)
     assert cash["all"] == MONEY
 

@@ -124,7 +124,7 @@ def test_locks_waits_and_counters_know_equal_keys(region):
     assert region.add(1.0) == 2
     assert list(region) == [1.0]
     assert type(next(iter(region))) is float
-    with region.lock(1), pytest.raises(dsm.UsageError, match="holds the lock"):
+    with region.lock(1), pytest.raises(dsm.UsageError, match="already holds"):
         region.lock(True).acquire()
 
 

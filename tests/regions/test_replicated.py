@@ -322,7 +322,7 @@ def test_settings_that_differ_are_refused(cluster):
             cluster.region("made", **settings)
     with pytest.raises(dsm.UsageError, match="eventual"):
         cluster.region("other", conflict="first_write_wins")
-    with pytest.raises(dsm.UsageError, match="cannot be found"):
+    with pytest.raises(dsm.UsageError, match="cannot import"):
         cluster.region("other", consistency="eventual", conflict=lambda siblings: 1)
 
 

@@ -111,6 +111,18 @@ def test_python_imports_run_one_way():
     TopologicalSorter(modules).prepare()  # CycleError names the modules of a circle
 
 
+def test_type_only_imports_do_not_point_upward():
+    upwards = [
+        f"{module} imports {node.module}"
+        for path in python()
+        if (module := module_of(path)).startswith("dsm_native.")
+        for node in ast.walk(ast.parse(text(path)))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("dsm_native.")
+        if floor(node.module) > floor(module)
+    ]
+    assert not upwards, "\n".join(upwards)
+
+
 def module_of(path):
     return relative(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 

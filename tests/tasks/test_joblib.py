@@ -86,7 +86,7 @@ def test_a_task_means_the_cluster_of_its_node(shared):
 def test_the_cluster_is_found_or_must_be_named(shared):
     with joblib.parallel_config("dsm_native"):
         assert Parallel()(delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
-    with dsm.Cluster(nodes=1, stripes=64), pytest.raises(dsm.UsageError, match="say which"):
+    with dsm.Cluster(nodes=1, stripes=64), pytest.raises(dsm.UsageError, match="select one with"):
         Parallel(backend="dsm_native")(delayed(abs)(-n) for n in range(3))
 
 

@@ -1,0 +1,173 @@
+"""The settings that a cluster stores in its control segment, with their defaults and validation.
+
+`Cluster()` and `open()` both create clusters through `ClusterSettings`. To add a stored setting,
+give it a validator, a default and an argument in `create`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from dsm_native._base import stale_segments
+from dsm_native._base.validation import (
+    NODES_MAX,
+    SCRUB_BYTES_PER_S,
+    STRIPES,
+    check_count,
+    check_flag,
+    check_lock_timeout,
+    check_size,
+    check_stripes,
+    processors,
+    scrub_pace,
+)
+from dsm_native._native.handle import FOREVER_MS, Handle
+from dsm_native._native.members import sizes, watching
+from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
+from dsm_native.exceptions import UsageError
+from dsm_native.nodes.lifetimes import LINGER_MAX_S
+
+PAGE_BYTES = 4096
+REPLICAS_MAX = 5
+
+
+def _check_linger(seconds: Any) -> int:
+    if seconds is None or seconds == math.inf:
+        return FOREVER_MS
+    return math.ceil(min(check_lock_timeout(seconds, "linger"), LINGER_MAX_S) * 1000)
+
+
+def _check_segment_bytes(size: Any) -> int:
+    return -(-check_size("segment_bytes", size, 0, 1 << 40) // PAGE_BYTES) * PAGE_BYTES
+
+
+def _check_detection(value: Any) -> Any:
+    from dsm_native.health.detection import check_detection, packed, unpacked
+
+    return unpacked(packed(check_detection(value), "takeover", False))[0]  # rounded as stored
+
+
+def _check_recovery(value: Any) -> str:
+    from dsm_native.health.detection import check_recovery
+
+    return check_recovery(value)
+
+
+# Each validator returns the value in the form that the cluster stores.
+_VALIDATORS: dict[str, Callable[[Any], Any]] = {
+    "nodes": partial(check_count, "nodes", low=1, high=NODES_MAX),
+    "replication_factor": partial(check_count, "replication_factor", low=1, high=REPLICAS_MAX),
+    "linger": _check_linger,
+    "stripes": check_stripes,
+    "virtual_nodes": partial(check_count, "virtual_nodes", low=1, high=VIRTUAL_NODES_MAX),
+    "segment_bytes": _check_segment_bytes,
+    "recovery": _check_recovery,
+    "detection": _check_detection,
+    "faults": partial(check_flag, "faults"),
+    "scrub_bytes_per_s": scrub_pace,
+}
+# The defaults of `nodes` and `replication_factor` depend on each other and on the host.
+_DEFAULTS: dict[str, Any] = {
+    "linger": 0,
+    "stripes": STRIPES,
+    "virtual_nodes": VIRTUAL_NODES,
+    "segment_bytes": 0,
+    "recovery": "takeover",
+    "detection": "default",
+    "faults": False,
+    "scrub_bytes_per_s": SCRUB_BYTES_PER_S,
+}
+
+
+def default_node_count() -> int:
+    """Return one node per CPU that this process may use, up to the limit."""
+    return min(processors(), NODES_MAX)
+
+
+class ClusterSettings:
+    """The validated settings that a caller has passed.
+
+    An omitted setting gets its default in a new cluster, and matches any value in a running one.
+
+    Raises:
+        UsageError: If a setting is unknown or invalid.
+    """
+
+    def __init__(self, **requested: Any) -> None:
+        for name in requested:
+            if name not in _VALIDATORS:
+                raise UsageError(
+                    f"cannot open the cluster: there is no setting {name!r}; the settings are "
+                    f"{', '.join(_VALIDATORS)}"
+                )
+        self._requested = requested
+        self._values = {name: _VALIDATORS[name](value) for name, value in requested.items()}
+
+    @property
+    def nodes(self) -> int:
+        """The number of nodes of a new cluster."""
+        default = max(self._values.get("replication_factor", 1), default_node_count())
+        return int(self._values.get("nodes", default))
+
+    @property
+    def recovery(self) -> str:
+        """The recovery strategy of a new cluster."""
+        return str(self._values.get("recovery", _DEFAULTS["recovery"]))
+
+    def create(self, name: str, *, owned: bool, hash_seed: int = 0) -> Handle:
+        """Create the segments of a new cluster.
+
+        Args:
+            name: The cluster's name.
+            owned: Whether the caller owns the cluster. Otherwise `linger` decides when it stops.
+            hash_seed: The seed of a saved cluster. If it is given, no process can attach until
+                `Handle.reveal` is called.
+
+        Raises:
+            ClusterExistsError: If the name is in use.
+            UsageError: If `replication_factor` exceeds `nodes`.
+        """
+        from dsm_native.health.detection import packed
+
+        values = ClusterSettings(**_DEFAULTS)._values | self._values
+        nodes = self.nodes
+        replicas = values.get("replication_factor", min(2, nodes))
+        check_count("replication_factor", replicas, 1, min(REPLICAS_MAX, nodes))
+        stale_segments.clean_expired()
+        return Handle.create(
+            name,
+            nodes=nodes,
+            replicas=replicas,
+            stripes=values["stripes"],
+            segment_bytes=values["segment_bytes"],
+            watching=packed(values["detection"], values["recovery"], values["faults"]),
+            hash_seed=hash_seed,
+            scrub_kib_per_s=values["scrub_bytes_per_s"],
+            linger_ms=None if owned else values["linger"],
+            virtual_nodes=values["virtual_nodes"],
+        )
+
+    def check_matches(self, handle: Handle) -> None:
+        """Raise UsageError if a running cluster was created with different settings."""
+        stored: dict[str, Any] = {**sizes(handle), "virtual_nodes": get_virtual_nodes(handle)}
+        if not self._values.keys() <= stored.keys():
+            from dsm_native.health.detection import unpacked
+
+            stored["detection"], stored["recovery"], stored["faults"] = unpacked(watching(handle))
+        for name, value in self._values.items():
+            if stored[name] != value and (name, value) != ("segment_bytes", 0):
+                raise UsageError(
+                    f"cannot open cluster {handle.name!r}: it was created with "
+                    f"{name}={_to_argument(name, stored[name])!r}, not {self._requested[name]!r}; "
+                    f"omit the setting, or run `dsm stop {handle.name}` first"
+                )
+
+
+def _to_argument(name: str, stored: Any) -> Any:
+    """Convert a stored value to the unit that callers use."""
+    if name == "linger":
+        return None if stored > LINGER_MAX_S * 1000 else stored / 1000
+    return stored * 1024 if name == "scrub_bytes_per_s" else stored

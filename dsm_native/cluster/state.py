@@ -1,0 +1,33 @@
+"""The attributes that the mixins of `Cluster` share. `Cluster._set_up` assigns them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import weakref
+
+    from dsm_native._native.handle import Handle
+    from dsm_native.cache.cache import Cache
+    from dsm_native.health.subscription import Subscription
+    from dsm_native.nodes.supervisor import Supervisor
+    from dsm_native.regions.region import Region
+    from dsm_native.tasks.executor import ClusterExecutor
+    from dsm_native.tasks.nesting import Subtasks
+    from dsm_native.tasks.scheduler import Scheduler
+
+
+class ClusterState:
+    """One process's state of one cluster."""
+
+    default: Region
+    _handle: Handle
+    _owner_pid: int  # 0 unless this object created the cluster and owns it
+    _is_observer: bool  # an observer starts no nodes and keeps no ownerless cluster alive
+    _regions: dict[str, Region]
+    _caches: dict[str, Cache]
+    _subscriptions: weakref.WeakSet[Subscription]
+    _supervisor: Supervisor | None  # only in the owner
+    _scheduler: Scheduler | None
+    _subtasks: Subtasks | None  # only in a node process
+    _executors: dict[tuple[int, float | None], ClusterExecutor]  # by retries and task timeout

@@ -1,0 +1,33 @@
+"""Creates the scheduler through which one process submits tasks to a cluster."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+import dsm_native.tasks.executor  # noqa: F401 - a signal handler must not find it half imported
+from dsm_native.nodes.observer import Observer
+from dsm_native.tasks.scheduler import Scheduler
+
+if TYPE_CHECKING:
+    from dsm_native._native.handle import Handle
+    from dsm_native.nodes.supervisor import Supervisor
+    from dsm_native.tasks.nesting import Subtasks
+
+
+def start_scheduler(
+    handle: Handle, supervisor: Supervisor | None, subtasks: Subtasks | None, depth: int
+) -> Scheduler:
+    """Create and start a scheduler.
+
+    Args:
+        handle: The cluster.
+        supervisor: The supervisor of the nodes, if this process is the owner.
+        subtasks: The node's subtask state. It is ignored in a forked child of the node.
+        depth: The number of tasks that enclose this process.
+    """
+    if subtasks is not None and subtasks.pid != os.getpid():
+        subtasks = None
+    scheduler = Scheduler(handle, supervisor or Observer(handle), subtasks, depth)
+    scheduler.start()
+    return scheduler

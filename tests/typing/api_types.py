@@ -1,0 +1,87 @@
+"""The types that the public API gives to a user's program.
+
+This file is checked with `mypy --strict` and never run. It imports nothing from the test suite, so
+it can be checked outside the checkout against an installed wheel. Each `type: ignore` marks a
+mistake that must be reported: strict mode fails if the comment is unused.
+"""
+
+from collections.abc import Iterator
+from concurrent.futures import Future
+from typing import Any, assert_type
+
+import dsm_native as dsm
+from dsm_native.etcd.application import Application
+from dsm_native.tasks.future import TaskFuture
+
+
+def describe(number: int, unit: str = "") -> str:
+    return f"{number}{unit}"
+
+
+def opening() -> None:
+    assert_type(dsm.open("shop", linger=60, stripes=64), dsm.Cluster)
+    assert_type(dsm.open(dsm.EtcdURL("etcd://localhost/shop")), Application)
+    assert_type(dsm.open("etcd://localhost/shop", host="web"), Application)
+    assert_type(dsm.attach("shop"), dsm.Cluster)
+    assert_type(dsm.current(), dsm.Cluster)
+    with dsm.Cluster(nodes=2) as cluster:
+        assert_type(cluster, dsm.Cluster)
+    dsm.open("shop", strips=64)  # type: ignore[call-overload]
+
+
+def regions(cluster: dsm.Cluster) -> None:
+    stock: dsm.Region[str, int] = cluster.region("stock")
+    assert_type(stock["apples"], int)
+    assert_type(stock.get("apples"), int | None)
+    assert_type(stock.get("apples", 0), int)
+    assert_type(stock.get_versioned("apples"), tuple[int, int])
+    assert_type(stock.wait("apples"), tuple[int, int])
+    assert_type(list(stock.items()), list[tuple[str, int]])
+    assert_type(stock.transact(lambda transaction: "done"), str)
+    assert_type(cluster.region("untyped")["key"], Any)
+    stock.put("apples", "many")  # type: ignore[arg-type]
+
+
+def caches(cluster: dsm.Cluster) -> None:
+    names: dsm.Cache[int, str] = cluster.cache("names", ttl=60, max_bytes="1M")
+    assert_type(names[1], str)
+    assert_type(names.get(1), str | None)
+    assert_type(list(names), list[int])
+    names.put(1, 2)  # type: ignore[arg-type]
+    cluster.cache("names", time_to_live=60)  # type: ignore[call-arg]
+
+
+async def queues(cluster: dsm.Cluster) -> None:
+    jobs: dsm.Queue[bytes] = cluster.queue("jobs")
+    assert_type(jobs.get(), bytes)
+    assert_type(await jobs.get_async(), bytes)
+    jobs.put("text")  # type: ignore[arg-type]
+
+
+def tasks(cluster: dsm.Cluster) -> Future[str]:
+    future = cluster.submit(describe, 1, node=0)
+    assert_type(future, TaskFuture[str])
+    assert_type(future.result(), str)
+    assert_type(cluster.map(describe, [1, 2]), list[str])
+    cluster.map(describe, [b"1"])  # type: ignore[arg-type]
+    with cluster.executor() as executor:
+        assert_type(executor.submit(describe, 1, unit="s").result(), str)
+        assert_type(executor.at(node=0).submit(describe, 1).result(), str)
+        assert_type(executor.map(describe, [1, 2]), Iterator[str])
+        executor.submit(describe, "1")  # type: ignore[arg-type]
+    return future
+
+
+async def memoized() -> None:
+    @dsm.memoize("prices", ttl=60)
+    def price(item: str) -> float:
+        return 1.0
+
+    @dsm.memoize("pages")
+    async def page(number: int) -> bytes:
+        return b""
+
+    assert_type(price("apple"), float)
+    assert_type(await page(1), bytes)
+    assert_type(price.cache_info(), dsm.CacheInfo)
+    price(1)  # type: ignore[arg-type]
