@@ -9,11 +9,11 @@ PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist w
 
 .PHONY: help build demo test test-rest test-all test-long others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan tsan sanitizer-programs memcheck kill crash levels sim \
-	mutations litmus cross release-fixtures clean
+	mutations litmus fuzz cross release-fixtures clean
 
 help:
 	@echo "make demo | test | test-all | test-long | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make memcheck | levels | mutations | litmus | cross | wheel | test-wheel | release-fixtures | clean"
+	@echo "make memcheck | levels | mutations | litmus | fuzz | cross | wheel | test-wheel | release-fixtures | clean"
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -171,6 +171,15 @@ levels: build $(VENV)/test
 # Minutes of simulated clusters of every protocol, over many seeds.
 sim: build $(VENV)/test
 	$(BIN)/python tests/protocols/run.py --minutes 3
+
+$(VENV)/fuzz: $(VENV)/installed
+	$(BIN)/python -m pip install -q --group fuzz
+	@touch $@
+
+# The readers of keys, records and checkpoints under a coverage-guided fuzzer with AddressSanitizer,
+# for FUZZ_SECONDS each (60 by default). Needs clang.
+fuzz: build $(VENV)/fuzz
+	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(abspath $(BIN))/python
 
 # What the memory orders of atomics allow between two processes, counted.
 litmus:

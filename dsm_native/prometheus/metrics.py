@@ -10,11 +10,11 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
-from dsm_native._base.validation import cluster_name_of
+from dsm_native._base.validation import check_name
 from dsm_native._native.region import RegionCore
 from dsm_native._native.series import SeriesCore
 from dsm_native.exceptions import KeyTooLongError, StoreFullError, UsageError
@@ -23,6 +23,9 @@ from dsm_native.prometheus import store
 from dsm_native.prometheus.samples import Metric, encodable, escape_label_name, escape_name
 from dsm_native.prometheus.store import Definition, Labels
 from dsm_native.prometheus.trackers import ExceptionCounter, InprogressTracker, Timer
+
+if TYPE_CHECKING:
+    from dsm_native.cluster.cluster import Cluster
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
 _MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all", *store.FOLDS)]
@@ -55,14 +58,18 @@ class _Metric(SeriesCore):
         unit: str = "",
         registry: object = None,
         *,
-        cluster: str | None = None,
+        cluster: str | Cluster | None = None,
         **options: Any,
     ) -> None:
         name = self._full_name(name, namespace, subsystem, unit)
         labels = [labelnames] if isinstance(labelnames, str) else list(labelnames)
         _check_labels(name, labels, self._reserved_labels(name, options))
         fields = [str(documentation), self.kind, labels, options]
-        self._set_up(Definition(name, fields, time.time()), cluster_name_of(cluster), ())
+        self._set_up(
+            Definition(name, fields, time.time()),
+            None if cluster is None else check_name(cluster),
+            (),
+        )
         registries.defined_here.add(self)
         if isinstance(registry, registries.CollectorRegistry) and not registry._reports_all:
             registry.register(self)
@@ -254,7 +261,7 @@ class Counter(_Metric):
         subsystem: A second prefix of the name.
         unit: A suffix of the name.
         registry: A `CollectorRegistry` that reports the metric, in addition to `REGISTRY`.
-        cluster: The name of the cluster. Defaults to the one that this process has open.
+        cluster: The cluster or its name. Defaults to the one that this process has open.
 
     Raises:
         UsageError: If the name or a label name is invalid.
