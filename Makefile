@@ -61,7 +61,7 @@ test-rest: build $(VENV)/test
 test-all: test test-rest ctest kill
 
 # Every campaign at full length, and wheels for the other Pythons. This takes hours.
-test-long: ctest crash levels sim
+test-long: ctest crash levels sim fuzz
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
 	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14"
