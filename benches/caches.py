@@ -36,7 +36,7 @@ RECORD = {"id": 7, "name": "Ada Lovelace", "tags": ["a", "b", "c"], "score": 1.5
 CAPACITY = 5000
 TTL_S = 300
 OPERATIONS = 5000  # of one pass
-ZIPF_KEYS, ZIPF_EXPONENT = 25_000, 1.1  # about 90 % hits
+ZIPF_KEYS, ZIPF_EXPONENT = 25_000, 1.15  # about 90 % hits
 SCALING_S = 0.1  # of one round
 
 

@@ -23,14 +23,21 @@ void dsm_access_end(dsm_access *self);
 dsm_status dsm_access_find(dsm_access *self);
 /* Repairs the stripe, once per access. Returns false if nothing more can be done. */
 bool dsm_access_repair(dsm_access *self);
-/* Deletes the key's object and then clears its ticket, which the caller still has to free. */
-dsm_status dsm_access_delete(dsm_access *self);
+/* Deletes the key's object and then sets its ticket's hash to `mark`, which is 0 or
+ * DSM_TICKET_RESERVED. The caller frees or reuses the ticket. */
+dsm_status dsm_access_delete(dsm_access *self, uint64_t mark);
 
 /* The ticket that an entry with this trailer and so many value bytes needs. */
 dsm_placement dsm_access_placement(const dsm_access *self, const dsm_trailer_shm *trailer,
                                    uint64_t value_bytes);
 /* Sets the time at which sweeps check the ticket of a clean entry. */
 void dsm_access_schedule(const dsm_access *self, uint32_t ticket, const dsm_trailer_shm *trailer);
+
+/* Prefetch hints for a change of the key with this hash, in the order in which their lines depend on
+ * each other (stripe/prefetch.h). `bytes` estimates the size of an object that `exists`. */
+void dsm_access_fetch_heads(const dsm_space *space, const dsm_cache *cache, uint64_t hash);
+void dsm_access_fetch_object(const dsm_space *space, const dsm_cache *cache, uint64_t hash,
+                             uint64_t bytes, bool exists);
 
 static inline int64_t dsm_cache_now(const dsm_cache *cache) {
   return (int64_t)dsm_os_monotonic_ns() - cache->shift;

@@ -73,7 +73,8 @@ static dsm_status visit_locked(dsm_access *access, visit *self) {
     return DSM_OK;
   }
   DSM_TRY(status);
-  if (must_go(access, self->purpose)) return dsm_access_delete(access);
+  if (must_go(access, self->purpose))
+    return dsm_access_delete(access, self->purpose == EVICT ? DSM_TICKET_RESERVED : 0);
   const dsm_entry *entry = &access->entry;
   self->outcome = STAYS;
   self->dirty = entry->trailer.flags & DSM_ENTRY_DIRTY;
@@ -89,14 +90,13 @@ static dsm_status visit_locked(dsm_access *access, visit *self) {
   return DSM_OK;
 }
 
-/* After GONE the ticket's hash is 0, and the caller frees or reuses it. */
+/* After GONE the ticket names no key, and the caller frees or reuses it. */
 static dsm_status visit_ticket(dsm_call *call, dsm_cache *cache, visit *self) {
   dsm_access access;
-  dsm_ahead ahead;
   dsm_status status;
   self->outcome = GONE;
   if (!self->hash) return DSM_OK;
-  dsm_ahead_heads(&ahead, call->space, self->hash);
+  dsm_access_fetch_heads(call->space, cache, self->hash);
   DSM_TRY(dsm_access_begin(&access, call, cache, self->hash));
   do status = visit_locked(&access, self);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && dsm_access_repair(&access));
@@ -120,6 +120,11 @@ static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, u
     if (victim->fits) return DSM_OK;
     if (!victim->ticket) return DSM_NOT_FOUND;
     DSM_CRASH_POINT("cache.chosen");
+    uint64_t next = dsm_tickets_next_victim(call->space, cache);
+    if (next) {
+      dsm_access_fetch_heads(call->space, cache, next);
+      dsm_fetch_for_write(dsm_ghost_word(call->space, cache, next));
+    }
     dsm_call own = dsm_call_make(call->space, busy < BUSY_MAX ? 0 : call->wait_ms);
     visit target = {.ticket = victim->ticket,
                     .hash = victim->hash,
@@ -242,10 +247,9 @@ bool dsm_cache_sweep(dsm_space *space, dsm_cache *cache, uint32_t count) {
   uint32_t high = dsm_tickets_refresh(space, cache);
   uint32_t first = dsm_fetch_add_relaxed_u32(&record->sweep_cursor, count);
   for (uint32_t number = first; number < high && number - first < count; number++) {
-    const dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
+    dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
     dsm_queue queue = dsm_ticket_queue(ticket);
-    visit target = {
-        .ticket = number, .hash = dsm_load_relaxed_u64(&ticket->hash), .purpose = EXPIRE};
+    visit target = {.ticket = number, .hash = dsm_ticket_hash(ticket), .purpose = EXPIRE};
     if (!number || queue == DSM_QUEUE_FREE || (target.hash && dsm_queue_is_dirty(queue))) continue;
     uint32_t due = target.hash ? dsm_load_relaxed_u32(&ticket->due) : 0;
     if (due <= now) {
@@ -280,7 +284,7 @@ void dsm_cache_sweep_restart(const dsm_space *space, const dsm_cache *cache) {
 
 dsm_status dsm_cache_dirty_key(dsm_call *call, dsm_cache *cache, uint32_t ticket, uint8_t *buffer,
                                dsm_key *out) {
-  uint64_t hash = dsm_load_relaxed_u64(&dsm_ticket(call->space, cache, ticket)->hash);
+  uint64_t hash = dsm_ticket_hash(dsm_ticket(call->space, cache, ticket));
   visit target = {.ticket = ticket, .hash = hash, .purpose = SETTLE, .key_buffer = buffer};
   DSM_TRY(visit_ticket(call, cache, &target));
   if (target.outcome == GONE) dsm_ticket_free(call->space, cache, ticket);

@@ -8,6 +8,9 @@
 
 #define NUMBER_MASK ((1u << DSM_TICKET_BITS) - 1)
 #define SMALL_SHARE 10u  /* SMALL holds a tenth of the evictable weight */
+#define BATCH_SHARE 8u   /* a batch of victims is at most an eighth of SMALL */
+#define BATCH_RAMP 4u    /* batches in a row after which they grow by one */
+#define STALE_SHARE 4u   /* a batch is dropped after SMALL has turned by a quarter */
 #define STEPS_MAX 512u   /* per victim, however many entries were read */
 #define VICTIMS_MAX 256u /* more than these were left by dead or blocked processes */
 #define PAGES_AT_ONCE 8u /* backed together in a large cache */
@@ -107,7 +110,7 @@ static void rebuild(const locked *self) {
   for (uint32_t high = dsm_tickets_refresh(self->space, self->cache), i = 1; i < high; i++) {
     dsm_ticket_shm *ticket = at(self, i);
     dsm_queue queue = dsm_ticket_queue(ticket);
-    if (!dsm_load_acquire_u64(&ticket->hash))
+    if (!dsm_ticket_hash(ticket))
       queue = DSM_QUEUE_FREE;
     else if (queue == DSM_QUEUE_FREE || queue == DSM_QUEUE_VICTIMS)
       queue = DSM_QUEUE_SMALL;
@@ -122,7 +125,7 @@ static void rebuild(const locked *self) {
 static dsm_status lock(dsm_call *call, dsm_cache *cache, locked *self) {
   bool must_repair;
   *self = (locked){call->space, cache, dsm_cache_record(call->space, cache)};
-  __builtin_prefetch(&self->record->queues[DSM_QUEUE_SMALL], 1);
+  dsm_fetch_for_write(&self->record->queues[DSM_QUEUE_SMALL]);
   DSM_TRY(dsm_lock_take_any(call, &self->record->lock, &must_repair));
   if (DSM_UNLIKELY(must_repair)) {
     rebuild(self);
@@ -253,17 +256,12 @@ static dsm_status grow(dsm_call *call, const locked *self, uint32_t *number) {
 
 /* ---- the ghost table ---- */
 
-static dsm_atomic_u32 *ghost_word(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
-  uint64_t size = dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->ghosts);
-  return &dsm_ticket(space, cache, (uint32_t)((hash & UINT32_MAX) * size >> 32))->usage;
-}
-
 static uint32_t fingerprint(uint64_t hash) {
   return (uint32_t)(hash >> 36 & 0xFFFF) | 1;
 }
 
 void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
-  dsm_atomic_u32 *word = ghost_word(space, cache, hash);
+  dsm_atomic_u32 *word = dsm_ghost_word(space, cache, hash);
   dsm_store_relaxed_u32(word, fingerprint(hash) << 16 | (dsm_load_relaxed_u32(word) & 0xFFFF));
 }
 
@@ -277,8 +275,8 @@ static void resize_ghosts(const locked *self) {
 
 /* ---- placing and freeing ---- */
 
-static bool is_dead(const dsm_ticket_shm *ticket) {
-  return !dsm_load_acquire_u64(&ticket->hash) && dsm_ticket_queue(ticket) != DSM_QUEUE_FREE;
+static bool is_dead(dsm_ticket_shm *ticket) {
+  return !dsm_ticket_hash(ticket) && dsm_ticket_queue(ticket) != DSM_QUEUE_FREE;
 }
 
 static void free_if_dead(const locked *self, uint32_t number) {
@@ -339,7 +337,10 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
   dsm_queue from = number ? dsm_ticket_queue(at(self, number)) : DSM_QUEUE_FREE;
   dsm_queue queue = destination(from, placement->queue, is_ghost);
   if (!number) {
-    DSM_TRY(allocate(call, self, spare, &number));
+    if (spare && queue == DSM_QUEUE_SMALL && dsm_ticket_queue(at(self, spare)) == queue)
+      number = spare, from = queue; /* choosing it has made it one of the newest */
+    else
+      DSM_TRY(allocate(call, self, spare, &number));
     set_reads(at(self, number), 0);
     placement->spare = 0;
   } else if (queue != from) {
@@ -365,21 +366,41 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
   return DSM_OK;
 }
 
+/* Whether the ticket already has the queue and weight that the placement asks for. */
+static bool suits(const dsm_space *space, const dsm_cache *cache, const dsm_ticket_shm *ticket,
+                  const dsm_placement *placement) {
+  dsm_queue from = dsm_ticket_queue(ticket);
+  uint64_t weight = dsm_bound_weight(dsm_cache_bound(space, cache), placement->bytes);
+  return from == destination(from, placement->queue, false) && from != DSM_QUEUE_RETRY &&
+         dsm_size_unpack(&ticket->weight) == (from == DSM_QUEUE_LOADING ? 0 : weight);
+}
+
+/* Hands the reserved spare ticket to a new key, if it is in SMALL and has the right weight. */
+static void recycle(const dsm_space *space, dsm_cache *cache, dsm_placement *placement) {
+  dsm_ticket_shm *ticket = dsm_ticket(space, cache, placement->spare);
+  uint64_t reserved = DSM_TICKET_RESERVED;
+  if (dsm_ticket_queue(ticket) != DSM_QUEUE_SMALL || !suits(space, cache, ticket, placement) ||
+      !dsm_cas_acq_rel_u64(&ticket->hash, &reserved, placement->hash))
+    return;
+  DSM_CRASH_POINT("ticket.recycled");
+  set_reads(ticket, 0);
+  placement->ticket = placement->spare;
+  placement->spare = 0;
+}
+
 dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *placement) {
-  dsm_queue from = DSM_QUEUE_FREE;
-  if (placement->ticket) { /* most overwrites change neither queue nor weight */
-    dsm_ticket_shm *ticket = dsm_ticket(call->space, cache, placement->ticket);
-    from = dsm_ticket_queue(ticket);
-    uint64_t weight = dsm_bound_weight(dsm_cache_bound(call->space, cache), placement->bytes);
-    if (from == destination(from, placement->queue, false) && from != DSM_QUEUE_RETRY &&
-        dsm_size_unpack(&ticket->weight) == (from == DSM_QUEUE_LOADING ? 0 : weight)) {
-      dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
-      return DSM_OK;
-    }
-  }
-  bool is_ghost = from != DSM_QUEUE_SMALL &&
-                  dsm_load_relaxed_u32(ghost_word(call->space, cache, placement->hash)) >> 16 ==
+  const dsm_space *space = call->space;
+  dsm_queue from = placement->ticket ? dsm_ticket_queue(dsm_ticket(space, cache, placement->ticket))
+                                     : DSM_QUEUE_FREE;
+  bool is_ghost = placement->queue == DSM_QUEUE_SMALL && from < DSM_QUEUE_SMALL &&
+                  dsm_load_relaxed_u32(dsm_ghost_word(space, cache, placement->hash)) >> 16 ==
                       fingerprint(placement->hash);
+  if (!placement->ticket && placement->spare && !is_ghost) recycle(space, cache, placement);
+  dsm_ticket_shm *ticket = dsm_ticket(space, cache, placement->ticket);
+  if (placement->ticket && suits(space, cache, ticket, placement)) {
+    dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
+    return DSM_OK;
+  }
   locked self;
   DSM_TRY(lock(call, cache, &self));
   return unlock(&self, place_locked(call, &self, placement, is_ghost));
@@ -387,12 +408,16 @@ dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *pla
 
 /* ---- choosing victims ---- */
 
+static bool small_is_due(const locked *self) {
+  uint64_t small = weight_of(self, DSM_QUEUE_SMALL);
+  return small * SMALL_SHARE >= small + weight_of(self, DSM_QUEUE_MAIN);
+}
+
 /* The queue to evict from, or FREE if all are empty. */
 static dsm_queue victim_queue(const locked *self, uint32_t refusals) {
-  uint64_t small = weight_of(self, DSM_QUEUE_SMALL), main = weight_of(self, DSM_QUEUE_MAIN);
   if (count_of(self, DSM_QUEUE_VICTIMS) > VICTIMS_MAX && first_of(self, DSM_QUEUE_VICTIMS))
     return DSM_QUEUE_VICTIMS;
-  bool small_first = (small * SMALL_SHARE >= small + main) != (refusals % 3 == 1);
+  bool small_first = small_is_due(self) != (refusals % 3 == 1);
   dsm_queue order[] = {small_first ? DSM_QUEUE_SMALL : DSM_QUEUE_MAIN,
                        small_first ? DSM_QUEUE_MAIN : DSM_QUEUE_SMALL, DSM_QUEUE_VICTIMS};
   if (refusals % 3 == 2 && first_of(self, DSM_QUEUE_VICTIMS)) return DSM_QUEUE_VICTIMS;
@@ -403,41 +428,124 @@ static dsm_queue victim_queue(const locked *self, uint32_t refusals) {
   return DSM_QUEUE_FREE;
 }
 
-dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed, uint32_t refusals,
-                              uint32_t *spare, dsm_victim *out) {
-  locked self;
-  DSM_TRY(lock(call, cache, &self));
-  free_if_dead(&self, *spare);
-  *spare = 0;
-  uint64_t limit = dsm_cache_bound(call->space, cache).limit;
-  uint64_t total = dsm_cache_weight(call->space, cache) + needed;
-  *out = (dsm_victim){.fits = needed != DSM_ANY_VICTIM && total <= limit};
-  if (out->fits) return unlock(&self, DSM_OK);
-  resize_ghosts(&self);
+static inline uint32_t reads_of(const dsm_ticket_shm *ticket) {
+  return dsm_load_relaxed_u32(&ticket->usage) & 0xFFFF;
+}
+
+/* Turns SMALL past its oldest ticket and the unread ones that follow it, which become this
+ * process's next victims. Their tickets are then where those of new keys belong. */
+static void turn_small(const locked *self, bool batches) {
+  uint32_t tickets[DSM_VICTIM_BATCH], count = 0;
+  uint32_t most = count_of(self, DSM_QUEUE_SMALL) / BATCH_SHARE;
+  uint32_t size = batches ? dsm_load_relaxed_u32(&self->cache->batch_size) : 0;
+  if (batches && size < BATCH_RAMP * DSM_VICTIM_BATCH)
+    dsm_store_relaxed_u32(&self->cache->batch_size, size + 1);
+  if (most > size / BATCH_RAMP) most = size / BATCH_RAMP;
+  uint32_t number = dsm_load_relaxed_u32(&at(self, first_of(self, DSM_QUEUE_SMALL))->next);
+  while (count < most && count < DSM_VICTIM_BATCH && !reads_of(at(self, number))) {
+    tickets[count++] = number;
+    number = dsm_load_relaxed_u32(&at(self, number)->next);
+  }
+  dsm_store_relaxed_u32(&self->record->queues[DSM_QUEUE_SMALL].first, number);
+  for (uint32_t i = 0; i < count; i++) {
+    uint32_t hash = (uint32_t)dsm_load_relaxed_u64(&at(self, tickets[i])->hash);
+    dsm_store_relaxed_u64(&self->cache->batch[count - 1 - i], (uint64_t)tickets[i] << 32 | hash);
+  }
+  uint32_t turns = dsm_load_relaxed_u32(&self->record->turns) + 1 + count;
+  dsm_store_relaxed_u32(&self->record->turns, turns);
+  dsm_store_relaxed_u32(&self->cache->batch_turns, turns);
+  dsm_store_relaxed_u32(&self->cache->batch_left, count);
+}
+
+/* Returns the ticket of the next victim, or 0 if there is none. */
+static uint32_t choose(const locked *self, uint32_t refusals, bool batches, bool *from_small) {
+  resize_ghosts(self);
   for (unsigned step = 0;; step++) {
-    dsm_queue queue = victim_queue(&self, refusals);
-    if (queue == DSM_QUEUE_FREE) break;
-    uint32_t number = first_of(&self, queue);
-    dsm_ticket_shm *ticket = at(&self, number);
-    uint32_t reads = dsm_load_relaxed_u32(&ticket->usage) & 0xFFFF;
+    dsm_queue queue = victim_queue(self, refusals);
+    if (queue == DSM_QUEUE_FREE) return 0;
+    uint32_t number = first_of(self, queue);
+    dsm_ticket_shm *ticket = at(self, number);
+    uint32_t reads = reads_of(ticket);
     if (DSM_UNLIKELY(dsm_ticket_queue(ticket) != queue)) {
-      rebuild(&self);
-      if (step >= STEPS_MAX) break;
+      rebuild(self);
+      if (step >= STEPS_MAX) return 0;
       step = STEPS_MAX;
     } else if (reads && queue != DSM_QUEUE_VICTIMS && step < STEPS_MAX) {
       set_reads(ticket, queue == DSM_QUEUE_SMALL ? 0 : (reads - 1) & DSM_TICKET_READS_MAX);
-      move(&self, DSM_QUEUE_MAIN, number);
+      move(self, DSM_QUEUE_MAIN, number);
     } else {
-      dsm_store_relaxed_u32(&ticket->due, 0); /* so that a sweep finds it if we are killed */
-      move(&self, DSM_QUEUE_VICTIMS, number);
-      *out = (dsm_victim){.ticket = number,
-                          .hash = dsm_load_acquire_u64(&ticket->hash),
-                          .from_small = queue == DSM_QUEUE_SMALL,
-                          .suffices = total - dsm_size_unpack(&ticket->weight) <= limit};
-      break;
+      *from_small = queue == DSM_QUEUE_SMALL;
+      if (*from_small && !refusals) {
+        turn_small(self, batches);
+      } else {
+        dsm_store_relaxed_u32(&ticket->due, 0); /* so that a sweep finds it if we are killed */
+        move(self, DSM_QUEUE_VICTIMS, number);
+      }
+      return number;
     }
   }
-  return unlock(&self, DSM_OK);
+}
+
+/* The last ticket of the batch, or 0 if the batch is empty or that entry has been used since. */
+static uint32_t peek_batch(const dsm_space *space, dsm_cache *cache, uint32_t left,
+                           uint64_t *hash) {
+  if (!left) return 0;
+  uint64_t hint = dsm_load_relaxed_u64(&cache->batch[left - 1]);
+  const dsm_ticket_shm *ticket = dsm_ticket(space, cache, (uint32_t)(hint >> 32));
+  *hash = dsm_load_acquire_u64(&ticket->hash);
+  bool unchanged = (uint32_t)*hash == (uint32_t)hint && *hash > DSM_TICKET_RESERVED &&
+                   dsm_ticket_queue(ticket) == DSM_QUEUE_SMALL && !reads_of(ticket);
+  return unchanged ? (uint32_t)(hint >> 32) : 0;
+}
+
+uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache) {
+  uint64_t hash;
+  return peek_batch(space, cache, dsm_load_relaxed_u32(&cache->batch_left), &hash) ? hash : 0;
+}
+
+/* Takes a victim of the batch without the lock, so everything that it reads is a hint. */
+static bool take_from_batch(const dsm_space *space, dsm_cache *cache, dsm_victim *out) {
+  locked unlocked = {space, cache, dsm_cache_record(space, cache)};
+  uint32_t left = dsm_load_relaxed_u32(&cache->batch_left);
+  if (!left || !small_is_due(&unlocked)) return false;
+  /* Once others have turned SMALL much further, new keys in these places would leave it too soon. */
+  uint32_t turned =
+      dsm_load_relaxed_u32(&unlocked.record->turns) - dsm_load_relaxed_u32(&cache->batch_turns);
+  if (turned > count_of(&unlocked, DSM_QUEUE_SMALL) / STALE_SHARE) {
+    dsm_store_relaxed_u32(&cache->batch_size, dsm_load_relaxed_u32(&cache->batch_size) / 2);
+    left = 0;
+  }
+  *out = (dsm_victim){.from_small = true};
+  while (left && !out->ticket) out->ticket = peek_batch(space, cache, left--, &out->hash);
+  dsm_store_relaxed_u32(&cache->batch_left, left);
+  return out->ticket != 0;
+}
+
+static bool fits_without(const dsm_space *space, dsm_cache *cache, uint64_t needed,
+                         uint32_t number) {
+  uint64_t freed = number ? dsm_size_unpack(&dsm_ticket(space, cache, number)->weight) : 0;
+  return needed != DSM_ANY_VICTIM &&
+         dsm_cache_weight(space, cache) + needed - freed <= dsm_cache_bound(space, cache).limit;
+}
+
+dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed, uint32_t refusals,
+                              uint32_t *spare, dsm_victim *out) {
+  const dsm_space *space = call->space;
+  if (*spare || refusals || fits_without(space, cache, needed, 0) ||
+      !take_from_batch(space, cache, out)) {
+    locked self;
+    DSM_TRY(lock(call, cache, &self));
+    free_if_dead(&self, *spare);
+    *spare = 0;
+    *out = (dsm_victim){.fits = fits_without(space, cache, needed, 0)};
+    if (!out->fits && (refusals || !take_from_batch(space, cache, out))) {
+      out->ticket = choose(&self, refusals, needed != DSM_ANY_VICTIM, &out->from_small);
+      if (out->ticket) out->hash = dsm_ticket_hash(at(&self, out->ticket));
+    }
+    unlock(&self, DSM_OK);
+  }
+  out->suffices = fits_without(space, cache, needed, out->ticket);
+  return DSM_OK;
 }
 
 /* ---- listing and checking ---- */
@@ -489,7 +597,7 @@ dsm_status dsm_tickets_check(dsm_call *call, dsm_cache *cache, uint32_t *used) {
     listed += count_of(&self, queue);
   }
   *used = 0;
-  for (uint32_t i = 1; i < high; i++) *used += dsm_load_relaxed_u64(&at(&self, i)->hash) != 0;
+  for (uint32_t i = 1; i < high; i++) *used += dsm_ticket_hash(at(&self, i)) != 0;
   if (valid && listed == high - 1) return unlock(&self, DSM_OK);
   rebuild(&self);
   return unlock(&self, dsm_fail(call, DSM_CORRUPT, "queues of the cache were rebuilt", -1, -1,

@@ -11,6 +11,9 @@
  *   I  The cache's lock protects links, queues and weights for a few stores. It is taken after a
  *      stripe's lock, never before. Links and sums are derived from each ticket's own queue and
  *      weight, so the process that inherits the lock from a dead owner rebuilds them.
+ *   I  An evicted entry's ticket is RESERVED and keeps its position and weight. The evicting call
+ *      hands it to its new key by one compare-and-swap, so most evicting puts need no cache lock.
+ *      Any other process that meets a reserved ticket revokes the reservation and may free it.
  *   I  `due`, `usage` and the sweep words are hints that any process stores without a lock.
  *   I  Ticket numbers are input (I-10). A number out of range means the spare ticket 0.
  */
@@ -23,6 +26,8 @@
 #define DSM_TICKETS_PER_PAGE 128u
 #define DSM_TICKET_CHUNKS 21u /* chunk n has 2^n pages */
 #define DSM_TICKET_READS_MAX 3u
+#define DSM_TICKET_RESERVED 1u /* in place of a hash */
+#define DSM_VICTIM_BATCH 16u
 #define DSM_TICKET_NEVER UINT32_MAX
 #define DSM_TICK_SHIFT 27u         /* a tick of `due` is 134 ms; 32 bits last 18 years */
 #define DSM_CACHE_ENTRY_BYTES 256u /* what max_bytes counts for an entry beside its value */
@@ -68,7 +73,8 @@ typedef struct dsm_cache_shm {
   dsm_atomic_u32 sweep_cursor;
   dsm_atomic_u32 swept_at; /* tick at which the latest sweep ended */
   _Alignas(64) dsm_lock_shm lock;
-  uint64_t reserved[2]; /* so that the queues of an evicting put share one line */
+  dsm_atomic_u32 turns; /* tickets that SMALL has been turned past; it wraps */
+  uint32_t reserved[3]; /* so that the queues of an evicting put share one line */
   dsm_queue_shm queues[DSM_QUEUE_COUNT];
   dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* sealed first page of each; 0: not allocated */
 } dsm_cache_shm;
@@ -83,12 +89,27 @@ typedef struct dsm_cache {
   dsm_atomic_u32 inserts; /* counts new keys, to pace the sweep */
   dsm_atomic_u32 high;    /* tickets below this number lie in verified chunks */
   dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* offsets in the control segment */
+  /* Victims that were chosen together, as hints: ticket << 32 | low half of the key's hash. */
+  dsm_atomic_u64 batch[DSM_VICTIM_BATCH];
+  dsm_atomic_u32 batch_left;
+  dsm_atomic_u32 batch_turns; /* the record's `turns` when they were chosen */
+  dsm_atomic_u32 batch_size;  /* grows while batches are used up in time */
 } dsm_cache;
 
 typedef struct dsm_bound {
   dsm_bound_kind kind;
   uint64_t limit; /* UINT64_MAX if there is no bound */
 } dsm_bound;
+
+/* Prefetches a line for writing. On x86-64, __builtin_prefetch would fetch it only for reading,
+ * and a line that another CPU wrote last would then have to be requested twice. */
+static inline void dsm_fetch_for_write(const void *line) {
+#if defined(__x86_64__)
+  __asm__("prefetchw %0" : : "m"(*(const char *)line));
+#else
+  __builtin_prefetch(line, 1);
+#endif
+}
 
 static inline dsm_cache_shm *dsm_cache_record(const dsm_space *space, const dsm_cache *cache) {
   return (dsm_cache_shm *)(void *)dsm_cache_link(space, cache->page);
@@ -158,6 +179,21 @@ static inline dsm_queue dsm_ticket_queue(const dsm_ticket_shm *ticket) {
   return queue < DSM_QUEUE_COUNT ? (dsm_queue)queue : DSM_QUEUE_FREE;
 }
 
+/* The hash of the ticket's key, or 0 if it has none. Revokes a reservation. */
+static inline uint64_t dsm_ticket_hash(dsm_ticket_shm *ticket) {
+  uint64_t hash = dsm_load_acquire_u64(&ticket->hash);
+  while (hash == DSM_TICKET_RESERVED)
+    if (dsm_cas_acq_rel_u64(&ticket->hash, &hash, 0)) return 0;
+  return hash;
+}
+
+/* The word of the ghost table that remembers this hash. */
+static inline dsm_atomic_u32 *dsm_ghost_word(const dsm_space *space, dsm_cache *cache,
+                                             uint64_t hash) {
+  uint64_t size = dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->ghosts);
+  return &dsm_ticket(space, cache, (uint32_t)((hash & UINT32_MAX) * size >> 32))->usage;
+}
+
 static inline bool dsm_queue_is_dirty(dsm_queue queue) {
   return queue == DSM_QUEUE_DIRTY || queue == DSM_QUEUE_RETRY;
 }
@@ -199,7 +235,7 @@ typedef struct dsm_placement {
 /* Gives a ticket its queue and weight. The caller holds the key's stripe lock.
  * DSM_RETRY: the bound would be exceeded. DSM_STORE_FULL, DSM_LOCK_TIMEOUT. */
 dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *placement);
-/* Frees a ticket whose hash is 0. If the cache's lock is busy, a later sweep frees it. */
+/* Frees a ticket that names no key. If the cache's lock is busy, a later sweep frees it. */
 void dsm_ticket_free(dsm_space *space, dsm_cache *cache, uint32_t number);
 
 typedef struct dsm_victim {
@@ -216,6 +252,8 @@ typedef struct dsm_victim {
  * `refusals` counts the victims in a row that could not be evicted, and varies the queue. */
 dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed, uint32_t refusals,
                               uint32_t *spare, dsm_victim *out);
+/* The key hash of the victim that this process will probably evict next, or 0. */
+uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache);
 /* Records that a key left SMALL unread. If it returns soon, it goes straight to MAIN. */
 void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash);
 

@@ -52,7 +52,7 @@ static bool version_matches(const writer *self) {
 
 static dsm_status delete_entry(writer *self) {
   dsm_access *access = &self->access;
-  DSM_TRY(dsm_access_delete(access));
+  DSM_TRY(dsm_access_delete(access, 0));
   self->request->version = access->put.change.gen;
   if (access->ticket)
     dsm_ticket_free(access->put.change.call->space, access->cache, access->ticket);
@@ -318,13 +318,17 @@ static dsm_status yield(const writer *self, dsm_call *call, const dsm_key *key, 
 dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
                            dsm_cache_request *request) {
   writer self;
-  dsm_ahead ahead;
   dsm_status status = DSM_OK;
-  dsm_ahead_heads(&ahead, call->space, key->hash);
+  dsm_access_fetch_heads(call->space, cache, key->hash);
   self.request = request;
   self.spare = self.bytes = request->backlog_ms = 0;
   self.overdraw = self.inserted = false;
   self.needed = guess_needed(call->space, cache, key, request);
+  bool evicts = self.needed;
+  if (evicts) {
+    __builtin_prefetch(dsm_ghost_word(call->space, cache, key->hash));
+    dsm_access_fetch_object(call->space, cache, key->hash, self.bytes, request->fills);
+  }
   for (uint32_t batch = 1; status == DSM_OK;) {
     if (self.needed) {
       status = dsm_cache_make_room(call, cache, self.needed, key->hash, &self.spare);
@@ -343,6 +347,8 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
     }
   }
   if (self.spare) dsm_ticket_free(call->space, cache, self.spare);
+  uint64_t next = evicts ? dsm_tickets_next_victim(call->space, cache) : 0;
+  if (next) dsm_access_fetch_object(call->space, cache, next, self.bytes + DSM_LINE_BYTES, true);
   if (self.inserted) {
     uint32_t inserts = dsm_load_relaxed_u32(&cache->inserts);
     dsm_store_relaxed_u32(&cache->inserts, inserts + 1);

@@ -54,12 +54,14 @@ include "durations.pxi"
 cdef extern from "Python.h":
     void Py_SET_SIZE(object sized, Py_ssize_t size) noexcept
     int64_t as_int64 "PyLong_AsLongLongAndOverflow"(object number, int *overflow) noexcept
+    Py_ssize_t PyObject_Size(object sized) noexcept
     object PyUnicode_New(Py_ssize_t size, uint32_t largest)
     object PyContextVar_Set(object variable, object value)
     int PyContextVar_Reset(object variable, object token) except -1
 
 cdef enum:
     SMALL_BYTES = 4096  # larger values are pinned and copied without the GIL
+    CALL_COPIES_MAX = 4096  # of one memoized function
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
     RECENT_NS = 10_000_000  # how far dsm_os_recent_ns may lag
@@ -403,21 +405,21 @@ cdef class CacheCore:
             return HIT if dsm_entry_state(trailer) == DSM_ENTRY_PRESENT else KNOWN_ABSENT
         return UNDECIDED if dsm_entry_usable(trailer, self.now()) else VACANT
 
-    cdef object look_up(self, object key, Verdict *verdict):
+    cdef inline object look_up(self, object key, Verdict *verdict):
         # The value after a HIT, else MISSING.
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef unsigned char buffer[SMALL_BYTES]
         cdef dsm_fast_read found
         cdef dsm_entry parsed
-        cdef Entry entry
         self.ready()
         if self._live:
             value = self.local_value(key)
             if value is not MISSING:
                 verdict[0] = HIT
                 return value
-        _keep = self.encode(key, scratch, &encoded, True)
+        if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
+            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
         if (not self._live and dsm_fast_read_find(self.handle.space, &encoded, &found)
                 and found.value_bytes <= SMALL_BYTES):
             dsm_copy_out(buffer, found.value, found.value_bytes)
@@ -425,8 +427,15 @@ cdef class CacheCore:
                     and dsm_entry_parse(dsm_fast_read_codec(&found), buffer, found.value_bytes,
                                         &parsed)):
                 verdict[0] = self.judge(&parsed.trailer)
-                return decode_small(&parsed) if verdict[0] == HIT else MISSING
-        entry = self.read_entry(&encoded, key)
+                if verdict[0] != HIT:
+                    return MISSING
+                if parsed.trailer.codec == CODEC_BYTES:
+                    return PyBytes_FromStringAndSize(<char *>buffer, parsed.value_bytes)
+                return decode_small(&parsed)
+        return self.look_up_slowly(&encoded, key, verdict)
+
+    cdef object look_up_slowly(self, const dsm_key *encoded, object key, Verdict *verdict):
+        cdef Entry entry = self.read_entry(encoded, key)
         verdict[0] = VACANT if entry is None else self.judge(&entry.parsed.trailer)
         if verdict[0] != HIT:
             return MISSING
@@ -585,24 +594,30 @@ cdef class CacheCore:
             self.copied_bytes -= copy.size
         return 0
 
-    cdef int keep_copy(self, object key, Entry entry) except -1:
-        # The copies of a process stay within the cache's bound and within COPIES_BYTES_MAX.
-        cdef Copy copy = Copy.__new__(Copy), oldest
+    cdef Copy copy_of(self, object key, Entry entry):
+        # None if the entry has changed since it was read.
+        cdef Copy copy = Copy.__new__(Copy)
         cdef dsm_call call
-        cdef dsm_bound bound
-        cdef uint64_t bytes_max = COPIES_BYTES_MAX
+        copy.value, copy.size = entry.decode(), entry.parsed.value_bytes + COPY_BYTES
         handle_ready(self.handle)
         copy.key_owner = key, self.encode(key, copy.scratch, &copy.key, False)
         handle_ready(self.handle)
         call = dsm_call_make(self.handle.space, 0)
         if (dsm_read_set_look(&call, &copy.key, &copy.sight) != DSM_OK
                 or copy.sight.version != entry.version):
+            return None
+        copy.participant, copy.trailer = self.handle.space.participant, entry.parsed.trailer
+        return copy
+
+    cdef int keep_copy(self, object key, Entry entry) except -1:
+        # The copies of a process stay within the cache's bound and within COPIES_BYTES_MAX.
+        cdef Copy copy = self.copy_of(key, entry), oldest
+        cdef uint64_t bytes_max = COPIES_BYTES_MAX
+        if copy is None:
             return 0
-        bound = dsm_cache_bound(self.handle.space, &self.cache)
+        cdef dsm_bound bound = dsm_cache_bound(self.handle.space, &self.cache)
         if bound.kind == DSM_BOUND_BYTES:
             bytes_max = min(bytes_max, bound.limit)
-        copy.participant, copy.trailer = self.handle.space.participant, entry.parsed.trailer
-        copy.value, copy.size = entry.decoded, entry.parsed.value_bytes + COPY_BYTES
         self.drop_copy(key)
         while self.copies and (self.copied_bytes + copy.size > bytes_max
                                or <uint64_t>len(self.copies) >= bound.limit):
@@ -621,7 +636,6 @@ cdef class CacheCore:
         """Decode the key's current value into the process-local cache. Counts no hit."""
         cdef Entry entry = self._entry(key)
         if entry.state == DSM_ENTRY_PRESENT and not entry.parsed.trailer.holder_count:
-            entry.decode()
             self.keep_copy(key, entry)
 
     def _prune_copies(self):
@@ -988,18 +1002,14 @@ cdef class CacheCore:
             self._warn_full()
         return value
 
-    cdef inline object get_or_call(self, object key, object function, tuple arguments,
-                                   dict keywords, object ttl, object fresh):
+    def _get_or_call(self, key, function, tuple arguments not None, dict keywords=None, ttl=None,
+                     fresh=None):
+        """Return the key's value, which one process computes for all with the function."""
         cdef Verdict verdict
         value = self.look_up(key, &verdict)
         if verdict <= KNOWN_ABSENT:
             return value
         return self.load(key, verdict, function, arguments, keywords, ttl, fresh)
-
-    def _get_or_call(self, key, function, tuple arguments not None, dict keywords=None, ttl=None,
-                     fresh=None):
-        """Return the key's value, which one process computes for all with the function."""
-        return self.get_or_call(key, function, arguments, keywords, ttl, fresh)
 
     # ---- bound, expiry and dirty entries ------------------------------------------------------
 
@@ -1227,28 +1237,86 @@ cpdef object call_key(str prefix, tuple arguments):
     return key
 
 
+cdef inline object call_id(tuple arguments):
+    # A dictionary key for the call, or MISSING. Among other types, 1 == True == 1.0.
+    for argument in arguments:
+        if type(argument) is not int and type(argument) is not str and argument is not None:
+            return MISSING
+    return arguments[0] if len(arguments) == 1 else arguments
+
+
+cdef inline bint is_small_and_immutable(object value) noexcept:
+    kind = type(value)
+    if kind is str or kind is bytes:
+        return PyObject_Size(value) <= COPY_BYTES
+    return kind is int or kind is float or kind is bool or value is None
+
+
 cdef class Calls:
-    """The fast path of one memoized function, for positional ints, strings and None."""
+    """The fast path of one memoized function, for positional ints, strings and None.
+
+    It keeps process-local copies of a few small immutable results, as `live=True` does for all.
+    """
 
     cdef CacheCore cache
     cdef str prefix
     cdef object function, ttl, fresh
+    cdef dict copies  # by call_id
+    cdef uint64_t refused  # results that found `copies` full
 
     def __reduce__(self):
         return Calls, ()  # with its function, to another process
 
     def bind(self, CacheCore cache not None, str prefix not None, function, ttl, fresh):
         """Use this cache from now on, as long as its cluster runs."""
-        self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
-        self.cache = cache
+        if cache is not self.cache:
+            self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
+            self.copies, self.cache = {}, cache
 
     def call(self, tuple arguments not None, /):
         """Return the result, or the missing marker if the call needs the general path."""
         cdef CacheCore cache = self.cache
-        if (cache is None or cache.handle.cluster == NULL
+        cdef dict copies = self.copies  # both stay valid while another thread binds again
+        cdef PyObject *there
+        cdef Verdict verdict
+        call = call_id(arguments)
+        if (call is MISSING or cache is None or cache.handle.cluster == NULL
                 or not dsm_cluster_running(cache.handle.cluster)):
             return MISSING
+        cache.ready()
+        there = PyDict_GetItemWithError(copies, call)
+        if there != NULL:
+            if cache.is_current(<Copy>there):
+                cache.count_hit((<Copy>there).trailer.ticket)
+                return (<Copy>there).value
+            del copies[call]
         key = call_key(self.prefix, arguments)
         if key is None:
             return MISSING
-        return cache.get_or_call(key, self.function, arguments, None, self.ttl, self.fresh)
+        value = cache.look_up(key, &verdict)
+        if verdict > KNOWN_ABSENT:
+            return cache.load(key, verdict, self.function, arguments, None, self.ttl, self.fresh)
+        if is_small_and_immutable(value):
+            self.keep(cache, copies, call, key)
+        return value
+
+    cdef int keep(self, CacheCore cache, dict copies, object call, str key) except -1:
+        cdef Entry entry
+        handle_ready(cache.handle)
+        cdef dsm_bound bound = dsm_cache_bound(cache.handle.space, &cache.cache)
+        cdef uint64_t most = bound.limit
+        if bound.kind == DSM_BOUND_BYTES:
+            most //= 4 * COPY_BYTES
+        if <uint64_t>len(copies) >= min(most, <uint64_t>CALL_COPIES_MAX):
+            self.refused += 1
+            if self.refused % (16 * CALL_COPIES_MAX) == 0:  # other calls have become popular
+                copies.clear()
+            return 0
+        entry = cache._entry(key)
+        if (entry.state == DSM_ENTRY_PRESENT and not entry.parsed.trailer.holder_count
+                and entry.parsed.value_bytes <= COPY_BYTES
+                and is_small_and_immutable(entry.decode())):
+            copy = cache.copy_of(key, entry)
+            if copy is not None:
+                copies[call] = copy
+        return 0

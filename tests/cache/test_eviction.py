@@ -69,7 +69,8 @@ def hits_of_s3_fifo(keys, room):
     return hits
 
 
-def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label):
+@pytest.mark.parametrize("handles", [1, 30])
+def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label, handles):
     """A few keys are read often and most only once. Now and then a scan reads 500 others."""
     draw = random.Random(SEED)
     keys = []
@@ -77,9 +78,9 @@ def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label):
         keys.append(int(draw.paretovariate(0.3)))
         if number % 2000 == 0:
             keys += range(10**6, 10**6 + 500)
-    cache = shared.cache(label, maxsize=200, load=str)
-    assert cache.get_many(keys) == [*map(str, keys)]
-    hits = cache.cache_info().hits
+    caches = [shared.cache(label, maxsize=200, load=str) for _ in range(handles)]
+    assert [draw.choice(caches)[key] for key in keys] == [*map(str, keys)]
+    hits = sum(cache.cache_info().hits for cache in caches)
     assert hits == pytest.approx(hits_of_s3_fifo(keys, 200), abs=len(keys) / 100)
     assert hits > hits_of_lru(keys, 200) + len(keys) / 50
 
@@ -220,7 +221,7 @@ def test_process_local_copies_stay_within_the_bound(shared, label):
     assert not any(map(cache._has_copy, range(100)))
 
 
-@pytest.mark.parametrize("size", [0, -1, "much", 1.5, True, "5T"])
+@pytest.mark.parametrize("size", [0, -1, "much", 1.5, True, "5X"])
 def test_invalid_bounds_are_refused(shared, label, size):
     with pytest.raises(dsm.UsageError, match="max_bytes"):
         shared.cache(label, max_bytes=size)

@@ -12,7 +12,7 @@ import hypothesis
 import pytest
 from children import Child
 from hypothesis import strategies as st
-from processes import run, said, started
+from processes import eventually, run, said, started
 
 import dsm_native as dsm
 from dsm_native._native.cache import call_key
@@ -270,3 +270,13 @@ def test_native_keys_are_the_calls_as_written(arguments):
         key = call_key(prefix, tuple(arguments))
         assert key is None or (key == written and len(key) <= 240)
     assert call_key("f", (-(1 << 63), "a b", None)) == f"f({-(1 << 63)}, 'a b', None)"
+
+
+def test_a_process_local_result_expires():
+    @dsm.memoize("results", ttl=0.05)
+    def number(_key):
+        calls.append(None)
+        return len(calls)
+
+    first = [number(1) for _ in range(3)][-1]
+    eventually(lambda: number(1) > first, "it is computed again")
