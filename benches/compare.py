@@ -81,7 +81,7 @@ class Effort:
     window_ms: float = 50.0
     kills: int = 120
     seen: int = 5_000
-    anti_entropy: tuple[int, int, float] = (1_000_000, 9, 5.0)
+    anti_entropy: tuple[int, int, float] = (1_000_000, 9, 8.0)
     agreement: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
     scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30

@@ -13,6 +13,7 @@ from processes import eventually
 import dsm_native as dsm
 from dsm_native._native.groups import set_link
 from dsm_native.cli.top import region_lines
+from dsm_native.dashboard import page
 from dsm_native.health.metrics import exposition
 
 LOG_SLOTS = 1024
@@ -81,6 +82,7 @@ def test_background_rounds_repair_and_are_reported(cluster, label):
     eventually(lambda: totals(cluster, region)["rounds"] > 1, "rounds repeat")
     stats = cluster.stats()
     assert any("rounds, 1 keys repaired" in line for line in region_lines(stats))
+    assert "rounds, 1 keys repaired" in page._copies(stats)
     assert f'dsm_anti_entropy_keys_repaired_total{{region="{label}"}} 1' in exposition(stats)
 
 

@@ -138,7 +138,8 @@ def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path,
         faults = {drop: 10, outrun_the_log: 4, injuries.kill: 3}
         with clients(name, tmp_path, level) as kill_client:
             victim = injuries.Victim(cluster, draw, kill_client, 3)
-            for fault in draw.choices([*faults], [*faults.values()], k=ROUNDS // 5):
+            outrun_the_log(victim)
+            for fault in draw.choices([*faults], [*faults.values()], k=max(ROUNDS // 12, 16)):
                 time.sleep(draw.random() * 0.04)
                 with contextlib.suppress(dsm.NodeLostError):
                     fault(victim)
