@@ -11,6 +11,7 @@ from typing import Any
 
 from cachelib import BaseCache
 
+from dsm_native._native.parsing import parse_seconds
 from dsm_native.cache.cache import Cache as SharedCache
 from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -40,8 +41,7 @@ class Cache(BaseCache):
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is None else timeout
-        seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout
-        return max(float(seconds) or math.inf, _EXPIRED_S)
+        return max(parse_seconds("timeout", timeout) or math.inf, _EXPIRED_S)
 
     def get(self, key: str) -> Any:
         return self._cache.get(key)

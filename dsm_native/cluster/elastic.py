@@ -17,7 +17,13 @@ from typing import TYPE_CHECKING, Any
 from dsm_native import attached
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.stale_segments import control_of, segment_of
-from dsm_native._base.validation import START_TIMEOUT_S, check_count, check_node, check_seconds
+from dsm_native._base.validation import (
+    START_TIMEOUT_S,
+    check_count,
+    check_node,
+    check_seconds,
+    check_size,
+)
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import report_kill, signal_node, watching
 from dsm_native._native.nodes import (
@@ -32,6 +38,7 @@ from dsm_native._native.nodes import (
     set_pace,
     weigh_node,
 )
+from dsm_native._native.parsing import as_real
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
@@ -116,7 +123,7 @@ class Elastic(Tasks):
             WaitTimeoutError: If the timeout expires. The removal continues in the background.
         """
         handle = self._handle
-        check_node(handle, node)
+        node = check_node(handle, node)
         timeout = check_seconds("timeout", timeout)
         build = node_table(handle)[node][2]
         drain_node(handle, node)
@@ -229,14 +236,14 @@ class Elastic(Tasks):
         Raises:
             UsageError: If an argument is invalid, or the node is being removed.
         """
-        check_count("node", node, 0, 62)
+        node = check_count("node", node, 0, 62)
         weigh_node(self._handle, node, _thousandths(weight))
 
     def rebalance(
         self,
         *,
         progress: Callable[[int], None] | bool | None = None,
-        bytes_per_s: int | None = None,
+        bytes_per_s: int | str | None = None,
         timeout: float | None = None,
     ) -> Rebalance:
         """Wait for the background rebalance, which starts whenever the nodes change.
@@ -255,7 +262,7 @@ class Elastic(Tasks):
                 process that holds it. The rebalance continues.
         """
         if bytes_per_s is not None:
-            set_pace(self._handle, check_count("bytes_per_s", bytes_per_s, 0, PACE_MAX))
+            set_pace(self._handle, check_size("bytes_per_s", bytes_per_s, 0, PACE_MAX))
         if timeout is not None:
             timeout = check_seconds("timeout", timeout)
         if not (progress is None or type(progress) is bool or callable(progress)):
@@ -326,12 +333,12 @@ def _absent_coordinator(handle: Handle) -> str:
 
 
 def _thousandths(weight: float) -> int:
-    good = isinstance(weight, int | float) and not isinstance(weight, bool)
-    if not good or not 0.001 <= weight <= WEIGHT_MAX / WEIGHT_ONE:
+    number = None if isinstance(weight, bool) else as_real(weight)
+    if number is None or not 0.001 <= number <= WEIGHT_MAX / WEIGHT_ONE:
         raise UsageError(
             f"weight must be a number from 0.001 to {WEIGHT_MAX / WEIGHT_ONE:g}, not {weight!r}"
         )
-    return max(1, round(weight * WEIGHT_ONE))
+    return max(1, round(number * WEIGHT_ONE))
 
 
 def _serving_pids(handle: Handle) -> dict[int, int]:

@@ -21,6 +21,7 @@ from dsm_native._base.validation import (
     check_lock_timeout,
     check_name,
     check_saving,
+    cluster_name_of,
 )
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import clear
@@ -255,6 +256,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         CorruptError: If the existing segments are corrupt.
         LimitError: If 192 processes are already attached.
     """
+    name = cluster_name_of(name)
     lock_timeout = check_lock_timeout(lock_timeout)
     keywords = {
         "nodes": nodes,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native import attached
-from dsm_native._base.validation import check_name, cluster_name_of
+from dsm_native._base.validation import check_name
 from dsm_native.exceptions import LockTimeoutError, StoreFullError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
@@ -44,7 +44,7 @@ class CollectorRegistry:
     def __init__(
         self, auto_describe: bool = False, *, cluster: str | ClusterLike | None = None
     ) -> None:
-        self._cluster: str | None = cluster_name_of(cluster)
+        self._cluster = None if cluster is None else check_name(cluster)
         self._reports_all = False
         self._metrics: dict[str, Any] = {}
         self._collectors: list[Collector] = []
