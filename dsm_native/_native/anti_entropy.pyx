@@ -82,7 +82,7 @@ def run_round(ReplicaReader region not None, bint recompute, double limit):
             if status not in (DSM_OK, DSM_RETRY, DSM_LOCK_TIMEOUT):
                 raise fault_error(status, &call.raw.fault, region.name, limit)
             if status != DSM_OK and (now_ns - progress_ns) * 1e-9 >= limit:
-                raise region.behind(
+                raise region._behind_error(
                     "anti_entropy()", run.target, limit, "The keys repaired so far stay repaired",
                     call.raw.fault.process.pid if status == DSM_LOCK_TIMEOUT else 0)
             call.leave()

@@ -70,7 +70,7 @@ class ArrayBlock:
 
 @disjoint_base
 class ArrayCore:
-    """What an Array is to consumers of buffers: the ndarray that `buffer_source()` gives."""
+    """Exports the ndarray from `_buffer_source()` through the buffer protocol."""
 
     handle: Handle
     name: str

@@ -120,7 +120,7 @@ cdef class ArrayMap:
     def version(self, uint64_t tile):
         """Grows with every block that wrote to the tile."""
         if tile >= self.array.geometry.tile_count:
-            raise UsageError(f"{self.name!r} has no tile {tile}")
+            raise UsageError(f"array {self.name!r} has no tile {tile}")
         return dsm_array_tile_version(&self.array, tile)
 
     def versions(self):
@@ -293,11 +293,12 @@ cdef class ArrayBlock:
 
     cdef int refuse(self) except -1:
         if not self.open:
-            raise UsageError("the block has ended")
+            raise UsageError("cannot use the block: it has ended; open a new one")
         if os.getpid() != self.pid:
             raise ForkedError(
-                f"{self.map.name!r}: the block was opened by process {self.pid}; this is its "
-                f"forked child {os.getpid()}")
+                f"cannot use the block of array {self.map.name!r} in forked child {os.getpid()}: "
+                f"it was opened by process {self.pid}"
+            )
         return 0
 
     def __dealloc__(self):
@@ -331,7 +332,10 @@ cdef class ArrayBlock:
         cdef dsm_status status
         self.refuse()
         if self.map.array.geometry.copies < 2:
-            raise UsageError(f"{self.map.name!r} has neither a backup nor an image to restore from")
+            raise UsageError(
+                f"cannot restore array {self.map.name!r}: it has neither a backup nor an undo "
+                "image; call accept() instead"
+            )
         call = dsm_call_make(&self.map.cluster.space, 0)
         with nogil:
             status = dsm_array_write_restore(&call, &self.map.array, &self.block)
@@ -355,7 +359,7 @@ cdef class ArrayBlock:
 
 
 cdef class ArrayCore:
-    """What an Array is to consumers of buffers: the ndarray that `buffer_source()` gives."""
+    """Exports the ndarray from `_buffer_source()` through the buffer protocol."""
 
     cdef readonly Handle handle
     cdef readonly str name
@@ -365,4 +369,4 @@ cdef class ArrayCore:
         self.name = name
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
-        PyObject_GetBuffer(self.buffer_source(), buffer, flags)
+        PyObject_GetBuffer(self._buffer_source(), buffer, flags)

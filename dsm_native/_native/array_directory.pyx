@@ -1,7 +1,7 @@
-# Finding, making, replacing and removing arrays: csrc/array/array_directory.h under Python.
+# Finds, creates, replaces and removes arrays: a binding of csrc/array/array_directory.h.
 #
-# Waits are sliced as in array.pyx. Whoever became the worker of an entry always completes it, so
-# that nothing half-made outlives an exception.
+# Waits are sliced as in array.pyx. A caller that claims a directory entry always completes it, so
+# an exception never leaves a partial array.
 from libc.string cimport memset
 
 from dsm_native._native.array cimport (
@@ -116,7 +116,10 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
     if len(shape) > DSM_ARRAY_DIMENSIONS_MAX:
         raise UsageError(f"an array has at most {DSM_ARRAY_DIMENSIONS_MAX} dimensions")
     if len(asked["description"].encode()) > DSM_ARRAY_DESCRIPTION_MAX:
-        raise UsageError(f"the dtype takes more than {DSM_ARRAY_DESCRIPTION_MAX:,} bytes to tell")
+        raise UsageError(
+            "cannot create the array: the description of its dtype exceeds "
+            f"{DSM_ARRAY_DESCRIPTION_MAX:,} bytes; use fewer or shorter fields"
+        )
     out.segment_number = segment_number
     out.data_bytes = asked["data_bytes"]
     out.item_bytes = asked["item_bytes"]

@@ -1,7 +1,7 @@
-# Numbers in shared memory that change by one atomic operation: counters, arrays of atomics.
+# Counters and arrays of atomic numbers in shared memory.
 #
-# An element's bytes are the user's own 32 or 64 bits: they carry no check. Operations and orders
-# are C11's; an order that an operation does not admit is refused before anything is done.
+# An element is a plain 32-bit or 64-bit number without a checksum. Operations and memory orders are
+# those of C11. An unsupported order is rejected before the operation starts.
 from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_status, cbool, int64_t, uint32_t, uint64_t,
 )
@@ -78,7 +78,7 @@ cdef class CounterCore(SyncCore):
             difference = delta
         cdef int64_t result = 0
         if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"{difference!r} is no int that fits a signed 64-bit counter")
+            raise UsageError(f"{difference!r} is not an int that fits a signed 64-bit counter")
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, difference, &result)
@@ -94,7 +94,7 @@ cdef class CounterCore(SyncCore):
     def reset(self, value=0):
         """Sets it, atomically; returns what it was."""
         if not isinstance(value, int) or not -(1 << 63) <= value < 1 << 63:
-            raise UsageError(f"{value!r} is no int that fits a signed 64-bit counter")
+            raise UsageError(f"{value!r} is not an int that fits a signed 64-bit counter")
         handle_ready(self.handle)
         return dsm_sync_counter_exchange(&self.sync, value)
 
@@ -156,7 +156,9 @@ cdef class AtomicCore(SyncCore):
         if not isinstance(index, tuple):
             index = (index,)
         if len(index) != len(self.shape):
-            raise UsageError(f"atomic {self.name!r} has shape {self.shape}, so not index {index}")
+            raise UsageError(
+                f"index {index} does not match the shape {self.shape} of atomic {self.name!r}"
+            )
         for number, length in zip(index, self.shape):
             if not -length <= number < length:
                 raise IndexError(f"index {index} is outside shape {self.shape}")
@@ -207,10 +209,10 @@ cdef class AtomicCore(SyncCore):
         if number is None:
             number = order_numbers.get(as_choice(name, ORDERS))
         if number is None:
-            raise UsageError(f"a memory order is one of {', '.join(ORDERS)}, not {name!r}")
+            raise UsageError(f"the memory order must be one of {', '.join(ORDERS)}, not {name!r}")
         cdef dsm_order order = <dsm_order><int>number
         if (loads and not dsm_order_loads(order)) or (stores and not dsm_order_stores(order)):
-            raise UsageError(f"{what} does not admit the order {name!r}")
+            raise UsageError(f"{what} does not support the memory order {name!r}")
         return order
 
     def load(self, index=(), order="seq_cst"):

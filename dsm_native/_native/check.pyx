@@ -1,5 +1,4 @@
-# Damage: finding it (csrc/object/check.h, csrc/array/array_check.h), what was repaired, what is
-# lost.
+# Verifies segments (csrc/object/check.h, csrc/array/array_check.h), and reports repairs and losses.
 from cpython.exc cimport PyErr_CheckSignals
 from libc.string cimport memset
 from dsm_native._native.array cimport (

@@ -1,6 +1,6 @@
-# Taking a checkpoint: the snapshot point, and the scan that fills buffers with frames.
+# The snapshot point of a checkpoint, and the scan that fills buffers with frames.
 #
-# Everything per object happens in C and without the GIL; Python moves whole buffers.
+# All work per object runs in C without the GIL. Python handles only complete buffers.
 from cpython.bytes cimport PyBytes_AS_STRING
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_unref,
@@ -152,9 +152,10 @@ cdef class Cut:
         """StoreFullError if something that was replaced could not be kept."""
         if dsm_snapshot_invalid(&self.cluster.space, self.number):
             raise StoreFullError(
-                f"checkpoint of cluster {self.handle.name!r}: there was no room in /dev/shm, or in "
-                f"the reserved segment, to keep what writers replaced meanwhile. Nothing of the "
-                f"cluster was changed; give it more room, or take checkpoints when less is written")
+                f"checkpoint of cluster {self.handle.name!r} failed: /dev/shm or the reserved "
+                "segment has no space for the values that writers replaced meanwhile. The "
+                "cluster is unchanged; add memory, or take checkpoints when fewer writes occur"
+            )
 
     @property
     def generations(self):

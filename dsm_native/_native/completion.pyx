@@ -1,12 +1,13 @@
-# What Ctrl-C must not tear: taking the lead, giving a future its outcome, entering a block.
+# Steps that Ctrl-C must not interrupt: taking the receiver role, completing a future, entering a
+# block.
 #
-# Python looks for signals between two of its own instructions. What is compiled is no such place,
-# so each function here is one step towards an exception that a signal's handler raises, as long as
-# it calls no Python function. `threading.Condition.__enter__` is one: interrupted there, it leaves
-# its lock taken for ever, so futures of ours get a condition whose `with` is compiled.
+# Python runs signal handlers between bytecodes. A compiled function is therefore atomic with
+# respect to their exceptions, as long as it calls no Python function.
+# `threading.Condition.__enter__` is a Python function, and an interrupt in it leaves the lock held.
+# Our futures use a compiled condition.
 #
-# No code of users runs here: what a task returned is unpickled by who asks for it, what is to be
-# called back is called by a thread of its own. So nobody's code can stop the others' results.
+# No user code runs here, so none can delay other results. The thread that requests a result
+# unpickles it, and a separate thread runs callbacks.
 from dsm_native._native.mailbox cimport PAYLOAD_PICKLE, RECORD_RESULT
 
 import threading

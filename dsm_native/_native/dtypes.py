@@ -39,12 +39,12 @@ def dtype_of(text: str) -> np.dtype[Any]:
     try:
         found = _made(import_module("ast").literal_eval(text))
         if found.hasobject:  # its elements would be addresses
-            raise ValueError(f"{text!r} stands for Python objects")
+            raise ValueError(f"dtype {text!r} contains Python objects, which cannot be shared")
         return found
     except (RecursionError, MemoryError):  # Python's parser raises both for deep nesting
-        raise ValueError(f"{text[:80]!r} is no dtype: it is nested too deeply") from None
+        raise ValueError(f"{text[:80]!r} is not a valid dtype: it is nested too deeply") from None
     except (SyntaxError, TypeError, AttributeError, LookupError, OverflowError) as error:
-        raise ValueError(f"{text!r} is no dtype: {error}") from None
+        raise ValueError(f"{text!r} is not a valid dtype: {error}") from None
 
 
 def key_of(dtype: np.dtype[Any]) -> Any:
@@ -97,7 +97,7 @@ def _made(description: Any) -> np.dtype[Any]:
     elif isinstance(description, str) and description.startswith(f"{REGISTERED}."):
         kind = getattr(import_module(REGISTERED), description.removeprefix(f"{REGISTERED}."))
         if not issubclass(kind, np.generic):
-            raise TypeError(f"{description} is no element type")
+            raise TypeError(f"{description} is not a supported element type")
         found = np.dtype(kind)
     else:
         found = np.lib.format.descr_to_dtype(description)

@@ -1,6 +1,6 @@
-# Frames of checkpoint files: made in a private buffer, verified when they come back.
+# Builds the frames of checkpoint files in a private buffer, and verifies frames that are read.
 #
-# Bytes that come from a file are verified frame by frame before anything in them is believed.
+# No data from a file is used before its frame has been verified.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_FillInfo, PyBuffer_Release, PyObject_GetBuffer
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_OK, dsm_os_random_u64, dsm_status, uint32_t, uint64_t, uint8_t,
@@ -164,6 +164,6 @@ def record_at(const unsigned char[::1] payload, uint64_t at, bint whole):
     if at >= size:
         return None
     if not dsm_record_next(&payload[0], size, whole, &at, &record, &key, &value):
-        raise CorruptError(f"a record is cut in a payload of {size} bytes")
+        raise CorruptError(f"a record is truncated in a payload of {size} bytes")
     return (at, record.version, record.region, record.key_kind, record.codec,
             (<const char *>key)[:record.key_bytes], value - &payload[0], record.value_bytes)

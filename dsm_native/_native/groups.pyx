@@ -1,4 +1,4 @@
-# What a cluster keeps for replicated regions beside their copies: settings, clock, emulated links.
+# The shared state of replicated regions besides their replicas: settings, clock and emulated links.
 from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_region_open, dsm_region_settings, dsm_space, dsm_status,
     uint8_t, uint16_t, uint32_t, uint64_t,
@@ -37,8 +37,10 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
     if len(chosen) > sizeof(settings.chooser):
-        raise UsageError(f"a function's name takes at most {sizeof(settings.chooser)} bytes, not "
-                         f"{chooser!r}")
+        raise UsageError(
+            f"cannot use {chooser!r}: the name exceeds {sizeof(settings.chooser)} bytes; use a "
+            "shorter module or function name"
+        )
     memset(&settings, 0, sizeof(settings))
     settings.first = handle.region_numbers().get(name, len(handle.regions))
     settings.replicas = replicas

@@ -1,7 +1,7 @@
-# A process's handle on a cluster: create, attach, close, fork, and what the segments tell of it.
+# A process's handle on a cluster: create, attach, close, fork and status queries.
 #
-# The handle holds one reference on the C cluster; views hold others, so mappings outlive close().
-# All methods run under the GIL but for waits; a handle may be used by any number of threads.
+# The handle holds one reference to the C cluster. Views hold others, so mappings outlive close().
+# Methods release the GIL only while they wait. Any number of threads may share a handle.
 from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY, DSM_NODES_MAX, DSM_OK,
     DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
@@ -45,8 +45,9 @@ cdef int wait_for_maker(str name, double began) except -1:
     # Somebody makes a cluster of that name, or ends it: that takes milliseconds.
     if time.monotonic() - began > PATIENCE_S:
         raise LockTimeoutError(
-            f"cluster {name!r} has been in the making, or ending, for {PATIENCE_S:g} s; if the "
-            f"process that does it is stopped, continue or kill it")
+            f"cannot open cluster {name!r}: it has been starting or stopping for {PATIENCE_S:g} "
+            "s; if the process that does this is stopped, continue or kill it"
+        )
     time.sleep(LOOK_S)
     return 0
 
@@ -163,8 +164,9 @@ cdef class Handle:
             raise ClosedError(f"cluster {self.name!r} has stopped")
         if not dsm_cluster_running(self.cluster):
             raise CorruptError(
-                f"cluster {self.name!r} is neither running nor stopping: its control segment is "
-                f"damaged; close it where it was started, and begin anew")
+                f"cannot use cluster {self.name!r}: its control segment is corrupt; close it in "
+                "the process that created it, and create it again"
+            )
         return 0
 
     def rejoin(self):

@@ -1,4 +1,5 @@
-# The lock: the fast path of taking and giving back is one call of the core each, with the GIL.
+# Locks and semaphores. An uncontended acquire or release is one call of the core, with the GIL
+# held.
 from dsm_native._native.core cimport (
     cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process_state, dsm_status, uint32_t,
 )
@@ -147,7 +148,7 @@ cdef class LockCore(SyncCore):
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         return holder.party != 0
 
-    def owned(self):
+    def _is_owned(self):
         """Whether this thread of this process holds it."""
         handle_ready(self.handle)
         return bool(dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()))
@@ -170,7 +171,7 @@ cdef class LockCore(SyncCore):
         """The pid of that process; None if it did not die, or is not known any more."""
         return self.died_pid or None if self.died else None
 
-    def holder_fields(self):
+    def _holder_fields(self):
         """(pid, thread, letter of the process's state) of who holds it, or None."""
         cdef dsm_sync_holder holder
         handle_ready(self.handle)
@@ -179,7 +180,7 @@ cdef class LockCore(SyncCore):
             return None
         return holder.process.pid, holder.thread, chr(dsm_os_process_state(&holder.process))
 
-    def give_up(self, str what):
+    def _release_all(self, str what):
         """Gives the lock back however often it was taken; returns how often. Owner only."""
         handle_ready(self.handle)
         if not dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()):
@@ -189,7 +190,7 @@ cdef class LockCore(SyncCore):
         self.release()
         return depth
 
-    def take_up(self, uint32_t depth):
+    def _reacquire(self, uint32_t depth):
         """After acquire(): it counts as taken that often."""
         handle_ready(self.handle)
         dsm_sync_lock_depth_set(&self.sync, depth)

@@ -1,7 +1,7 @@
-# Records between who sends tasks and a node, and waiting for them; see csrc/mem/mailbox.h.
+# The records between a process that submits tasks and a node. See csrc/mem/mailbox.h.
 #
-# Appending, publishing and consuming happen under the GIL and without a call into Python, so that
-# they are one step towards other threads and towards Ctrl-C; waiting happens without the GIL.
+# Appending, publishing and consuming hold the GIL and call no Python code, so they are atomic with
+# respect to other threads and Ctrl-C. Waiting releases the GIL.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.exc cimport PyErr_CheckSignals

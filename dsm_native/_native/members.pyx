@@ -1,8 +1,8 @@
-# What happened to the members of a cluster, and doing it to them. The rules are csrc/node/event.h,
-# report.h and spawner.h; dsm_native/cluster/nodes.py gives the records names.
+# Reads and records the events of a cluster's processes, and starts and signals nodes. The rules are
+# in csrc/node/event.h, report.h and spawner.h. health/failures.py decodes the events.
 #
-# Reading takes no lock. A Reader holds the mapping and not the handle, so that a subscription whose
-# cluster was dropped ends by itself; in a forked child it reads nothing more.
+# Reading takes no lock. A Reader holds the mapping but not the handle, so a subscription ends when
+# its cluster is garbage collected. In a forked child, a Reader returns no more events.
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_CLEAR_ANY, DSM_CLEAR_EXPIRED, DSM_CLEAR_UNUSED, DSM_EXISTS, DSM_LOCK_SLICE_MS,
@@ -265,15 +265,14 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     node = as_integer(node)
     if (not dsm_participant_read(handle.space, 1 + node, &info)
             or info.kind != DSM_PARTICIPANT_NODE):
-        raise NodeLostError(f"node {node} has no living process to {what}")
+        raise NodeLostError(f"cannot {what} node {node}: it has no live process")
     cdef int descriptor = dsm_os_process_watch(&info.process)
     if injected and number == DSM_OS_SIGNAL_KILL:
         dsm_report_kill(handle.space, 1 + node, DSM_FINDING_INJECTED)
     cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&info.process, descriptor, number)
     dsm_os_close(descriptor)
     if not sent:
-        raise NodeLostError(
-            f"node {node}: pid {info.process.pid} has ended before it got the signal")
+        raise NodeLostError(f"cannot signal node {node}: pid {info.process.pid} has already exited")
     return info.process.pid
 
 
@@ -338,8 +337,9 @@ def begin_nodes(Handle handle):
         status = dsm_spawner_begin(&call.raw, call.entered)
     if status == DSM_NOT_FOUND:
         raise NodeLostError(
-            f"cluster {handle.name!r} has no node that may be started: all have died, and with "
-            f"recovery='none' none is replaced")
+            f"cannot start a node of cluster {handle.name!r}: all nodes have died, and "
+            "recovery='none' does not replace them; recreate the cluster"
+        )
     if status != DSM_OK and status != DSM_EXISTS:
         raise SystemCallError(f"cluster {handle.name!r}: no node process could be started")
     return status == DSM_OK

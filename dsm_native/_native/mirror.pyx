@@ -1,10 +1,9 @@
-# The host's copy of regions that live in an engine outside (dsm_native/etcd/): reads, and the
-# one writer that follows the engine.
+# The host's replica of regions that are stored in etcd (dsm_native/etcd/): its readers, and the
+# single writer that follows etcd.
 #
-# Values end with the engine's revision, as copies of replicated regions end with a stamp. Words in
-# shared memory say how far the copy is; a read looks at two of them, and waits only if this process
-# has seen something newer. What changes several keys at once *tears* the copy for a moment:
-# then all but eventual reads wait, or they could see one half after the other.
+# Each value ends with its etcd revision. Shared words record the replica's progress. A read checks
+# two of them, and waits only if this process has seen a later revision. The replica is briefly torn
+# while a change of several keys is applied. All reads except eventual ones wait during that time.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.codec cimport (
@@ -73,8 +72,9 @@ def encoded_value(value, bint allow_pickle):
 cdef int check_codec(uint8_t codec, bint allow_pickle) except -1:
     if codec > CODEC_ARRAY and not allow_pickle:
         raise ValueTypeError(
-            "the value is a pickle, which can run any code where it is read; if all who write to "
-            "this region are trusted, open it with allow_pickle=True")
+            "cannot read the value: it is a pickle, which can run any code; if all writers "
+            "of this region are trusted, open it with allow_pickle=True"
+        )
     return 0
 
 
@@ -225,7 +225,7 @@ cdef class MirrorReader(RegionReader):
             seconds = min(seconds, self.handle.lock_timeout)
             self.mark.catch_up(self.eventual, self.subject, seconds)
 
-    def has_applied(self, uint64_t revision):
+    def _has_applied(self, uint64_t revision):
         """Whether the copy has that change."""
         return self.mark.applied >= revision
 

@@ -144,8 +144,10 @@ def drain_node(Handle handle, unsigned node):
         if call.raw.fault.right == 0:
             raise UsageError(f"cluster {handle.name!r} has no node {node}")
         raise UsageError(
-            f"without node {node} cluster {handle.name!r} would have fewer nodes, "
-            f"{call.raw.fault.left}, than replication_factor={call.raw.fault.right}; add one first")
+            f"cannot remove node {node}: cluster {handle.name!r} would have fewer nodes "
+            f"({call.raw.fault.left}) than replication_factor={call.raw.fault.right}; add a node "
+            "first"
+        )
     call.check(status, handle.name)
     dsm_mailboxes_call(dsm_space_mailboxes(call.raw.space))
 
@@ -158,7 +160,9 @@ def weigh_node(Handle handle, unsigned node, uint32_t weight):
         status = dsm_node_weigh(&call.raw, node, weight)
     if status == DSM_USAGE:
         raise UsageError(
-            f"cluster {handle.name!r} has no node {node}, or it is being removed and has no share")
+            f"cannot set the weight: cluster {handle.name!r} has no node {node}, or it is being "
+            "removed"
+        )
     call.check(status, handle.name)
 
 

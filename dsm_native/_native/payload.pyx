@@ -1,4 +1,5 @@
-# Large arguments and results: several buffers stored as one object, seen in place by the receiver.
+# Large task arguments and results: several buffers in one object, which the receiver views in
+# place.
 cimport cython
 from cpython.buffer cimport (
     PyBUF_ANY_CONTIGUOUS, PyBUF_ND, PyBUF_SIMPLE, PyBUF_STRIDES, PyBuffer_IsContiguous,

@@ -3,7 +3,7 @@
 # Items use the codecs of region values. An item is stored in the queue's own slots if it fits:
 # DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
 # region, and the queue holds its key. The object is stored before its key is queued, so a killed
-# producer can only leave an orphan, which `Queue.remove_orphans` deletes.
+# producer can only leave an orphan, which `Queue._remove_orphans` deletes.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport (
@@ -217,18 +217,18 @@ cdef class QueueCore(SyncCore):
         change.condition.if_version = DSM_ANY_VERSION
         region.change(&change, self.name, None)
         try:
-            self.put_reference(key, limit)
+            self._put_reference(key, limit)
         except BaseException:
-            self.discard_large(key)
+            self._discard_large(key)
             raise
         return 0
 
-    cpdef put_reference(self, bytes key, double limit):
+    cpdef _put_reference(self, bytes key, double limit):
         """Queue the key of a large item. `limit` is the wait in seconds, or -1 for no limit."""
         self.put_bytes(DSM_SYNC_REFERENCE, PyBytes_AS_STRING(key),
                        <uint32_t>PyBytes_GET_SIZE(key), limit)
 
-    cpdef bint discard_large(self, bytes key) except -1:
+    cpdef bint _discard_large(self, bytes key) except -1:
         """Delete a large item without unpickling it. Returns False if it was gone already."""
         try:
             self.region().delete(key)
@@ -248,16 +248,16 @@ cdef class QueueCore(SyncCore):
                 value = region.look_up(key, RETRY)
             except Exception:
                 if not self.acknowledge:  # it is consumed, as a small item would be
-                    self.discard_large(key)
+                    self._discard_large(key)
                     self.passes(item.position)
                 raise
             if not self.acknowledge:
-                if value is not RETRY and not self.discard_large(key):
+                if value is not RETRY and not self._discard_large(key):
                     value = RETRY  # another consumer was faster
                 self.passes(item.position)
             elif value is RETRY:
                 # Its previous consumer was killed in the middle of the acknowledgement.
-                self.complete(item.place, item.receipt, True)
+                self._complete(item.place, item.receipt, True)
             return value
         if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
             return decode_record(item.bytes, item.length)
@@ -291,7 +291,7 @@ cdef class QueueCore(SyncCore):
                 value = self.decoded(item)
             except BaseException:
                 if self.acknowledge:  # it was not delivered, so nobody could acknowledge it
-                    self.complete(item.place, item.receipt, False)
+                    self._complete(item.place, item.receipt, False)
                 raise
             if value is not RETRY:
                 return value
@@ -317,14 +317,14 @@ cdef class QueueCore(SyncCore):
         """
         cdef dsm_sync_item item
         # Computed first, so that no interrupt can come between taking and recording the item.
-        taker = (os.getpid(), self.taker()) if self.acknowledge else None
+        taker = (os.getpid(), self._consumer()) if self.acknowledge else None
         value = self.get_item(&item, limit_of(block, timeout))
         if self.acknowledge:
             mine = self.open_items.setdefault(taker, collections.deque())
             mine.append((item.place, item.receipt, self.reference_of(&item)))
         return value
 
-    def remove_items(self):
+    def _remove_items(self):
         """Discard all waiting items without decoding them."""
         cdef dsm_sync_item item
         cdef Attempt what
@@ -332,13 +332,13 @@ cdef class QueueCore(SyncCore):
         what.item = &item
         while self.tries(&what):
             if item.codec == DSM_SYNC_REFERENCE:
-                self.discard_large(self.reference_of(&item))
+                self._discard_large(self.reference_of(&item))
                 if not self.acknowledge:
                     self.passes(item.position)
             if self.acknowledge:
-                self.complete(item.place, item.receipt, True)
+                self._complete(item.place, item.receipt, True)
 
-    def take_into(self, delivery, bint block, timeout):
+    def _take_into(self, delivery, bint block, timeout):
         """Take the first item and store it in `delivery`, which requeues it if it is dropped."""
         cdef dsm_sync_item item
         delivery.item = self.get_item(&item, limit_of(block, timeout))
@@ -348,7 +348,7 @@ cdef class QueueCore(SyncCore):
         delivery._key = self.reference_of(&item)
         delivery._open = True
 
-    def complete(self, uint32_t place, uint64_t receipt, bint done):
+    def _complete(self, uint32_t place, uint64_t receipt, bint done):
         """Acknowledge or requeue an item. Raises NotOwnerError if it was delivered again."""
         cdef Attempt what
         what.action = ACKNOWLEDGE if done else GIVE_BACK
@@ -356,10 +356,10 @@ cdef class QueueCore(SyncCore):
         what.word = receipt
         self.does(&what)
 
-    def next_open(self):
+    def _next_open(self):
         """(place, receipt, key) of this taker's oldest get that was not acknowledged."""
         pid = os.getpid()
-        taker = (pid, self.taker())
+        taker = (pid, self._consumer())
         mine = self.open_items.get(taker)
         if not mine:
             if any(process != pid for process, _ in self.open_items):
@@ -371,7 +371,7 @@ cdef class QueueCore(SyncCore):
             del self.open_items[taker]
         return fields
 
-    def count_done(self):
+    def _count_done(self):
         """Without acknowledgement: one item more has been dealt with."""
         cdef Attempt what
         self.gives()
@@ -392,13 +392,13 @@ cdef class QueueCore(SyncCore):
         self.does(&what)
         return what.word, what.amount
 
-    def finished(self):
+    def _is_finished(self):
         """Whether all items are done."""
         cdef Attempt what
         what.action = FINISHED
         return self.does(&what) == 0 and self.goes_on()
 
-    def await_finished(self, timeout):
+    def _await_finished(self, timeout):
         """Waits until all items are done; whether they were in time."""
         cdef Attempt what
         what.action = FINISHED

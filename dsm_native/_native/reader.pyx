@@ -49,7 +49,7 @@ cdef enum:
 
 
 class Missing:
-    """The sentinel for an absent value. Unpickling it gives the same object."""
+    """The marker of an absent value. It stays a singleton when it is pickled."""
 
     def __reduce__(self):
         return missing, ()
@@ -161,7 +161,7 @@ cdef class RegionReader:
 
     @property
     def number(self):
-        """The region's index in its cluster, which identifies the locks of its keys."""
+        """The region's index in its cluster, which also identifies its key locks."""
         return self.index
 
     cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
@@ -265,21 +265,21 @@ cdef class RegionReader:
                 raise fault_error(status, &call.fault, key, 0)
 
     def get(self, key, default=None, *, consistency=None):
-        """Return a private copy of the key's value, without waiting for writers.
+        """Return a private copy of a key's value. This never waits for a writer.
 
         The value is that of the latest completed put, or of a concurrent one.
 
         Args:
-            key: The key.
+            key: The key to read.
             default: The result if the key is absent.
-            consistency: Any level. Every read of this region is strong.
+            consistency: Validated, but every read of a strong region is strong.
 
         Returns:
             The value, or `default`.
 
         Raises:
-            KeyTypeError: If the key is not hashable.
-            CorruptError: If no replica of the value is intact.
+            KeyTypeError: If the key's type is not supported.
+            CorruptError: If the object is corrupt.
             ClosedError: If the cluster is closed.
         """
         if consistency is not None:
@@ -301,14 +301,14 @@ cdef class RegionReader:
         return default if value is MISSING else value
 
     def get_versioned(self, key, *, consistency=None):
-        """Return the key's value and its version, read atomically.
+        """Read a key's value and version atomically.
 
         Args:
-            key: The key.
-            consistency: Any level. Every read of this region is strong.
+            key: The key to read.
+            consistency: Validated, but every read of a strong region is strong.
 
         Returns:
-            A tuple of the value and its version.
+            The value and its version.
 
         Raises:
             KeyNotFoundError: If the key is absent.
@@ -360,15 +360,15 @@ cdef class RegionReader:
         return <Py_ssize_t>length
 
     def get_many(self, keys, default=None, *, consistency=None):
-        """Read several keys, faster than one by one. Each key is read atomically.
+        """Read several keys, overlapping their memory accesses. Each read is atomic by itself.
 
         Args:
             keys: Any iterable of keys.
             default: The result for an absent key.
-            consistency: Any level. Every read of this region is strong.
+            consistency: Validated, but every read of a strong region is strong.
 
         Returns:
-            A list of the values, in the order of `keys`.
+            A list of the values, in the order of the keys.
         """
         cdef list asked = list(keys)
         cdef Py_ssize_t count = len(asked), first
@@ -423,20 +423,20 @@ cdef class RegionReader:
         return memoryview(buffer) if codec == CODEC_BYTES else self.decode(codec, buffer)
 
     def view(self, key, *, consistency=None):
-        """Return a read-only view of the value in shared memory, without copying it.
+        """Return a key's value as a read-only view of shared memory, without copying it.
 
-        The view stays valid and unchanged after an overwrite, a delete, `close()` and the death of
-        the node. It pins its memory as long as any part of it is alive. Values of up to 4 KiB are
-        copied. So are views beyond a process's 131,072nd, with a `RuntimeWarning`. Unlike `get`,
-        a view does not verify the checksum of its buffers.
+        The view stays valid and unchanged after an overwrite, a delete, `close` or the node's
+        death. It pins the memory while any part of it is referenced. Values smaller than a page are
+        copied. So are views beyond the 131,072nd, with a `RuntimeWarning`. Unlike `get`, this does
+        not verify the checksums of the buffers.
 
         Args:
-            key: The key.
-            consistency: Any level. Every read of this region is strong.
+            key: The key to read.
+            consistency: Validated, but every read of a strong region is strong.
 
         Returns:
-            A `memoryview` for `bytes`. An array, a data frame or another object that pickles with
-            buffers is built on those buffers. For any other value, the result of `get`.
+            A memoryview for `bytes`. An array, a data frame or another object that pickles with
+            buffers uses the shared buffers. Any other value is returned as by `get`.
 
         Raises:
             KeyNotFoundError: If the key is absent.

@@ -201,26 +201,26 @@ cdef class RegionCore(RegionReader):
         return 0
 
     def put(self, key, value, *, if_version=None, timeout=None, consistency=None):
-        """Store a value atomically. The call returns once every replica has it.
+        """Store a value. The call returns once every replica has it.
+
+        After any of the errors below, nothing was changed.
 
         Args:
-            key: The key.
-            value: The value, which is copied.
-            if_version: Store only if the key has this version. 0 means that it must be absent.
-            timeout: Seconds to wait for another writer of the same stripe. Defaults to the
-                cluster's `lock_timeout`.
-            consistency: Any level. Every write to this region is strong.
+            key: The key to write.
+            value: The value to store.
+            if_version: Write only if the key has this version. 0 means only if it is absent.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
 
         Returns:
-            The new version, which is never reused for the key.
+            The new version, which is never reused for this key.
 
         Raises:
-            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
-            LockTimeoutError: If the timeout expires. Nothing is changed.
-            StoreFullError: If shared memory has no space for the value. Nothing is changed.
-            KeyTypeError: If the object cannot be a key.
-            ValueTypeError: If the value needs pickle, and the region refuses it.
-            NestingTooDeepError: If the key or the value is nested too deeply.
+            VersionConflictError: If the key does not have `if_version`.
+            LockTimeoutError: If the timeout expires.
+            StoreFullError: If there is not enough shared memory.
+            KeyTypeError: If the key's type is not supported.
+            ValueTypeError: If the value needs pickle and the region does not allow it.
         """
         if timeout is not None:
             seconds_of(timeout)
@@ -267,14 +267,14 @@ cdef class RegionCore(RegionReader):
         return 0
 
     def put_many(self, items, *, timeout=None, consistency=None):
-        """Store several values. Each item is atomic, but the call as a whole is not.
+        """Store several values. Each write is atomic by itself.
 
-        If an item fails, the items before it stay stored and its error is raised.
+        If one fails, the earlier ones stay stored, and the error of `put` is raised.
 
         Args:
             items: A mapping, or an iterable of (key, value) pairs.
-            timeout: Seconds to wait for each item, as in `put`.
-            consistency: Any level. Every write to this region is strong.
+            timeout: Seconds to wait for a stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
         """
         cdef list keys, values
         cdef Py_ssize_t first
@@ -316,17 +316,18 @@ cdef class RegionCore(RegionReader):
         """Remove a key.
 
         Args:
-            key: The key.
-            if_version: Remove the key only if it has this version.
-            timeout: Seconds to wait for other writers, as in `put`.
-            consistency: Any level. Every write to this region is strong.
+            key: The key to remove.
+            if_version: Remove it only if it has this version.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
 
         Returns:
             The version of the deletion.
 
         Raises:
             KeyNotFoundError: If the key is absent.
-            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
+            VersionConflictError: If the key does not have `if_version`.
+            LockTimeoutError: If the timeout expires.
         """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
@@ -347,21 +348,21 @@ cdef class RegionCore(RegionReader):
         self.delete(key)
 
     def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
-        """Add to a counter atomically. A missing key starts at 0.
+        """Add to a counter atomically. An absent key counts as 0.
 
         Args:
-            key: The key of the counter.
-            difference: The amount to add.
-            delta: Another name for `difference`.
-            timeout: Seconds to wait for other writers, as in `put`.
-            consistency: Any level. Every write to this region is strong.
+            key: The counter's key.
+            difference: The former name of `delta`, and its positional form.
+            delta: The amount to add. Defaults to 1.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
 
         Returns:
             The new value.
 
         Raises:
-            CounterOverflowError: If the result does not fit 64 signed bits. Nothing is changed.
-            ValueTypeError: If the stored value is no such integer. Nothing is changed.
+            CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
+            ValueTypeError: If the stored value is not such an int. Nothing was changed.
         """
         if delta is not None:
             difference = delta

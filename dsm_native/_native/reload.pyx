@@ -1,4 +1,4 @@
-# Putting back into a cluster what a checkpoint holds: whole payloads, without the GIL.
+# Loads the objects of a checkpoint into a cluster, one frame at a time and without the GIL.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING
 from dsm_native._native.codec cimport decode_key, decode_value, lay_key
@@ -86,13 +86,15 @@ cdef class Reloader:
         self.lost_only, self.absent_only = lost_only, absent_only
         for index, count in enumerate(replicas):
             if index >= DSM_REGIONS_MAX:
-                raise CorruptError(f"{len(replicas)} regions")
+                raise CorruptError(f"invalid number of regions: {len(replicas)}")
             self.replicas[index] = count
 
     cdef prepare(self, dsm_reload *reload, uint64_t stripe, object marks):
         cdef unsigned char[::1] view
         if stripe >= self.handle.space.stripe_count:
-            raise CorruptError(f"stripe {stripe} of {self.handle.space.stripe_count}")
+            raise CorruptError(
+                f"stripe {stripe} is out of range for {self.handle.space.stripe_count} stripes"
+            )
         reload.stripe = <uint32_t>stripe
         reload.replicas = self.replicas
         reload.lost_only, reload.absent_only = self.lost_only, self.absent_only
@@ -148,7 +150,7 @@ cdef class Reloader:
             if (not dsm_record_next(<const uint8_t *>buffer.buf, <uint64_t>buffer.len, False, &at,
                                     &record, &key, &rest)
                     or record.value_bytes != <uint64_t>bytes.len):
-                raise CorruptError("a large value's record is not that of its parts")
+                raise CorruptError("the record of a large value does not match its parts")
             with nogil:
                 status = dsm_reload_object(&call.raw, &reload, &record, key,
                                            <const uint8_t *>bytes.buf)
@@ -175,5 +177,5 @@ cdef class Reloader:
                 if status != DSM_OK:
                     break
         if status == DSM_CORRUPT and call.raw.fault.what == NULL:
-            raise CorruptError(f"generation {gens[stripe]} of stripe {stripe}")
+            raise CorruptError(f"stripe {stripe} has the invalid generation {gens[stripe]}")
         call.check(status, "restore")

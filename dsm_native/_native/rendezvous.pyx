@@ -1,4 +1,4 @@
-# Waiting for others: barriers, events, and the lists of conditions.
+# Barriers, events and the waiter lists of conditions.
 from dsm_native._native.core cimport (
     DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_status, uint32_t, uint64_t,
 )
@@ -50,7 +50,7 @@ cdef class BarrierCore(SyncCore):
             return dsm_sync_barrier_reset(call, &self.sync)
         return dsm_sync_barrier_poll(call, &self.sync, what.number)
 
-    def arrive(self, bint acts):
+    def _arrive(self, bint acts):
         """(index, generation, whether this was the last party); BrokenBarrierError.
 
         acts: the last party has something to do, then it calls `let_pass` or `break_generation`.
@@ -64,30 +64,30 @@ cdef class BarrierCore(SyncCore):
             self.takes_along(False)
         return what.word, what.number, not waiting
 
-    def let_pass(self, uint32_t generation):
+    def _release_generation(self, uint32_t generation):
         """Lets all go on; BrokenBarrierError if the barrier was broken meanwhile."""
         cdef Attempt what = attempt_at(LET_PASS, generation)
         self.gives()
         self.does(&what)
 
-    def await_generation(self, uint32_t generation, timeout):
+    def _await_generation(self, uint32_t generation, timeout):
         """Waits until the generation has passed; whether it did in time. BrokenBarrierError."""
         cdef Attempt what = attempt_at(TAKE, generation)
         return self.waits(&what, 0, seconds_of(timeout)) and self.goes_on()
 
-    def passed(self, uint32_t generation):
+    def _has_passed(self, uint32_t generation):
         """Whether the generation has passed; BrokenBarrierError."""
         cdef Attempt what = attempt_at(TAKE, generation)
         return self.tries(&what) and self.goes_on()
 
-    def break_generation(self, uint32_t generation):
+    def _break_generation(self, uint32_t generation):
         """Breaks the barrier if that generation still waits."""
         cdef Attempt what = attempt_at(BREAK, generation)
         self.does(&what)
 
     def abort(self):
         """Breaks the barrier: present and later waits raise BrokenBarrierError until `reset`."""
-        self.break_generation(DSM_SYNC_EVERYONE)
+        self._break_generation(DSM_SYNC_EVERYONE)
 
     def reset(self):
         """Makes it whole and empty; who waits gets BrokenBarrierError."""
@@ -151,14 +151,14 @@ cdef class EventCore(SyncCore):
         what.action = ENLIST
         return (self.tries(&what) or self.waits(&what, 0, seconds_of(timeout))) and self.goes_on()
 
-    def begin(self):
+    def _begin_wait(self):
         """The flag and how often it was set, to be passed to `set_since`."""
         cdef Attempt what
         what.action = ENLIST
         self.tries(&what)
         return what.word
 
-    def set_since(self, uint64_t word):
+    def _was_set_since(self, uint64_t word):
         """Whether it is set or was set since `begin`."""
         cdef Attempt what
         what.action = TAKE

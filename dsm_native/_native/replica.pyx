@@ -1,7 +1,7 @@
-# Changing a replicated region: through its log, and into the copy of the home (replica/submit.h).
+# Writes to a replicated region: first to its log, then to the home replica (replica/submit.h).
 #
-# A change first tries with the GIL, then waits without it, in slices that honour signals and the
-# time-out. Nothing of Python is touched while a lock is held.
+# A write first tries with the GIL held. It then waits without the GIL, in slices that honor signals
+# and the timeout. No Python object is accessed while a lock is held.
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
@@ -52,7 +52,7 @@ cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, ui
 
 
 cdef class ReplicaCore(ReplicaReader):
-    """Reads and changes of a replicated region from one of its seats. See `ReplicatedRegion`."""
+    """Reads and writes of a replicated region at one replica. See `ReplicatedRegion`."""
 
     cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0:
         cdef dsm_cluster *cluster
@@ -80,8 +80,9 @@ cdef class ReplicaCore(ReplicaReader):
                 return result
             if written and status == DSM_BEHIND:
                 raise OutcomeUnknownError(
-                    f"{key!r}: what came of the change in region {self.name!r} could not be kept. "
-                    f"It may have been made; read the key before it is tried again")
+                    f"cannot confirm the write of {key!r} to region {self.name!r}: its result "
+                    "could not be stored. It may have been applied; read the key before retrying"
+                )
             if status != DSM_RETRY and status != DSM_LOCK_TIMEOUT and status != DSM_BEHIND and (
                     status != DSM_CORRUPT or dsm_os_monotonic_ns() - start > REPAIR_NS):
                 raise self.failure(status, &call, record, key, limit)
@@ -95,15 +96,15 @@ cdef class ReplicaCore(ReplicaReader):
             stored = "Some may be stored" if self.posts else "Nothing was changed"
             if self.withdraw(record) or (status == DSM_RETRY and not written):
                 raise UnreachableError(
-                    f"{key!r}: no majority of the members of region {self.name!r} agreed within "
-                    f"{limit:.3g} s. {stored}; "
-                    f"see cluster.links and region.status()")
+                    f"cannot write {key!r}: no majority of the members of region {self.name!r} "
+                    f"agreed within {limit:.3g} s. {stored}; see cluster.links and region.status()"
+                )
             if status == DSM_LOCK_TIMEOUT and not written and call.fault.process.pid:
                 raise fault_error(status, &call.fault, key, limit)
             if not written and record.sent_ns > DSM_OP_ARRIVED:
                 raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
-            raise self.behind(key, self.seat, limit, "The change is in the log, and will be seen"
-                              if written else stored)
+            outcome = "The change is in the log, and will be seen" if written else stored
+            raise self._behind_error(key, self.seat, limit, outcome)
 
     cdef bint withdraw(self, const dsm_op *record):
         # Gives up. A request that waits for a decision is taken back: True if it will never be one.
@@ -128,15 +129,17 @@ cdef class ReplicaCore(ReplicaReader):
         if (record.stamp and status in (DSM_STORE_FULL, DSM_OS, DSM_CORRUPT)
                 and not self.withdraw(record)):
             return ReplicaBehindError(
-                f"{key!r}: the change is in the log of region {self.name!r}, and will be seen, but "
-                f"the copy at node {nodes[self.seat]} cannot take it now: "
+                f"the write of {key!r} is in the log of region {self.name!r} and will be "
+                f"applied, but the replica at node {nodes[self.seat]} cannot apply it now: "
                 f"{fault_error(status, &call.fault, key, limit, True)}",
-                seat=self.seat, node=nodes[self.seat], records=self.lags()[self.seat][0])
+                seat=self.seat, node=nodes[self.seat], records=self._lags()[self.seat][0])
         if status != DSM_UNREACHABLE:
             return fault_error(status, &call.fault, key, limit)
         return UnreachableError(
-            f"{key!r}: the link from node {nodes[self.seat]} to node {nodes[0]}, where the log of "
-            f"region {self.name!r} is, is cut or too slow. Nothing was changed; see cluster.links")
+            f"cannot write {key!r}: the link from node {nodes[self.seat]} to node {nodes[0]}, "
+            f"which holds the log of region {self.name!r}, is cut or too slow. Nothing was "
+            "changed; see cluster.links"
+        )
 
     cdef uint64_t submit(self, dsm_op *record, object key, object timeout) except? 0:
         cdef dsm_call call
@@ -165,7 +168,7 @@ cdef class ReplicaCore(ReplicaReader):
     def _start_posting(self, ReplicaReader other):
         """From now on changes through this handle are left as requests at the other's home, until
         _await_posted()."""
-        self.share(other, other.seat)
+        self._share_group(other, other.seat)
         self.posts = True
         self.posted = []
 
@@ -175,16 +178,16 @@ cdef class ReplicaCore(ReplicaReader):
         if timeout is not None and not timeout_seconds(timeout) >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
         if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
-            self.await_owed(timeout)
+            self._await_required(timeout)
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
             self.catch_up(timeout)
         cdef uint64_t result = self.submit(record, key, timeout)
-        self.spread([record.stamp if log == record.log
-                     else dsm_seat_applied(&self.group.seats[self.seat], log)
-                     for log in range(self.group.log_count)],
-                    key, "The change is in the log, and will be seen", timeout)
+        stamps = [record.stamp if log == record.log
+                  else dsm_seat_applied(&self.group.seats[self.seat], log)
+                  for log in range(self.group.log_count)]
+        self._await_everywhere(stamps, key, "The change is in the log, and will be seen", timeout)
         return result
 
     cdef int condition(self, dsm_op *record, object if_version) except -1:
@@ -194,8 +197,9 @@ cdef class ReplicaCore(ReplicaReader):
             return 0
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
             raise UsageError(
-                f"if_version= needs one order of all changes, which region {self.name!r} at level "
-                f"{self.consistency!r} does not have; use a strong or a sequential region")
+                f"if_version= needs a total order of changes, which region {self.name!r} at level "
+                f"{self.consistency!r} does not have; use a strong or a sequential region"
+            )
         version = if_version if type(if_version) is int else as_integer(if_version)
         if version is None or not 0 <= version < 1 << 64:
             raise UsageError(f"if_version must be a version that put() returned, or 0, "
@@ -224,12 +228,25 @@ cdef class ReplicaCore(ReplicaReader):
             PyMem_Free(parts)
 
     def put(self, key, value, *, if_version=None, timeout=None, consistency=None):
-        """Stores the value under the key and returns its version, the same at every seat.
+        """Store a value. The call returns once the home replica has it.
 
-        Returns when the home's copy has it; the others follow. `consistency`: with a stronger level
-        than the region's own it returns when all copies have it. `if_version`: at level sequential.
-        LockTimeoutError, UnreachableError, StoreFullError: nothing was changed. ReplicaBehindError
-        says whether the change is in the log, and will be seen. OutcomeUnknownError: nobody knows.
+        Args:
+            key: The key to write.
+            value: The value to store.
+            if_version: Write only if the key has this version. This needs a total order of changes.
+            timeout: Seconds to wait. Defaults to `lock_timeout`.
+            consistency: A level stronger than the region's waits until all replicas have the value.
+
+        Returns:
+            The new version, which is equal on all replicas.
+
+        Raises:
+            LockTimeoutError: If a lock is not acquired in time. Nothing was changed.
+            UnreachableError: If a required link is cut. Nothing was changed.
+            StoreFullError: If there is not enough shared memory. Nothing was changed.
+            ReplicaBehindError: If a replica lags. The message says whether the write is in the log
+                and will be applied.
+            OutcomeUnknownError: If the write may or may not have been applied.
         """
         cdef Encoded plain
         cdef dsm_part parts[3]
@@ -250,10 +267,14 @@ cdef class ReplicaCore(ReplicaReader):
         self.put(key, value)
 
     def delete(self, key, *, if_version=None, timeout=None, consistency=None):
-        """Removes the key and returns the version at which it ended.
+        """Remove a key. It takes the same keywords and raises the same errors as `put`.
 
-        KeyNotFoundError if it is absent: in the one order at level sequential, else in the home's
-        copy, and then nothing is written. All else as for put().
+        Returns:
+            The version of the deletion.
+
+        Raises:
+            KeyNotFoundError: If the key is absent. A sequential region decides this in log order,
+                and other regions by the home replica.
         """
         cdef dsm_op record
         cdef unsigned char scratch[8]
@@ -267,11 +288,20 @@ cdef class ReplicaCore(ReplicaReader):
         self.delete(key)
 
     def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
-        """Adds to the counter under the key and returns the sum that the home has by then.
+        """Add to a counter. No completed addition is lost.
 
-        No acknowledged addition is lost. At level sequential the sum is exact; else additions of
-        other seats come when their records do, and a concurrent put keeps those that it has not
-        seen.
+        In a sequential region, the sum is exact. Otherwise, additions from other replicas count
+        when they arrive, and a concurrent put preserves those that it has not seen.
+
+        Args:
+            key: The counter's key.
+            difference: The former name of `delta`, and its positional form.
+            delta: The amount to add. Defaults to 1.
+            timeout: As for `put`.
+            consistency: As for `put`.
+
+        Returns:
+            The sum at the home replica.
         """
         if delta is not None:
             difference = delta
@@ -290,14 +320,20 @@ cdef class ReplicaCore(ReplicaReader):
         return <int64_t>self.submit_at(&record, consistency, key, timeout)
 
     def put_many(self, items, *, timeout=None, consistency=None):
-        """Stores many objects: a mapping, or an iterable of (key, value). Each item is a put."""
+        """Store several values, each as by `put`.
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs.
+            timeout: As for `put`.
+            consistency: As for `put`.
+        """
         for key, value in list(items.items()) if hasattr(items, "items") else items:
             self.put(key, value, timeout=timeout, consistency=consistency)
 
     # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
 
-    def encode_write(self, key, value, bint removes=False):
-        """The write of one key as a transaction's record has it; the value as it is now."""
+    def _encode_write(self, key, value, bint removes=False):
+        """Encode one write for a transaction's log record."""
         cdef dsm_write_shm head
         cdef dsm_key name
         cdef Encoded plain
@@ -332,16 +368,18 @@ cdef class ReplicaCore(ReplicaReader):
                 + PyBytes_FromStringAndSize(<const char *>name.bytes, name.length) + data)
 
     @staticmethod
-    def written(bytes write not None):
-        """The value of such a write, a private copy."""
+    def _decode_write(bytes write not None):
+        """Decode a private copy of the value in an encoded write."""
         cdef dsm_write_shm head
         memcpy(&head, PyBytes_AS_STRING(write), sizeof(head))
         return decode_value(head.codec, bytearray(write[sizeof(head) + head.key_bytes:]))
 
-    def prepare(self, bytes writes not None, uint64_t number, uint64_t words, unsigned place,
-                bint blocking, timeout):
-        """Puts a transaction's record into the region's log, and returns its stamp once the home
-        has all that comes before it. From then on the region waits for the decision."""
+    def _prepare_commit(self, bytes writes not None, uint64_t number, uint64_t words,
+                        unsigned place, bint blocking, timeout):
+        """Append a transaction's record to the log, after which the region awaits the decision.
+
+        Return its timestamp once the home replica has applied all earlier records.
+        """
         cdef dsm_op record
         cdef dsm_part parts[3]
         memset(&record, 0, sizeof(record))

@@ -20,5 +20,5 @@ cdef inline int home_ready(ReplicaReader self) except -1:
     # No method, which would be called by its table: that is a twentieth of a get.
     handle_ready(self.handle)
     if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
-        self.await_owed()
+        self._await_required()
     return 0

@@ -81,10 +81,10 @@ cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
 
 
 cdef class ReplicaReader(RegionReader):
-    """Reads of a replicated region from one of its seats. See `ReplicatedRegion`."""
+    """Reads of a replicated region at one replica. See `ReplicatedRegion`."""
 
     def join(self, uint32_t region, unsigned seat):
-        """Takes the group of that region, and the seat as home."""
+        """Bind this handle to a region's replica group, with replica `seat` as its home."""
         cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
         while True:
@@ -94,8 +94,8 @@ cdef class ReplicaReader(RegionReader):
                 break
         self.sit(seat)
 
-    def share(self, ReplicaReader other, unsigned seat):
-        """The same group as that handle, with the seat as home."""
+    def _share_group(self, ReplicaReader other, unsigned seat):
+        """Bind this handle to the group of another handle, with replica `seat` as its home."""
         self.group = other.group
         self.sit(seat)
 
@@ -109,34 +109,32 @@ cdef class ReplicaReader(RegionReader):
 
     @property
     def consistency(self):
-        """The level at which calls work that name none: "sequential", "causal" or "eventual";
-        "strong" where a protocol agrees on the order."""
+        """The default level: "sequential", "causal", "eventual", or "strong" with a protocol."""
         return LEVELS[0 if self.group.protocol else self.group.level]
 
     @property
-    def ordered(self):
-        """Whether all changes have one order, in which each is judged."""
+    def _is_ordered(self):
+        """Whether all changes have a total order."""
         return self.group.level == DSM_LEVEL_SEQUENTIAL
 
     @property
     def number(self):
-        """That of the region itself, not of a copy."""
+        """The index of the region itself, not that of a replica."""
         return self.group.region
 
     def nodes(self):
-        """The node at which each seat sits now."""
+        """Return the node of each replica."""
         handle_ready(self.handle)
         return [dsm_group_node(self.handle.space, &self.group, seat)
                 for seat in range(self.group.seat_count)]
 
-    def home_of(self, unsigned node):
-        """The seat that processes of that node call home."""
+    def _home_of(self, unsigned node):
+        """Return the index of the replica that a node's processes use."""
         handle_ready(self.handle)
         return dsm_group_home(self.handle.space, &self.group, node)
 
-    def lags(self):
-        """For each seat: (records that its copy has not applied, seconds since the first of them
-        was written, whether it has lost its place and is to be made up)."""
+    def _lags(self):
+        """Return (pending records, age of the oldest, needs resynchronizing) for each replica."""
         cdef dsm_lag lag
         cdef dsm_call call
         handle_ready(self.handle)
@@ -171,8 +169,8 @@ cdef class ReplicaReader(RegionReader):
                           tail - min(ordered, tail)))
         return found
 
-    def progress(self):
-        """Of a region with one order: (records in its log so far, how many the home's copy has)."""
+    def _log_progress(self):
+        """Return the number of records in an ordered region's log, and how many the home has."""
         cdef uint64_t tail = 0, position = 0
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
@@ -207,8 +205,8 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
 
-    def await_owed(self, timeout=None):
-        """Blocks while the home is made up, or lacks what was seen elsewhere or handed to us."""
+    def _await_required(self, timeout=None):
+        """Wait until the home replica is synchronized and has all required timestamps."""
         cdef uint64_t wanted[5]
         handle_ready(self.handle)
         memcpy(wanted, self.owed, sizeof(wanted))
@@ -216,8 +214,8 @@ cdef class ReplicaReader(RegionReader):
         if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
             self.owes = False
 
-    def spread(self, stamps, subject, str what, timeout=None):
-        """Blocks until every copy has what the stamps stand for."""
+    def _await_everywhere(self, stamps, subject, str what, timeout=None):
+        """Wait until every replica has reached the timestamps."""
         cdef uint64_t wanted[5]
         handle_ready(self.handle)
         for log in range(self.group.log_count):
@@ -240,7 +238,7 @@ cdef class ReplicaReader(RegionReader):
                     status != DSM_CORRUPT or waited > REPAIR_S):
                 raise fault_error(status, &call.fault, subject, limit)
             if waited >= limit:
-                raise self.behind(subject, seat, limit, what, call.fault.process.pid)
+                raise self._behind_error(subject, seat, limit, what, call.fault.process.pid)
             PyErr_CheckSignals()
             handle_ready(self.handle)
             cluster = self.handle.cluster
@@ -252,23 +250,29 @@ cdef class ReplicaReader(RegionReader):
                 dsm_cluster_exit(cluster)
         return handle_ready(self.handle)
 
-    def behind(self, subject, unsigned seat, limit, what, holder=0):
-        """The error that tells who keeps whom waiting. holder: pid of who has the copy in hand."""
+    def _behind_error(self, subject, unsigned seat, limit, what, holder=0):
+        """Return the error for a lagging replica. `holder` is the pid that has locked it."""
         node = self.nodes()[seat]
-        records, seconds, lost = self.lags()[seat]
+        records, seconds, lost = self._lags()[seat]
         state = ("it awaits a repair from a replica that is cut off or still sending" if lost else
                  f"{records:,} records are missing, the oldest for {seconds:.3g} s")
         if holder:
             state = f"pid {holder} holds its lock, and may be stopped"
         return ReplicaBehindError(
-            f"{subject!r}: the copy of region {self.name!r} at node {node} did not catch up within "
-            f"{limit:.3g} s: {state}. {what}; see cluster.links and region.lag()",
+            f"cannot access {subject!r}: the replica of region {self.name!r} at node {node} "
+            f"did not catch up within {limit:.3g} s: {state}. {what}; see cluster.links and "
+            "region.lag()",
             seat=seat, node=node, records=records)
 
     def catch_up(self, timeout=None):
-        """Blocks until the home's copy has all that was written before the call: what makes the
-        next read a strong one. ReplicaBehindError after `timeout` seconds (default:
-        lock_timeout)."""
+        """Wait until the home replica has all earlier writes, so that the next read is strong.
+
+        Args:
+            timeout: Seconds to wait. Defaults to `lock_timeout`.
+
+        Raises:
+            ReplicaBehindError: If the timeout expires.
+        """
         cdef uint64_t stamps[5]
         cdef cbool behind = False
         if timeout is not None:
@@ -293,9 +297,10 @@ cdef class ReplicaReader(RegionReader):
         while status != DSM_OK:
             if (dsm_os_monotonic_ns() - start) * 1e-9 >= limit:
                 raise UnreachableError(
-                    f"no majority of the members of region {self.name!r} answered node "
-                    f"{self.nodes()[self.seat]} within {limit:.3g} s. Nothing was read; "
-                    f'consistency="sequential" reads what that node has')
+                    f"cannot read region {self.name!r}: no majority of its members answered node "
+                    f"{self.nodes()[self.seat]} within {limit:.3g} s; use "
+                    "consistency=\"sequential\" to read that node's replica"
+                )
             PyErr_CheckSignals()
             handle_ready(self.handle)
             cluster = self.handle.cluster
@@ -320,7 +325,7 @@ cdef class ReplicaReader(RegionReader):
         dsm_seat_clock(&self.group, self.seat, clock)
         return from_stamps([clock[log] for log in range(self.group.log_count)])
 
-    def seen(self):
+    def _observed(self):
         """Return one timestamp per log that covers all that this handle may have seen."""
         cdef uint64_t clock[5]
         cdef unsigned log
@@ -330,7 +335,7 @@ cdef class ReplicaReader(RegionReader):
         dsm_vector_clock_merge(clock, clock, self.owed, self.group.log_count)
         return tuple([clock[log] for log in range(self.group.log_count)])
 
-    def ends(self):
+    def _log_ends(self):
         """Return the timestamps that the home lacks of each log, except behind a cut link."""
         cdef uint64_t stamps[5]
         cdef cbool behind = False
@@ -345,14 +350,14 @@ cdef class ReplicaReader(RegionReader):
             found.append(0 if cut else stamps[log])
         return tuple(found)
 
-    def has_applied(self, uint64_t stamp):
-        """Whether the home's copy has the write with that stamp."""
+    def _has_applied(self, uint64_t stamp):
+        """Return whether the home replica has applied the write with this timestamp."""
         cdef unsigned log = dsm_stamp_log(stamp)
         handle_ready(self.handle)
         return (log < self.group.log_count
                 and dsm_seat_applied(&self.group.seats[self.seat], log) >= stamp)
 
-    def all_have(self, stamps):
+    def _all_have(self, stamps):
         """Return True if every replica has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         handle_ready(self.handle)
@@ -360,7 +365,7 @@ cdef class ReplicaReader(RegionReader):
         return all([dsm_seat_covers(&self.group, seat, clock)
                     for seat in range(self.group.seat_count)])
 
-    def owe(self, stamps):
+    def _require(self, stamps):
         """Make the next call wait until the home has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         load_clock(clock, stamps)
@@ -368,17 +373,28 @@ cdef class ReplicaReader(RegionReader):
         self.owes = True
 
     def get(self, key, default=None, *, consistency=None):
-        """As in a strong region, from the home's copy: never blocks on a writer or a link.
+        """Return a private copy of a key's value from the home replica.
 
-        `consistency`: a stronger level than the region's own has the home first apply all that was
-        written before the call (ReplicaBehindError if it cannot be reached within lock_timeout).
+        Args:
+            key: The key to read.
+            default: The result if the key is absent.
+            consistency: A level stronger than the region's first applies all earlier writes.
+                Otherwise, the read does not wait for writers or links.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            ReplicaBehindError: If the replica does not catch up within `lock_timeout`.
         """
         ready_to_read(self, consistency)
         return self.look_up(key, default)
 
     def get_versioned(self, key, *, consistency=None):
-        """(value, version) in the home's copy; the version is the write's stamp, the same at every
-        seat."""
+        """Return a key's value and version from the home replica. See `Region.get_versioned`.
+
+        The version is the write's timestamp, which is equal on all replicas.
+        """
         ready_to_read(self, consistency)
         found = RegionReader.get_versioned(self, key)
         if self.group.level != DSM_LEVEL_SEQUENTIAL and type(found[0]) is int:
@@ -398,16 +414,16 @@ cdef class ReplicaReader(RegionReader):
         return RegionReader.__len__(self)
 
     def get_many(self, keys, default=None, *, consistency=None):
-        """As in a strong region, from the home's copy."""
+        """Read several keys from the home replica. See `Region.get_many`."""
         ready_to_read(self, consistency)
         return RegionReader.get_many(self, keys, default)
 
     def view(self, key, *, consistency=None):
-        """As in a strong region, from the home's copy."""
+        """Return a read-only view of a value in the home replica. See `Region.view`."""
         ready_to_read(self, consistency)
         return RegionReader.view(self, key)
 
     def stripe_keys(self, stripe):
-        """As in a strong region, from the home's copy."""
+        """Return the keys of one stripe in the home replica."""
         ready_to_read(self, None)
         return RegionReader.stripe_keys(self, stripe)

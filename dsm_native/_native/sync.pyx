@@ -1,9 +1,9 @@
-# Objects of synchronisation by name: what all kinds have in common, and how their users wait.
+# The base class of named synchronization primitives, and their wait loop.
 #
-# An attempt is one call of the core that never blocks for longer than a slice. It runs with the GIL
-# at first; whoever must wait sleeps without it, in slices of 50 ms at most, in which signals, the
-# time-out, the end of the cluster and the death of holders are looked at (I-4).
-# dsm_native.sync.locks adds what Python does as well: `with`, `await`, pickling.
+# An attempt is one call of the core, which blocks for at most one slice. The first attempt holds
+# the GIL. A waiter then sleeps without it, in slices of at most 50 ms. After each slice it checks
+# for signals, the timeout, a stopped cluster and dead holders. dsm_native.sync.locks adds `with`,
+# `await` and pickling.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
@@ -150,7 +150,7 @@ cdef class SyncCore:
         return self.sync.index
 
     @property
-    def settings(self):
+    def _settings(self):
         """What the record was made with, as numbers."""
         return tuple(self.sync.settings[i] for i in range(6))
 
@@ -280,17 +280,17 @@ cdef class SyncCore:
 
     # ---- for those who wait in an event loop --------------------------------------------------
 
-    def prepare(self, unsigned which):
-        """Says that somebody is about to wait; returns what to pass to `slumber`."""
+    def _prepare_wait(self, unsigned which):
+        """Register a waiter, and return the value to pass to `_sleep_on`."""
         handle_ready(self.handle)
         return dsm_sync_prepare(&self.sync, which & 1)
 
-    def slumber(self, unsigned which, uint32_t prepared, double seconds):
+    def _sleep_on(self, unsigned which, uint32_t prepared, double seconds):
         """Sleeps until something changed since `prepare`, for 50 ms at most. For any thread."""
         handle_ready(self.handle)
         self.sleeps(which & 1, prepared, seconds)
 
-    def pass_on(self, unsigned which):
+    def _forward_wakeup(self, unsigned which):
         """Wakes another one, for who was woken and does not go on."""
         handle_ready(self.handle)
         dsm_sync_wake(&self.sync, which & 1, 1)

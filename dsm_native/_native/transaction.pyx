@@ -1,11 +1,9 @@
-# What a transaction has read and will write, and its commit; dsm_native.regions.transaction adds
-# the rest.
+# The reads, buffered writes and commit of a transaction. regions/transaction.py adds the rest.
 #
-# Reads take no lock; each looks again at the earlier ones, so that the block never computes on
-# values that were not there together. Writes are encoded at once and kept here. The commit is one
-# call of the core, first with the GIL, then without it in slices, as a put is.
-#
-# Longer than 400 lines: the views of regions call the transaction's inlined steps.
+# Reads take no locks. Each read revalidates the earlier ones, so the caller always sees a
+# consistent snapshot. Writes are encoded at once and buffered here. The commit is one call of the
+# core, first with the GIL held and then without it in slices. The region views are in this module
+# because they inline the transaction's steps.
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
@@ -133,13 +131,20 @@ cdef class TransactionCore:
         cdef dsm_cluster *cluster = self.handle.cluster
         if cluster != NULL and (dsm_cluster_forked(cluster)
                                 or cluster.space.participant != self.participant):
-            raise ForkedError("the transaction belongs to the parent process; begin another one")
+            raise ForkedError(
+                "cannot use the transaction: it belongs to the parent process; start a new one"
+            )
         handle_ready(self.handle)
         if self.state != "open":
-            raise UsageError(f"the transaction has ended ({self.state}); begin another one") \
+            raise UsageError(
+                f"cannot use the transaction: it has ended ({self.state}); start a new one"
+            ) \
                 from self.error
         if PyThread_get_thread_ident() != self.thread:
-            raise UsageError("the transaction belongs to another thread; begin one in each")
+            raise UsageError(
+                "cannot use the transaction: it belongs to another thread; start one in each "
+                "thread"
+            )
         return 0
 
     cdef int abort(self, Access access, uint64_t found) except -1:
@@ -148,9 +153,10 @@ cdef class TransactionCore:
         was = "no object" if expected == 0 else f"version {expected}"
         self.state = "aborted"
         self.error = TransactionAbortedError(
-            f"{access.key!r} of region {access.region.name!r} was changed by another: the "
-            f"transaction read {was}, found was {text}. Nothing was changed; transact() tries "
-            f"again", key=access.key, region=access.region.name, expected=expected, version=found)
+            f"transaction aborted: {access.key!r} of region {access.region.name!r} was "
+            f"changed after it was read (read {was}, found {text}). Nothing was changed; run "
+            "it again, or use transact()",
+            key=access.key, region=access.region.name, expected=expected, version=found)
         raise self.error
 
     # ---- reading --------------------------------------------------------------------------------
@@ -287,7 +293,7 @@ cdef class TransactionCore:
     # ---- the end --------------------------------------------------------------------------------
 
     def discard(self):
-        """Ends the transaction without a change. Idempotent."""
+        """End the transaction without writing anything. Calling this again does nothing."""
         if self.state == "open":
             self.state = "discarded"
             self.views = {}
@@ -333,11 +339,7 @@ cdef class TransactionCore:
         raise fault_error(status, &call.fault, subject, self.limit)
 
     def commit(self):
-        """Makes all writes visible at once, if everything read is still as it was.
-
-        TransactionAbortedError, LockTimeoutError, StoreFullError, LimitError, CorruptError:
-        nothing was changed.
-        """
+        """Validate the reads and apply all writes atomically. See `Transaction.commit`."""
         cdef Access access
         cdef uint32_t count = 0, total
         cdef uint64_t bytes = 0
@@ -381,13 +383,15 @@ cdef class TransactionCore:
         """After the commit: (region name, key) → version, of the objects that it wrote."""
         cdef Access access
         if self.state != "committed":
-            raise UsageError(f"versions are known after the commit; this one is {self.state}")
+            raise UsageError(
+                f"versions are available only after the commit; the transaction is {self.state}"
+            )
         return {(access.region.name, access.key): access.raw.version
                 for access in self.touched if access.raw.kind == DSM_ACCESS_PUT}
 
 
 cdef class TransactionView:
-    """One region as a transaction sees it; see `dsm_native.TransactionRegion`."""
+    """A transaction's view of one region. See `dsm_native.TransactionRegion`."""
 
     cdef readonly TransactionCore core
     cdef readonly object region_handle
@@ -447,9 +451,17 @@ cdef class TransactionView:
         return MISSING
 
     def get(self, key, default=None):
-        """The value of the key, or `default`.
+        """Read a key in the transaction.
 
-        TransactionAbortedError if what the transaction read before is no longer there.
+        Args:
+            key: The key to read.
+            default: The result if the key is absent.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            TransactionAbortedError: If a key that was read earlier has changed.
         """
         value = self.read(key)
         return default if value is MISSING else value
@@ -467,18 +479,30 @@ cdef class TransactionView:
         return self.core.look(access, False) is not MISSING
 
     def put(self, key, value):
-        """The key will hold the value as it is now, if the transaction commits."""
+        """Write a key when the transaction commits.
+
+        Args:
+            key: The key to write.
+            value: The value, which is encoded now.
+        """
         self.access_of(key, True).encode(value, self.allow_pickle)
 
     def __setitem__(self, key, value):
         self.access_of(key, True).encode(value, self.allow_pickle)
 
-    def written_bytes(self, key):
-        """How long the value is that was written, as it will be stored."""
+    def _written_bytes(self, key):
+        """Return the encoded size of the value that was written under a key."""
         return self.access_of(key).raw.value.length
 
     def delete(self, key):
-        """The key will be gone, if the transaction commits. KeyNotFoundError if it is absent."""
+        """Remove a key when the transaction commits.
+
+        Args:
+            key: The key to remove.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
         cdef Access access = self.access_of(key)
         if key not in self:
             raise KeyNotFoundError(key)

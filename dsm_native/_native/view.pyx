@@ -1,9 +1,8 @@
-# A value where it lies in shared memory, pinned, as a read-only buffer; and as one to write in,
-# whose pages are copied as they are written to.
+# Exposes a pinned value in shared memory as a read-only buffer, or as a copy-on-write buffer.
 #
-# The pin keeps the run from being reused and the reference keeps the mapping, so the bytes stay as
-# they are after overwrite, delete, close() and the death of the node that holds them. Dropping the
-# last exporter (memoryview or ndarray) drops this object, and with it both.
+# The pin prevents reuse of the memory, and a reference keeps it mapped. The bytes therefore survive
+# an overwrite, a delete, close() and the death of their node. Both are released when the last
+# memoryview or ndarray is dropped.
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_FillInfo
 from dsm_native._native.core cimport (
     DSM_OK, dsm_cluster, dsm_cluster_forked, dsm_cluster_unref, dsm_cluster_ref, dsm_nodes_private,

@@ -1,7 +1,7 @@
-# Waiting: how long, for a key to change, and who waits; knowing whether a process is alive.
+# Timeouts, waits for a key to change, the registry of waiters, and process liveness checks.
 #
-# A wait sleeps on a word of the key's stripe, without the GIL, in slices after which signals,
-# the cluster's end and the object are looked at again.
+# A wait sleeps on a word of the key's stripe without the GIL. After each slice it checks for
+# signals, a stopped cluster and a change of the object.
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from dsm_native._native.codec cimport encode_key, encode_sought_key
 from dsm_native._native.core cimport (

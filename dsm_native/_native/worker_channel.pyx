@@ -1,9 +1,8 @@
-# A sender's end of a node's mailbox: tasks that are under way, and what comes back.
+# The submitter's end of a node's mailbox: tasks in flight and their results.
 #
-# A Task is in exactly one place: a queue of the scheduler, a slot of a channel, or finished. Each
-# move is one call here without a switch of threads inside, so that neither another thread nor
-# Ctrl-C sees it half done. Longer than 400 lines: tasks, channels and maps' results reach into each
-# other on the hot path, which only types of one module may do without a call into Python.
+# A Task is in exactly one place: a scheduler queue, a channel slot, or finished. Each move is one
+# call without a thread switch, so it is atomic with respect to other threads and Ctrl-C. Tasks,
+# channels and map results share this module so that the hot path can call between them in C.
 from cpython.bytes cimport PyBytes_GET_SIZE
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,

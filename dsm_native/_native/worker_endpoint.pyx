@@ -1,13 +1,13 @@
-# The node's end of all mailboxes: tasks come from any process, are claimed, run, and answered.
+# The node's end of all mailboxes: it claims, runs and answers tasks from any process.
 #
-# Plain arguments and results, and those that pickle, are dealt with here; everything else (large
-# values, errors, functions) is the work of dsm_native.node, to which it is told. One result is
-# published before the next task begins, so a kill can cost at most the task in hand; only who takes
-# nothing in, being stopped or inside a long call, has his answers later, and keeps nobody waiting.
+# This module handles plain and pickled arguments and results. It passes large values, errors and
+# functions to dsm_native.node. Each result is published before the next task starts, so a kill
+# loses at most the running task. Replies to a submitter that is stopped or busy are deferred, so
+# that it delays no other process.
 #
-# The main thread reads while it is between tasks (`inside` is 0); meanwhile nobody else does. While
-# it is inside a task, another thread may, so that tasks of tasks begin (dsm_native.tasks.nesting).
-# To look at `inside`, to read and to put aside is one step without a switch of threads.
+# Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
+# so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
+# form one step without a thread switch.
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
     dsm_cluster_exit, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,

@@ -128,13 +128,13 @@ class Array(ArrayCore):
     def _mapping(self) -> ArrayMap:
         return self._build()[0]
 
-    def exported(self) -> np.ndarray[Any, Any]:
+    def _exported(self) -> np.ndarray[Any, Any]:
         """Return the whole array as an ndarray on the shared memory, as `np.asarray` does."""
         mapping, elements = self._build()
         mapping.mark_raw()
         return elements.view()
 
-    def buffer_source(self) -> np.ndarray[Any, Any]:
+    def _buffer_source(self) -> np.ndarray[Any, Any]:
         """Return the ndarray behind `memoryview(array)`; BufferError for unsupported dtypes."""
         import numpy as np
 
@@ -145,12 +145,12 @@ class Array(ArrayCore):
             told = None
         if told != base.dtype:
             raise BufferError(f"no format of the buffer protocol stands for {base.dtype}")
-        return self.exported()
+        return self._exported()
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray[Any, Any]:
         import numpy as np
 
-        base = self.exported()
+        base = self._exported()
         wanted = base.dtype if dtype is None else np.dtype(dtype)
         if wanted == base.dtype:
             return base.copy(order="K") if copy else base
@@ -160,7 +160,7 @@ class Array(ArrayCore):
 
     def __dlpack__(self, **options: Any) -> Any:
         """A DLPack capsule of the shared memory (CPU), writable and without a copy."""
-        return self.exported().__dlpack__(**options)
+        return self._exported().__dlpack__(**options)
 
     def __dlpack_device__(self) -> tuple[int, int]:
         return self._build()[1].__dlpack_device__()

@@ -103,9 +103,9 @@ def catch_up(handle: Handle) -> list[ReplicaCore]:
             replica = ReplicaCore(handle, name, number, replicas, bool(pickles))
             replica.join(number, 0)
             replica.catch_up()
-            if not replica.ordered and read_totals(replica)["updates_dropped"]:
+            if not replica._is_ordered and read_totals(replica)["updates_dropped"]:
                 run_round(replica, False, handle.lock_timeout)  # catch_up cannot see such a gap
-            ordered += [replica] if replica.ordered else []
+            ordered += [replica] if replica._is_ordered else []
     return ordered
 
 

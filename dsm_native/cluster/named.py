@@ -69,7 +69,7 @@ class NamedObjects(ClusterState):
 
         permits = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
-        stored, is_bounded = opened.settings[:2]
+        stored, is_bounded = opened._settings[:2]
         agree("semaphore", name, value=(value, stored), bounded=(bounded, bool(is_bounded)))
         return opened
 
@@ -175,7 +175,7 @@ class NamedObjects(ClusterState):
         opened = Queue(self._handle, check_object_name(name), capacity or 0, bool(acknowledge))
         stored = bool(opened.acknowledge)
         agree("queue", name, maxsize=(capacity, opened.maxsize), acknowledge=(acknowledge, stored))
-        opened.remove_orphans()
+        opened._remove_orphans()
         return opened
 
     def channel(self, name: str, history: int | None = None, _read: int | None = None) -> Channel:

@@ -70,12 +70,12 @@ class _Revisions:
     def __init__(self, mark: Watermark, number: int) -> None:
         self._mark, self.number = mark, number
 
-    def seen(self) -> tuple[int, ...]:
+    def _observed(self) -> tuple[int, ...]:
         return (self._mark.begun,)
 
-    ends = seen
+    _log_ends = _observed
 
-    def owe(self, stamps: tuple[int, ...]) -> None:
+    def _require(self, stamps: tuple[int, ...]) -> None:
         self._mark.see(stamps[0])
 
 

@@ -249,7 +249,7 @@ class Faults:
             )
         drop_updates(
             region,
-            region.home_of(parse_count("node", node)),
+            region._home_of(parse_count("node", node)),
             check_count("count", count, 0, (1 << 63) - 1),
         )
 

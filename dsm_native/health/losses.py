@@ -70,7 +70,7 @@ def _delete_lost(region: Region, key: Any) -> None:
     try:
         region.delete(key)
     except KeyNotFoundError:  # the replicas lost it but the log did not; delete it in each
-        for replica in region.copies() if isinstance(region, ReplicatedRegion) else ():
+        for replica in region._replica_regions() if isinstance(region, ReplicatedRegion) else ():
             with contextlib.suppress(KeyNotFoundError):
                 replica.delete(key)
 

@@ -278,7 +278,7 @@ class ConsensusRegion(ReplicatedRegion):
             nodes[leaders.pop()] if leaders else None,
             tuple(node for node, (*_, driven, _) in zip(nodes, members, strict=True) if not driven),
             sum(waiting for *_, waiting in members),
-            *self.progress(),
+            *self._log_progress(),
             self._awaited_transaction(),
         )
 

@@ -84,7 +84,7 @@ class TwoPhaseCommit:
     def look_again(self) -> None:
         """Abort the transaction if its reads no longer form one consistent state."""
         for view in self.views.values():
-            if (end := view.target.progress()[0]) != view.seen:
+            if (end := view.target._log_progress()[0]) != view.seen:
                 view.target.catch_up()
                 view.compare()
                 view.seen = end
@@ -99,7 +99,7 @@ class TwoPhaseCommit:
             words.put(number, (1 << len(self.views)) - 1, if_version=undecided)
             self.state = "committed"
             for region, stamp in stamps:
-                region.owe((stamp,))  # the next call sees it
+                region._require((stamp,))  # the next call sees it
         except VersionConflictError:
             self.fail(
                 TransactionAbortedError(
@@ -120,7 +120,7 @@ class TwoPhaseCommit:
             left = max(0.0, end - time.monotonic())
             writes = b"".join(write for _, write in view.writes.values())
             try:
-                stamp = view.target.prepare(
+                stamp = view.target._prepare_commit(
                     writes, number, words.number, place, self.blocking, left
                 )
             except ReplicaBehindError as error:
@@ -149,7 +149,7 @@ class ConsensusView(TransactionSteps):
     def __init__(self, target: ReplicaCore, core: TwoPhaseCommit) -> None:
         self.target = target
         self.core = core
-        self.seen = target.progress()[0]  # the end of its log when the reads were compared last
+        self.seen = target._log_progress()[0]  # the end of the log at the last validation
         # By the key's name, which is the write that removes it.
         self.known: dict[bytes, _Read] = {}
         self.writes: dict[bytes, tuple[Any, bytes]] = {}
@@ -205,11 +205,11 @@ class ConsensusView(TransactionSteps):
             TransactionAbortedError: If a key that the transaction read earlier has changed.
         """
         self.core.ready()
-        name = self.target.encode_write(key, None, True)
+        name = self.target._encode_write(key, None, True)
         _, write = self.writes.get(name, (key, b""))
         if write == name:
             return default
-        value = self.target.written(write) if write else self._read(name, key)
+        value = self.target._decode_write(write) if write else self._read(name, key)
         return default if value is _MISSING else value
 
     def put(self, key: Any, value: Any) -> None:
@@ -220,8 +220,8 @@ class ConsensusView(TransactionSteps):
             value: The value, which is encoded now.
         """
         self.core.ready()
-        name = self.target.encode_write(key, None, True)
-        self.writes[name] = key, self.target.encode_write(key, value)
+        name = self.target._encode_write(key, None, True)
+        self.writes[name] = key, self.target._encode_write(key, value)
 
     def delete(self, key: Any) -> None:
         """Delete a key when the transaction commits.
@@ -233,7 +233,7 @@ class ConsensusView(TransactionSteps):
             KeyNotFoundError: If the key is missing.
         """
         self[key]
-        name = self.target.encode_write(key, None, True)
+        name = self.target._encode_write(key, None, True)
         self.writes[name] = key, name
 
 
@@ -262,7 +262,7 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
         Raises:
             UsageError: If the region cannot take part, or the transaction has 48 regions already.
         """
-        ordered = isinstance(region, ReplicaCore) and region.ordered
+        ordered = isinstance(region, ReplicaCore) and region._is_ordered
         if not ordered or region.handle is not self.core.handle:
             raise UsageError(
                 f"{region!r} cannot take part: a transaction is over sequential and consensus "
@@ -301,7 +301,7 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
     undecided = words.put(number, 0, if_version=0)
     try:
         for place, region in enumerate(regions):
-            region.prepare(b"", number, words.number, place, False, None)
+            region._prepare_commit(b"", number, words.number, place, False, None)
         yield
         if number not in words:
             raise LockTimeoutError(

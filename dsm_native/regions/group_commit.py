@@ -15,7 +15,7 @@ _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}
 
 async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: float | None) -> None:
     """Store the value in one batch with the concurrent puts of this event loop."""
-    region.encode_write(key, value)  # an invalid item must not fail the whole batch
+    region._encode_write(key, value)  # an invalid item must not fail the whole batch
     loop = asyncio.get_running_loop()
     place = loop, region.handle, region.number, region.home, timeout
     done = loop.create_future()

@@ -158,19 +158,19 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         Raises:
             UsageError: If the cluster has no such node.
         """
-        return self.from_node(check_node(self.handle, node))
+        return self._from_node(check_node(self.handle, node))
 
-    def from_node(self, node: int) -> ReplicatedRegion:
+    def _from_node(self, node: int) -> ReplicatedRegion:
         """Return the handle that `at` would, even if the node has been removed."""
         region = type(self)(
             self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
         )
-        region.share(self, self.home_of(node))
+        region._share_group(self, self._home_of(node))
         if isinstance(region, ResolvingRegion) and isinstance(self, ResolvingRegion):
             region.conflict = self.conflict
         return region
 
-    def copies(self) -> list[RegionCore]:
+    def _replica_regions(self) -> list[RegionCore]:
         """Return the hidden strong regions that hold the replicas, for use in repairs."""
         first, factor = self.number + FIRST_COPY, self.replication_factor
         return [
@@ -180,7 +180,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     def lag(self) -> list[Lag]:
         """Return how far each replica is behind, in the order of `members`."""
-        return [Lag(node, *lag) for node, lag in zip(self.nodes(), self.lags(), strict=True)]
+        return [Lag(node, *lag) for node, lag in zip(self.nodes(), self._lags(), strict=True)]
 
     @property
     def anti_entropy_interval(self) -> float | None:
@@ -246,7 +246,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
     # ---- operations that need a total order -----------------------------------------------------
 
     def _require_order(self, operation: str) -> None:
-        if not self.ordered:
+        if not self._is_ordered:
             raise UsageError(
                 f"{operation} needs a total order of changes, which region {self.name!r} at level "
                 f"{self.consistency!r} does not have; use a strong or a sequential region, or "
@@ -274,7 +274,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             KeyNotFoundError: If the key is absent and no default is given.
             UsageError: If a stronger level is requested from a causal or eventual region.
         """
-        if self.ordered or self._is_stronger(consistency):
+        if self._is_ordered or self._is_stronger(consistency):
             self._require_order(f"pop(consistency={consistency!r})")
             if default is _MISSING:
                 return super().pop(key, consistency=consistency)
@@ -306,7 +306,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         Raises:
             UsageError: If a stronger level is requested from a causal or eventual region.
         """
-        if self.ordered or self._is_stronger(consistency):
+        if self._is_ordered or self._is_stronger(consistency):
             self._require_order(f"setdefault(consistency={consistency!r})")
             return super().setdefault(key, default, consistency=consistency)
         value = self.get(key, _MISSING)
@@ -351,7 +351,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return ConsensusTransaction(self, timeout)
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
-        self.await_owed(seconds)
+        self._await_required(seconds)
         if self._is_stronger(level):
             self.catch_up(seconds)
 
@@ -521,7 +521,7 @@ def open_replicated(
     region.join(number, os.getpid() % seats)
     node = handle.participant - 1
     if 0 <= node < NODES_MAX:
-        region.join(number, region.home_of(node))
+        region.join(number, region._home_of(node))
     if isinstance(region, ResolvingRegion):
         region.conflict = choice
     return region

@@ -57,9 +57,9 @@ class Replica(Protocol):
     def number(self) -> int: ...
     @property
     def consistency(self) -> str: ...
-    def seen(self) -> tuple[int, ...]: ...
-    def ends(self) -> tuple[int, ...]: ...
-    def owe(self, stamps: tuple[int, ...]) -> None: ...
+    def _observed(self) -> tuple[int, ...]: ...
+    def _log_ends(self) -> tuple[int, ...]: ...
+    def _require(self, stamps: tuple[int, ...]) -> None: ...
 
 
 class Seen:
@@ -83,16 +83,16 @@ class Seen:
         self._regions[region.number] = region
         stamps = self._pending.pop(region.number, None)
         if stamps is not None:
-            region.owe(stamps)
+            region._require(stamps)
         if self._needs_all_logs and region.consistency != "eventual":
-            region.owe(region.ends())
+            region._require(region._log_ends())
 
     def stamps(self, eventual: bool) -> Stamps:
         """Return the clocks by region. Handovers leave out `eventual` regions; tokens do not."""
         found = dict(self._pending)
         for number, region in list(self._regions.items()):
             if eventual or region.consistency != "eventual":
-                stamps = region.seen()
+                stamps = region._observed()
                 if any(stamps):
                     found[number] = stamps
         for session in list(self.sessions):
@@ -107,7 +107,7 @@ class Seen:
             if region is None:
                 self._pending[number] = merge_stamps(self._pending.get(number, ()), incoming)
             else:
-                region.owe(incoming)
+                region._require(incoming)
         for session in list(self.sessions):
             session.take(stamps)
 
@@ -129,7 +129,7 @@ class Seen:
             self.open_all(handle)
         return all(
             isinstance(region := self._regions.get(number), ReplicatedRegion)
-            and region.all_have(row)
+            and region._all_have(row)
             for number, row in stamps.items()
         )
 
@@ -138,14 +138,16 @@ class Seen:
         self.open_all(handle)
         for number, row in stamps.items():
             if isinstance(region := self._regions.get(number), ReplicatedRegion):
-                region.spread(row, "a handover", "The handover could not be recorded either")
+                region._await_everywhere(
+                    row, "a handover", "The handover could not be recorded either"
+                )
 
     def take_all(self) -> None:
         """Treat every record in the logs as seen, unless it is behind a cut link."""
         self._needs_all_logs = True
         for region in list(self._regions.values()):
             if region.consistency != "eventual":
-                region.owe(region.ends())
+                region._require(region._log_ends())
         for session in list(self.sessions):
             session.take_all()
 
@@ -225,7 +227,7 @@ class Session:
         region: Region = self._cluster.region(name, **settings)
         if self._home is None or not isinstance(region, ReplicatedRegion):
             return region
-        return self._seen.only(region.from_node(self._home))
+        return self._seen.only(region._from_node(self._home))
 
     def token(self) -> bytes:
         """Return a token of all that the session has seen, for `session(after=)` in any process."""

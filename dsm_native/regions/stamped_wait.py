@@ -32,7 +32,7 @@ class StampedWait(Region):
     # Each kind reports whether its replica has applied a write, and where the replica is.
     if TYPE_CHECKING:
 
-        def has_applied(self, stamp: int) -> bool: ...
+        def _has_applied(self, stamp: int) -> bool: ...
         @property
         def _place(self) -> str: ...
 
@@ -57,7 +57,7 @@ class StampedWait(Region):
                 raise
             raise WaitTimeoutError(str(error)) from error
         local = version_of(self, key)
-        applied = base > 0 and self.has_applied(base)  # the write may follow the read
+        applied = base > 0 and self._has_applied(base)  # the write may follow the read
         try:
             return local, self._merged(key, level)
         except KeyNotFoundError:

@@ -57,12 +57,12 @@ class Barrier(BarrierCore):
         """
         end = self._end(timeout)
         while True:
-            index, generation, last = self.arrive(self.action is not None)
+            index, generation, last = self._arrive(self.action is not None)
             if last:
                 self._act(generation)
                 return int(index)
             with self._broken_by_exceptions(generation):
-                if not self.await_generation(generation, self._left(end)):
+                if not self._await_generation(generation, self._left(end)):
                     return self._given_up(index, generation)
             if index < self.parties:
                 return int(index)
@@ -74,11 +74,11 @@ class Barrier(BarrierCore):
         """
         end = self._end(timeout)
         while True:
-            index, generation, last = self.arrive(self.action is not None)
+            index, generation, last = self._arrive(self.action is not None)
             if last:
                 self._act(generation)
                 return int(index)
-            passed = partial(self.passed, generation)
+            passed = partial(self._has_passed, generation)
             with self._broken_by_exceptions(generation):
                 if not await waiting.until(self, 0, passed, self._left(end)):
                     return self._given_up(index, generation)
@@ -97,19 +97,19 @@ class Barrier(BarrierCore):
         if self.action is not None:
             with self._broken_by_exceptions(generation):
                 self.action()
-            self.let_pass(generation)
+            self._release_generation(generation)
 
     @contextlib.contextmanager
     def _broken_by_exceptions(self, generation: int) -> Iterator[None]:
         try:
             yield
         except BaseException:
-            self.break_generation(generation)  # nothing, if it is broken or over
+            self._break_generation(generation)  # nothing, if it is broken or over
             raise
 
     def _given_up(self, index: int, generation: int) -> int:
-        self.break_generation(generation)
-        if index < self.parties and self.passed(generation):
+        self._break_generation(generation)
+        if index < self.parties and self._has_passed(generation):
             return index
         raise BrokenBarrierError(f"barrier {self.name!r}: the others did not come in time")
 

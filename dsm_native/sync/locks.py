@@ -52,7 +52,7 @@ class Lock(LockCore):
     @property
     def holder(self) -> Holder | None:
         """The current holder, or None. Another process can change it at any time."""
-        fields = self.holder_fields()
+        fields = self._holder_fields()
         return None if fields is None else Holder(*fields)
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
@@ -116,7 +116,7 @@ class Semaphore(SemaphoreCore):
             return True
         taken = await waiting.until(self, 0, lambda: self.acquire(False), timeout)
         if taken and self.value:
-            self.pass_on(0)
+            self._forward_wakeup(0)
         return taken
 
     async def __aenter__(self) -> None:
@@ -129,7 +129,7 @@ class Semaphore(SemaphoreCore):
         return f"<Semaphore {self.name!r}, {self.value} of its permits are free>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        value, bounded = self.settings[:2]
+        value, bounded = self._settings[:2]
         return reattach_object, (self.handle.name, "semaphore", self.name, value, bool(bounded))
 
 
@@ -147,8 +147,8 @@ class Event(EventCore):
         Returns:
             True if the flag was set, False if the timeout expired.
         """
-        before = self.begin()
-        return await waiting.until(self, 0, lambda: self.set_since(before), timeout)
+        before = self._begin_wait()
+        return await waiting.until(self, 0, lambda: self._was_set_since(before), timeout)
 
     def __repr__(self) -> str:
         return f"<Event {self.name!r}, {'set' if self.is_set() else 'not set'}>"
@@ -172,7 +172,7 @@ class Condition(Guarded):
     def __init__(self, handle: Handle, name: str, lock: Lock) -> None:
         self.lock = lock
         self._list = ConditionCore(handle, name, lock.index)
-        if self._list.settings[0] != lock.index:
+        if self._list._settings[0] != lock.index:
             raise UsageError(f"condition {name!r} exists with another lock than {lock.name!r}")
 
     @property
@@ -211,12 +211,12 @@ class Condition(Guarded):
         self._owned("wait")
         entry = self._list.enlist()
         try:
-            depth = self.lock.give_up("wait")
+            depth = self.lock._release_all("wait")
             try:
                 self._list.await_entry(entry, timeout)
             finally:
                 self.lock.acquire()
-                self.lock.take_up(depth)
+                self.lock._reacquire(depth)
         finally:
             notified = self._list.leave(entry)
         return bool(notified)
@@ -242,7 +242,7 @@ class Condition(Guarded):
         self._owned("wait")
         entry = self._list.enlist()
         try:
-            self.lock.give_up("wait")
+            self.lock._release_all("wait")
             try:
                 await waiting.until(self._list, 0, lambda: self._list.notified(entry), timeout)
             finally:
@@ -301,7 +301,7 @@ class Condition(Guarded):
         self._list.wake(EVERYONE)
 
     def _owned(self, what: str) -> None:
-        if not self.lock.owned():
+        if not self.lock._is_owned():
             raise NotOwnerError(
                 f"cannot {what} on un-acquired lock {self.lock.name!r} of condition {self.name!r}; "
                 f"this is thread {threading.get_native_id()}"

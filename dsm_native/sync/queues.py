@@ -68,7 +68,7 @@ class Delivery(Generic[Item]):
 
     def __init__(self, queue: Queue[Item], block: bool, timeout: float | None) -> None:
         self._queue, self._open, self._pid = queue, False, os.getpid()
-        queue.take_into(self, block, timeout)
+        queue._take_into(self, block, timeout)
 
     def __del__(self) -> None:
         if getattr(self, "_open", False) and os.getpid() == self._pid:
@@ -90,7 +90,7 @@ class Delivery(Generic[Item]):
     def nack(self) -> None:
         """Requeue the item, so that it is the next one that any consumer takes."""
         self._check()
-        self._queue.complete(self._place, self._receipt, False)
+        self._queue._complete(self._place, self._receipt, False)
         self._open = False
 
     def _check(self) -> None:
@@ -134,14 +134,14 @@ class Queue(QueueCore, Generic[Item]):
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
         give_by(self.handle, "queue", self.name)
         if key is not None:
-            self.discard_large(key)
-        self.complete(place, receipt, True)
+            self._discard_large(key)
+        self._complete(place, receipt, True)
 
     def _in_use(self) -> bool:
         """Whether an item waits, or is still to be acknowledged."""
         return self.counts()[1 if self.acknowledge else 0] > 0
 
-    def remove_orphans(self) -> int:
+    def _remove_orphans(self) -> int:
         """Delete large items whose producer was killed before it queued them.
 
         The call deletes nothing unless the queue is empty after the dead producers were identified.
@@ -161,16 +161,16 @@ class Queue(QueueCore, Generic[Item]):
         if self._in_use():
             return 0
         for key in orphans:
-            self.discard_large(key)
+            self._discard_large(key)
         return len(orphans)
 
     def delete(self) -> None:
         """Release the name and discard the waiting items. See `Lock.delete`."""
         super().delete()
-        self.remove_items()
+        self._remove_items()
 
     @staticmethod
-    def taker() -> Any:
+    def _consumer() -> Any:
         """Identify the consumer for `task_done`: the current asyncio task, or else the thread."""
         if "asyncio" in sys.modules:
             import asyncio
@@ -213,9 +213,9 @@ class Queue(QueueCore, Generic[Item]):
             UsageError: If no item is open. This is a `ValueError`.
         """
         if not self.acknowledge:
-            self.count_done()
+            self._count_done()
             return
-        self._acknowledge(*self.next_open())
+        self._acknowledge(*self._next_open())
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until every item that was put is done.
@@ -226,7 +226,7 @@ class Queue(QueueCore, Generic[Item]):
         Returns:
             True if all items are done, False if the timeout expired.
         """
-        return self.finished() or bool(self.await_finished(timeout))
+        return self._is_finished() or bool(self._await_finished(timeout))
 
     def qsize(self) -> int:
         """Return the number of waiting items, including those to be delivered again."""
@@ -269,7 +269,7 @@ class Queue(QueueCore, Generic[Item]):
                 f"cannot put into queue {self.name!r}: it is full (maxsize={self.maxsize})"
             )
         if not self.full():
-            self.pass_on(1)
+            self._forward_wakeup(1)
 
     async def _get_async(self, get: Callable[[bool], Any], timeout: float | None) -> Any:
         got = _MISSING
@@ -285,7 +285,7 @@ class Queue(QueueCore, Generic[Item]):
         if not attempt() and not await waiting.until(self, 0, attempt, timeout):
             raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
         if not self.empty():
-            self.pass_on(0)
+            self._forward_wakeup(0)
         return got
 
     async def get_async(self, timeout: float | None = None) -> Item:
@@ -300,7 +300,7 @@ class Queue(QueueCore, Generic[Item]):
 
     async def join_async(self, timeout: float | None = None) -> bool:
         """Wait until every item is done, without blocking the event loop. See `join`."""
-        return await waiting.until(self, 1, self.finished, timeout)
+        return await waiting.until(self, 1, self._is_finished, timeout)
 
     def __repr__(self) -> str:
         bound = f" of at most {self.maxsize}" if self.maxsize else ""

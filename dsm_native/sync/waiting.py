@@ -27,7 +27,7 @@ def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Futu
     if known is None or known.done():
         for old in [old for old, under_way in list(_sleeps.items()) if under_way.done()]:
             _sleeps.pop(old, None)
-        known = _sleeps[key] = sleep(core.slumber, which, prepared, SLICE_S)
+        known = _sleeps[key] = sleep(core._sleep_on, which, prepared, SLICE_S)
     return known
 
 
@@ -39,7 +39,7 @@ async def until(
 
     deadline = deadline_of(timeout)
     while True:
-        prepared = core.prepare(which)
+        prepared = core._prepare_wait(which)
         if attempt():
             return True
         left = time_left(deadline)
@@ -50,7 +50,7 @@ async def until(
             # Others may share the sleep: leaving does not end it.
             await asyncio.wait({asyncio.shield(told)}, timeout=left)
         except asyncio.CancelledError:
-            core.pass_on(which)
+            core._forward_wakeup(which)
             raise
         if told.done() and not told.cancelled():
             told.result()

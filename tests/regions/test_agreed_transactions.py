@@ -163,7 +163,7 @@ STEPS = ["begun", "prepared 0", "prepared 1", "prepared 2", "decided"]
 
 def die_at(step):
     """The next commit of this process ends with a SIGKILL there."""
-    prepare, decisions = ReplicatedRegion.prepare, agreed_transaction.decisions
+    prepare, decisions = ReplicatedRegion._prepare_commit, agreed_transaction.decisions
 
     def die(now):
         if now == step:
@@ -183,7 +183,7 @@ def die_at(step):
             die("decided" if word else "begun")
             return version
 
-    ReplicatedRegion.prepare = prepares
+    ReplicatedRegion._prepare_commit = prepares
     agreed_transaction.decisions = lambda handle: Words(decisions(handle))
 
 

@@ -249,7 +249,7 @@ def test_only_tasks_of_clusters_with_replicated_regions_pay_for_causality():
 def owes(cluster, feed, lock):
     """The latest stamp that a session at node 2 has to see once it has had the lock."""
     with cluster.session(home=2) as session, lock:
-        return max(session.region(feed.name).seen())
+        return max(session.region(feed.name)._observed())
 
 
 def test_who_inherits_a_lock_hands_on_regions_that_he_never_opened():

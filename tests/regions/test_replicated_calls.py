@@ -157,7 +157,7 @@ def test_a_timeout_is_looked_at_although_nothing_waits(region):
 
 def test_a_token_that_was_changed_holds_nobody_up(cluster, region):
     region["key"] = 1
-    with pytest.raises(dsm.UsageError, match="changed"):
+    with pytest.raises(dsm.UsageError, match="was modified"):
         cluster.session(after=cluster.session().token()[:-1] + b"\xff")
     assert region["key"] == 1
 
@@ -245,7 +245,7 @@ def test_atomic_calls_take_a_level_where_there_is_one_order(cluster, region):
         (there.apply, str, ("1", ANY)),
     ):
         here["key"] = 1
-        if region.ordered:
+        if region._is_ordered:
             assert call("key", argument, consistency="strong") == result
         else:
             with pytest.raises(dsm.UsageError, match="sequential"):

@@ -35,7 +35,7 @@ def hold(region, writes=b""):
     """No copy goes beyond this transaction; returns what commits it."""
     words = decisions(region.handle)
     words.put(1, 0)
-    region.prepare(writes, 1, words.number, 0, True, None)
+    region._prepare_commit(writes, 1, words.number, 0, True, None)
     return lambda: words.put(1, 1)
 
 
@@ -63,10 +63,10 @@ def test_a_value_that_is_lost_before_any_copy_has_it(cluster, region, tmp_path):
     region["report"] = "old"
     cluster.checkpoint(tmp_path)
     go_on = hold(region)
-    before = region.progress()[0]
+    before = region._log_progress()[0]
     with ThreadPoolExecutor(1) as other:
         put = other.submit(region.put, "report", LONG)
-        eventually(lambda: region.progress()[0] > before, "it is in the log")
+        eventually(lambda: region._log_progress()[0] > before, "it is in the log")
         lose_long_values(cluster)
         go_on()
         put.result()
@@ -80,7 +80,7 @@ def test_a_value_that_is_lost_before_any_copy_has_it(cluster, region, tmp_path):
 
 def test_the_writes_of_a_transaction_are_lost(cluster, region):
     region.update(report="old", note="old")
-    writes = region.encode_write("report", LONG) + region.encode_write("note", None, True)
+    writes = region._encode_write("report", LONG) + region._encode_write("note", None, True)
     commit = hold(region, writes)
     lose_long_values(cluster)
     commit()
@@ -93,7 +93,7 @@ def test_the_writes_of_a_transaction_are_lost(cluster, region):
 def overtaken(region, then=lambda: None):
     """The block's change waits; its writer is in a signal's handler while the logs go round."""
     go_on = hold(region)
-    before = region.progress()[0]
+    before = region._log_progress()[0]
 
     def away(*_):
         go_on()
@@ -101,7 +101,7 @@ def overtaken(region, then=lambda: None):
         then()
 
     def call_away():
-        eventually(lambda: region.progress()[0] > before, "it is in the log")
+        eventually(lambda: region._log_progress()[0] > before, "it is in the log")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
     usual = signal.signal(signal.SIGUSR1, away)

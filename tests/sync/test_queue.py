@@ -223,7 +223,7 @@ def test_an_item_that_goes_off_is_taken_or_given_back(shared, ballast):
     assert (kept.qsize(), kept.unfinished_tasks) == (1, 1)
     assert len(plain._items()) == before + bool(ballast)
     for key in plain._items():
-        plain.discard_large(key)
+        plain._discard_large(key)
 
 
 def test_a_block_that_raises_gives_the_item_back(shared):

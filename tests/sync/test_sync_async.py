@@ -137,7 +137,7 @@ def test_a_task_that_is_cancelled_again_and_again_leaves_the_locks_of_others_alo
             waiting.cancel()
             await asyncio.sleep(0.1)
         assert not waiting.done()  # it has to have the lock before it can end
-        assert lock.owned()
+        assert lock._is_owned()
         lock.release()
         with pytest.raises(asyncio.CancelledError):
             await waiting

@@ -195,7 +195,7 @@ def test_what_a_killed_producer_left_is_removed(shared, acknowledge):
     region = queue._items()
 
     class Half(type(queue)):
-        def put_reference(self, key, limit):
+        def _put_reference(self, key, limit):
             os.kill(os.getpid(), 9)
 
     def left():

@@ -191,10 +191,10 @@ def test_a_close_between_the_steps_of_a_wait_is_told(cluster):
     with dsm.attach(cluster.name) as other:
         barrier, queue, condition = other.barrier("b", 2), other.queue("q"), other.condition("c")
     for step in (
-        lambda: barrier.await_generation(0, None),
-        lambda: queue.await_finished(None),
+        lambda: barrier._await_generation(0, None),
+        lambda: queue._await_finished(None),
         lambda: condition._list.await_entry(0, None),
-        lambda: condition.lock.take_up(1),
+        lambda: condition.lock._reacquire(1),
     ):
         with pytest.raises(dsm.ClosedError):
             step()
@@ -264,7 +264,7 @@ def test_control_c_ends_a_wait(shared, wait):
             say("interrupted")
         cluster.close()
 
-    if not held.owned():
+    if not held._is_owned():
         held.acquire()
     with Child(work) as child:
         assert child.hears() == "ready"
