@@ -165,7 +165,7 @@ crash: build $(VENV)/test
 
 # A million operations at each weaker level, under faults, judged by its checker.
 levels: build $(VENV)/test
-	DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
+	DSM_LONG=1 DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
 	  -k 'sequential or causal or eventual'
 
 # Minutes of simulated clusters of every protocol, over many seeds.

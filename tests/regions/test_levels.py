@@ -1,7 +1,7 @@
 """Each level and protocol is what it says: recorded runs of real processes, while nodes and clients
 are killed, nodes stopped, added and removed, and links cut, slow, lossy and repeating.
 
-DSM_LEVEL_ROUNDS: so many faults for each (default 200). DSM_LEVEL_OPERATIONS: runs are repeated
+DSM_LEVEL_ROUNDS: so many faults for each (default 20). DSM_LEVEL_OPERATIONS: runs are repeated
 until so many operations were judged. DSM_KILL_SEED repeats the faults of a run.
 """
 
@@ -19,6 +19,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from campaigns import length
 from processes import environment
 from trace_invariants import INVARIANTS, check_trace
 
@@ -26,7 +27,7 @@ import dsm_native as dsm
 from dsm_native.chaos import injuries
 from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level, own_region, region_name
 
-ROUNDS = int(os.environ.get("DSM_LEVEL_ROUNDS", "200"))
+ROUNDS = length(20, 200, "DSM_LEVEL_ROUNDS")
 OPERATIONS = int(os.environ.get("DSM_LEVEL_OPERATIONS", "100"))
 SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
 CLIENTS = Path(__file__).with_name("replica_clients.py")
@@ -110,6 +111,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
 
 @pytest.mark.timeout(300 + ROUNDS + OPERATIONS // 200)
 @pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.long
 def test_histories_are_what_the_level_allows(name, tmp_path_factory, level):
     print(f"DSM_KILL_SEED={SEED}")
     draw, operations, rounds = random.Random(f"{SEED} {level}"), 0, 0
