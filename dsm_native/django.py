@@ -20,6 +20,7 @@ from typing import Any
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
+from dsm_native._native.parsing import parse_seconds
 from dsm_native.cache.cache import Cache as SharedCache
 from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -39,7 +40,7 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return math.inf if timeout is None else timeout
+        return math.inf if timeout is None else parse_seconds("timeout", timeout)
 
     def add(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None

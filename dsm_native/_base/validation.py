@@ -148,7 +148,8 @@ def check_object_name(name: Any) -> str:
 def cluster_name_of(cluster: Any) -> Any:
     """Return the name of a `Cluster`, a string's plain value, or anything else unchanged."""
     module = sys.modules.get("dsm_native.cluster.cluster")  # a higher layer
-    return cluster.name if isinstance(cluster, getattr(module, "Cluster", ())) else as_text(cluster)
+    is_cluster = module is not None and isinstance(cluster, getattr(module, "Cluster", ()))
+    return cluster.name if is_cluster else as_text(cluster)
 
 
 def check_name(cluster: Any) -> str:

@@ -132,7 +132,8 @@ def _numpy_seconds(name: str, span: Any) -> float:
             f"{name} must have a definite length, and {span!r} has none; "
             f"use a unit from weeks down, as in timedelta64(30, 'D')"
         )
-    return int(span.astype("int64")) * int(step) * _ATTOSECONDS[unit] / 10**18
+    attoseconds: int = int(span.astype("int64")) * int(step) * _ATTOSECONDS[unit]
+    return attoseconds / 10**18
 
 
 def optional_timeout(value: Any) -> float | None:

@@ -20,7 +20,7 @@ from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
-from dsm_native._base.validation import cluster_name_of
+from dsm_native._base.validation import check_name
 from dsm_native._native.cache import Calls, call_key
 from dsm_native._native.parsing import as_text
 from dsm_native._native.reader import missing
@@ -224,7 +224,7 @@ def memoize(
         live: Whether each process returns the same object until the result changes.
         key: Called with the function's arguments. Its result identifies the call in their place,
             so it can leave out arguments such as a connection.
-        cluster: The name of the cluster, if the process has several open.
+        cluster: The cluster or its name, if the process has several open.
 
     Raises:
         UsageError: If a setting is invalid, or the function is a lambda or has no name.
@@ -235,7 +235,7 @@ def memoize(
         raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
     place = (
         as_text(name),
-        cluster_name_of(cluster),
+        None if cluster is None else check_name(cluster),
         CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live),
     )
     return lambda function: _memoized(function, _Place(*place), ttl, fresh, key)

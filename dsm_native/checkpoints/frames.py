@@ -224,6 +224,8 @@ class FrameReader:
         valid = type(value) is kind
         if valid and kind is int:
             valid = low <= value <= high
+        elif valid and kind is str:  # JSON allows lone surrogates, which no name can hold
+            valid = not any("\ud800" <= character <= "\udfff" for character in value)
         if not valid:
             raise self.damaged(f"field {key!r} has the invalid value {value!r}")
         return value

@@ -13,6 +13,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from dsm_native._base.printable import escape_controls
@@ -199,31 +200,27 @@ class _Version(argparse.Action):
         parser.exit()
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="dsm", description="Inspect and manage the dsm_native clusters on this machine."
+def _add_command(
+    commands: Any,
+    common: argparse.ArgumentParser,
+    name: str,
+    run: Callable[[argparse.Namespace], int],
+    text: str,
+    names: str | None = None,
+) -> argparse.ArgumentParser:
+    command: argparse.ArgumentParser = commands.add_parser(
+        name, parents=[common], help=text, description=text
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="print the version and exit")
-    common = argparse.ArgumentParser(add_help=False)
-    for each, default in ((parser, False), (common, argparse.SUPPRESS)):  # either position
-        each.add_argument(
-            "--json", action="store_true", default=default, help="print one JSON value per line"
-        )
-    commands = parser.add_subparsers(dest="command", metavar="command", required=True)
+    command.set_defaults(run=run)
+    if names:
+        plural = names == "+"
+        command.add_argument("names" if plural else "name", nargs="+" if plural else None,
+                             metavar="name", help="the name of a cluster")  # fmt: skip
+    return command
 
-    def add(
-        name: str, run: Callable[[argparse.Namespace], int], text: str, names: str | None = None
-    ) -> argparse.ArgumentParser:
-        command: argparse.ArgumentParser = commands.add_parser(
-            name, parents=[common], help=text, description=text
-        )
-        command.set_defaults(run=run)
-        if names:
-            plural = names == "+"
-            command.add_argument("names" if plural else "name", nargs="+" if plural else None,
-                                 metavar="name", help="the name of a cluster")  # fmt: skip
-        return command
 
+def _add_viewers(commands: Any, common: argparse.ArgumentParser) -> None:
+    add = partial(_add_command, commands, common)
     add("ls", inspection.ls, "list this user's clusters")
     add("stat", inspection.stat, "show nodes, regions, queues, locks and processes", "+")
     objects.add_commands(commands, common)
@@ -243,6 +240,10 @@ def _parser() -> argparse.ArgumentParser:
         "--port", type=int, help="the port to listen on (default: any free port)"
     )
     add("metrics", _metrics, "print all metrics in the Prometheus text format", "1")
+
+
+def _add_operations(commands: Any, common: argparse.ArgumentParser) -> None:
+    add = partial(_add_command, commands, common)
     start = add("start", _start, "start clusters that run until they are stopped", "+")
     start.add_argument(
         "--nodes",
@@ -272,6 +273,10 @@ def _parser() -> argparse.ArgumentParser:
         "--seconds", type=parse_duration, help="how long to listen (default: until Ctrl-C)"
     )
     trace.add_argument("--svg", metavar="FILE", help="write a message-sequence chart to this file")
+
+
+def _add_trials(commands: Any, common: argparse.ArgumentParser) -> None:
+    add = partial(_add_command, commands, common)
     demo = add("demo", _demo, "run a parallel job and kill one of its nodes")
     demo.add_argument("--nodes", type=int, default=4, help="number of nodes (default: 4)")
     demo.add_argument(
@@ -281,7 +286,25 @@ def _parser() -> argparse.ArgumentParser:
     bench = add("bench", _bench, "measure common calls on this machine")
     bench.add_argument("--nodes", type=int, default=4, help="number of nodes (default: 4)")
     _add_chaos(commands, common)
-    shell = add("completion", _completion, "print a completion script for a shell")
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="dsm", description="Inspect and manage the dsm_native clusters on this machine."
+    )
+    parser.add_argument("--version", action=_Version, nargs=0, help="print the version and exit")
+    common = argparse.ArgumentParser(add_help=False)
+    for each, default in ((parser, False), (common, argparse.SUPPRESS)):  # either position
+        each.add_argument(
+            "--json", action="store_true", default=default, help="print one JSON value per line"
+        )
+    commands = parser.add_subparsers(dest="command", metavar="command", required=True)
+
+    for add_commands in (_add_viewers, _add_operations, _add_trials):
+        add_commands(commands, common)
+    shell = _add_command(
+        commands, common, "completion", _completion, "print a completion script for a shell"
+    )
     shell.add_argument("shell", type=str.lower, choices=completion.SHELLS)
     return parser
 

@@ -70,7 +70,12 @@ class NamedObjects(ClusterState):
         permits = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
         stored, is_bounded = opened._settings[:2]
-        agree("semaphore", name, value=(value, stored), bounded=(bounded, bool(is_bounded)))
+        agree(
+            "semaphore",
+            name,
+            value=(None if value is None else permits, stored),
+            bounded=(bounded, bool(is_bounded)),
+        )
         return opened
 
     def barrier(
@@ -98,7 +103,7 @@ class NamedObjects(ClusterState):
         from dsm_native.sync.barriers import Barrier
         from dsm_native.sync.locks import agree
 
-        check_count("parties", parties, 1, PARTIES_MAX)
+        parties = check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
         opened = Barrier(self._handle, check_object_name(name), parties, action, timeout)

@@ -25,7 +25,7 @@ from dsm_native.prometheus.store import Definition, Labels
 from dsm_native.prometheus.trackers import ExceptionCounter, InprogressTracker, Timer
 
 if TYPE_CHECKING:
-    from dsm_native.cluster.cluster import Cluster
+    from dsm_native.attached import ClusterLike
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
 _MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all", *store.FOLDS)]
@@ -58,7 +58,7 @@ class _Metric(SeriesCore):
         unit: str = "",
         registry: object = None,
         *,
-        cluster: str | Cluster | None = None,
+        cluster: str | ClusterLike | None = None,
         **options: Any,
     ) -> None:
         name = self._full_name(name, namespace, subsystem, unit)

@@ -37,7 +37,7 @@ class CollectorRegistry:
 
     Args:
         auto_describe: Ignored.
-        cluster: The name of the cluster. Defaults to the cluster of the registered metrics, or to
+        cluster: The cluster or its name. Defaults to the cluster of the registered metrics, or to
             the one that this process has open.
     """
 
