@@ -33,8 +33,8 @@ dsm_placement dsm_access_placement(const dsm_access *self, const dsm_trailer_shm
 /* Sets the time at which sweeps check the ticket of a clean entry. */
 void dsm_access_schedule(const dsm_access *self, uint32_t ticket, const dsm_trailer_shm *trailer);
 
-/* Prefetch hints for a change of the key with this hash, in the order in which their lines depend on
- * each other (stripe/prefetch.h). `bytes` estimates the size of an object that `exists`. */
+/* Prefetch hints for a change of the key with this hash, in the order in which their lines
+ * depend on each other (stripe/prefetch.h). `bytes` is about the size of an object that exists. */
 void dsm_access_fetch_heads(const dsm_space *space, const dsm_cache *cache, uint64_t hash);
 void dsm_access_fetch_object(const dsm_space *space, const dsm_cache *cache, uint64_t hash,
                              uint64_t bytes, bool exists);

@@ -508,7 +508,7 @@ static bool take_from_batch(const dsm_space *space, dsm_cache *cache, dsm_victim
   locked unlocked = {space, cache, dsm_cache_record(space, cache)};
   uint32_t left = dsm_load_relaxed_u32(&cache->batch_left);
   if (!left || !small_is_due(&unlocked)) return false;
-  /* Once others have turned SMALL much further, new keys in these places would leave it too soon. */
+  /* If others have turned SMALL much further, new keys in these places would leave too soon. */
   uint32_t turned =
       dsm_load_relaxed_u32(&unlocked.record->turns) - dsm_load_relaxed_u32(&cache->batch_turns);
   if (turned > count_of(&unlocked, DSM_QUEUE_SMALL) / STALE_SHARE) {

@@ -1,8 +1,9 @@
 /* The directory of caches: which regions are caches, and the pool that holds their metadata.
  *
- * The directory is a chain of records in the pool, whose pages are counted from 1. Pool space is taken by one compare-and-swap and
- * is never released. A record joins the chain by one compare-and-swap, after it is complete. No
- * function takes a lock, and a kill wastes at most the space of one allocation.
+ * The directory is a chain of records in the pool, whose pages are counted from 1. Pool space is
+ * taken by one compare-and-swap and is never released. A record joins the chain by one
+ * compare-and-swap, after it is complete. No function takes a lock, and a kill wastes at most the
+ * space of one allocation.
  *
  * The directory is in this layer because repairs consult it. cache/tickets.h defines the rest of a
  * cache's record.

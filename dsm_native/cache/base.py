@@ -29,6 +29,8 @@ _RELEASE_S = 0.1  # that a failed call waits to remove its holder, before mainte
 class CacheBase(Entries):
     """The settings, reads and helpers that every kind of cache has. See `Cache`."""
 
+    _is_cache = True  # transactions refuse it
+
     def __init__(
         self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
     ) -> None:

@@ -234,7 +234,7 @@ class Transaction(TransactionEnd, TransactionRegion):
             The transaction's view of that region.
 
         Raises:
-            UsageError: If the region is replicated or belongs to another handle.
+            UsageError: If the region is replicated, is a cache or belongs to another handle.
         """
         if region.handle is not self.core.handle:
             raise UsageError(
@@ -247,6 +247,11 @@ class Transaction(TransactionEnd, TransactionRegion):
                 f"cannot add region {region.name!r} to a transaction over strong regions: it is "
                 "replicated; start the transaction on a sequential or consensus region, which "
                 "can include others of those kinds"
+            )
+        if getattr(region, "_is_cache", False):
+            raise UsageError(
+                f"cannot add {region.name!r} to a transaction: it is a cache and may drop values "
+                "at any time; use a region without ttl and max_bytes"
             )
         return TransactionRegion(region, core=self.core)
 

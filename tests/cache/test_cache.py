@@ -269,6 +269,8 @@ def test_it_is_a_mapping(shared, label):
     assert label not in shared.regions
     with pytest.raises(dsm.UsageError, match="no transactions"):
         cache.transaction()
+    with pytest.raises(dsm.UsageError, match="is a cache"), shared.transaction() as transaction:
+        transaction.region(cache)
 
 
 def test_a_handle_travels_with_its_settings(shared, label):
