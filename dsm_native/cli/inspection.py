@@ -51,11 +51,17 @@ def ls(arguments: argparse.Namespace) -> int:
             lines.append(f"{name}  {error}")
         found.append(entry)
     left = stale_segments.left()
-    lines += [
-        f"{name}  no process attached  {size(stale_segments.taken_bytes(name))}  "
-        "kept for the next `open`; `dsm clean` would delete it"
-        for name in left
-    ]
+    for name in left:
+        layout = stale_segments.other_layout(name)
+        kept = (
+            f"another release (segment layout {layout}); `dsm stat {name}` shows the upgrade steps"
+            if layout
+            else "kept for the next `open`"
+        )
+        lines.append(
+            f"{name}  no process attached  {size(stale_segments.taken_bytes(name))}  "
+            f"{kept}; `dsm clean` would delete it"
+        )
     dead = [
         segment
         for segment in stale_segments.ownerless()

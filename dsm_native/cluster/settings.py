@@ -24,7 +24,7 @@ from dsm_native._base.validation import (
     processors,
     scrub_pace,
 )
-from dsm_native._native.handle import FOREVER_MS, Handle
+from dsm_native._native.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.members import sizes, watching
 from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native.exceptions import UsageError
@@ -137,6 +137,8 @@ class ClusterSettings:
         replicas = values.get("replication_factor", min(2, nodes))
         check_count("replication_factor", replicas, 1, min(REPLICAS_MAX, nodes))
         stale_segments.clean_expired()
+        if stale_segments.other_layout(name) and name in stale_segments.left():
+            Handle.attach(name, VISITOR).close()  # raises LayoutError; `create` would delete it
         return Handle.create(
             name,
             nodes=nodes,

@@ -84,6 +84,9 @@ def test_nodes_of_another_layout_that_hang_are_killed(name, other_node, monkeypa
 def test_only_clean_removes_an_unattended_cluster_of_another_layout(name, exclusive_sweep):
     create_other_layout(name, 9)
     stale_segments.clean_expired()  # runs whenever a cluster is created
+    with pytest.raises(dsm.LayoutError, match=f"dsm stop {name}"):
+        dsm.Cluster(nodes=1, name=name).close()
+    assert "another release (segment layout 9)" in command("ls").stdout
     assert len(segments_of(name)) == 3
     assert len([segment for segment in dsm.clean() if name in segment]) == 3
     assert segments_of(name) == []
