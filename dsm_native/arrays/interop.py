@@ -6,7 +6,6 @@ use. The cluster creates and removes every name; this module only opens them.
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 from dataclasses import dataclass
 from multiprocessing.shared_memory import SharedMemory
@@ -93,9 +92,13 @@ class ArraySegment:
 class _Semaphore(posix_ipc.Semaphore):  # type: ignore[misc]
     """A semaphore that is unmapped when it is collected, which the base class does not do."""
 
+    _closed_error = posix_ipc.ExistentialError  # module globals are gone at interpreter exit
+
     def __del__(self) -> None:
-        with contextlib.suppress(posix_ipc.ExistentialError):  # already closed, or never opened
+        try:  # noqa: SIM105
             self.close()
+        except self._closed_error:  # already closed, or never opened
+            pass
 
 
 @public

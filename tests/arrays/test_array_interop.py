@@ -177,3 +177,15 @@ def test_a_semaphore_keeps_its_notifier_open(shared, label):
     assert changed.value == 1
     del changed
     assert semaphores(shared.name) == []
+
+
+def test_a_notifier_that_outlives_its_module_is_collected_silently():
+    result = run("""
+import sys, dsm_native as dsm
+with dsm.Cluster(nodes=1) as cluster:
+    notifier = cluster.array("grid", 8).notifier()
+module = vars(sys.modules["dsm_native.arrays.interop"])
+module.update(dict.fromkeys(module))  # as the interpreter does at exit
+del notifier
+""")
+    assert (result.returncode, result.stderr) == (0, "")
