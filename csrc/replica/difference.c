@@ -203,14 +203,44 @@ dsm_status dsm_fetch_object(dsm_call *call, unsigned seat, dsm_key *key, dsm_fet
   return out->found && !out->buffer ? no_memory(call, out->object.length) : DSM_OK;
 }
 
+typedef struct tombstone_check {
+  const dsm_fetched *tombstone;
+  bool needed;
+} tombstone_check;
+
+static const dsm_value *check_value(void *context, const dsm_present *object) {
+  tombstone_check *self = context;
+  dsm_merged merged;
+  if (!object || object->codec == DSM_CODEC_ABSENT) return NULL;
+  self->needed |=
+      dsm_merge_object(self->tombstone->group, &self->tombstone->object, object, &merged) ||
+      merged.outcome != DSM_OK;
+  free(merged.siblings);
+  return NULL;
+}
+
+dsm_status dsm_tombstone_is_needed(dsm_call *call, unsigned seat, dsm_key *key,
+                                   const dsm_fetched *tombstone, bool *needed) {
+  const dsm_group *group = tombstone->group;
+  tombstone_check check = {.tombstone = tombstone};
+  for (unsigned other = 0; tombstone->found && other < group->seat_count; other++) {
+    if (other == seat) continue;
+    dsm_key_for_seat(call->space, &group->seats[other], key);
+    DSM_TRY(dsm_put_decided(call, key, group->replicas, check_value, &check));
+  }
+  *needed = check.needed;
+  return DSM_OK;
+}
+
 typedef struct key_merge {
   const dsm_difference *difference;
   dsm_fetched theirs;
   dsm_merged merged;
+  bool wanted; /* by a target that has no object */
   bool changes;
 } key_merge;
 
-/* Whether the target lacks a tombstone only because the sweep has reached it first. */
+/* Whether the object is a tombstone that a sweep may have removed from the target already. */
 static bool was_swept(const key_merge *self) {
   const dsm_present *theirs = &self->theirs.object;
   dsm_sums_shm sums;
@@ -225,8 +255,8 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
   free(self->merged.siblings); /* set if the stripe was repaired in between */
   self->merged.siblings = NULL;
   old = dsm_seat_unless_forgotten(group, old);
-  self->changes = (old || !was_swept(self)) &&
-                  dsm_merge_object(group, &self->theirs.object, old, &self->merged);
+  self->changes =
+      (old || self->wanted) && dsm_merge_object(group, &self->theirs.object, old, &self->merged);
   return self->changes ? &self->merged.value : NULL;
 }
 
@@ -254,6 +284,10 @@ static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *mer
   if (!merge->theirs.found || !admit(call->space, self)) return DSM_OK;
   if (dsm_present_sums(&merge->theirs.object, &sums))
     dsm_store_release_u32(&target->state->counted, 1);
+  /* A tombstone that a replica still needs must spread, also around a cut link. */
+  merge->wanted = !was_swept(merge);
+  if (!merge->wanted && group->level == DSM_LEVEL_EVENTUAL)
+    DSM_TRY(dsm_tombstone_is_needed(call, self->source, key, &merge->theirs, &merge->wanted));
   dsm_key_for_seat(call->space, target, key);
   merge->merged.outcome = DSM_OK;
   dsm_status status =

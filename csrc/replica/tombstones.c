@@ -115,28 +115,12 @@ static bool is_old(void *context, const dsm_present *object) {
   return old && !self->needed;
 }
 
-static const dsm_value *check_other(void *context, const dsm_present *object) {
-  sweeping *self = context;
-  dsm_merged merged;
-  if (!object || object->codec == DSM_CODEC_ABSENT) return NULL;
-  self->needed |= dsm_merge_object(self->group, &self->tombstone.object, object, &merged) ||
-                  merged.outcome != DSM_OK;
-  free(merged.siblings);
-  return NULL;
-}
-
 /* Sets `needed` if another replica has a value that this replica's tombstone would change. */
 static dsm_status check_others(dsm_call *call, sweeping *self, dsm_key *key) {
-  const dsm_group *group = self->group;
   self->needed = false;
-  if (group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
+  if (self->group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
   DSM_TRY(dsm_fetch_object(call, self->seat, key, &self->tombstone));
-  for (unsigned seat = 0; self->tombstone.found && seat < group->seat_count; seat++) {
-    if (seat == self->seat) continue;
-    dsm_key_for_seat(call->space, &group->seats[seat], key);
-    DSM_TRY(dsm_put_decided(call, key, group->replicas, check_other, self));
-  }
-  return DSM_OK;
+  return dsm_tombstone_is_needed(call, self->seat, key, &self->tombstone, &self->needed);
 }
 
 static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
@@ -199,7 +183,6 @@ dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombs
   dsm_status status = sweep(&patient, &run);
   if (status == DSM_OK && run.counters && forget(call->space, group, &run.blocked))
     status = sweep(&patient, &run);
-  if (run.blocked) dsm_store_release_u64(&group->rounds->swept, 0); /* they must still spread */
   self->blocked_ns = run.blocked ? dsm_os_monotonic_ns() : 0;
   free(run.tombstone.buffer);
   if (status != DSM_OK) call->fault = patient.fault;

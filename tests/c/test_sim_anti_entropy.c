@@ -132,21 +132,48 @@ static bool always(void *context, const dsm_present *object) {
   return true;
 }
 
-/* A round that meets a sweep halfway does not undo its work. */
-static void swept_tombstones_are_not_copied_back(void) {
+/* A round that meets a sweep halfway does not undo its work, even if another collector has just
+ * found that a replica missed a delete. */
+static void swept_tombstones_are_not_copied_back(uint64_t missed) {
   fixture owner = begin(4), home = owner;
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
+  dsm_tombstones other = {0};
   fixture_key key;
-  put_keys(&feed, 0, 1, 1);
+  put_keys(&feed, 0, 2, 1);
+  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 2, missed), DSM_OK);
+  CHECK_EQUAL(replica_delete(&feed, 0, 1), DSM_OK);
+  CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &other, true), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
   replica_follow(&feed);
   dsm_store_release_u64(&feed.group.rounds->swept, dsm_seat_applied(&feed.group.seats[0], 0));
   home.region = feed.group.seats[0].copy;
   fixture_key_make(&home, &key, 0);
   CHECK_EQUAL(dsm_digest_delete_if(&owner.call, &feed.group, 0, &key.key, always, NULL), DSM_OK);
+  CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &other, true), DSM_OK);
   round_result round = divergence_round(&feed, false);
   CHECK(round.compared > 0);
-  CHECK_EQUAL(round.repaired, 0);
+  CHECK_EQUAL(round.repaired, missed);
+  end(&owner);
+}
+
+/* The middle replica has missed both the put and the delete, and must pass the delete on. */
+static void a_needed_tombstone_spreads_around_a_cut_link(void) {
+  static const dsm_link cut = {.cut = true};
+  fixture owner = begin(4);
+  replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
+  dsm_tombstones tombstones = {0};
+  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 1, 2), DSM_OK);
+  put_keys(&feed, 0, 1, 1);
+  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 2, 1), DSM_OK);
+  CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
+  replica_follow(&feed);
+  for (int step = 0; step < 2; step++)
+    dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true);
+  CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);
+  CHECK_EQUAL(dsm_link_set(&owner.call, 2, 0, &cut), DSM_OK);
+  divergence_round(&feed, false);
+  for (unsigned seat = 0; seat < 3; seat++)
+    CHECK_EQUAL(replica_get(&feed, seat, 0).kind, ITEM_ABSENT);
   end(&owner);
 }
 
@@ -188,7 +215,9 @@ int main(void) {
   a_tombstone_waits_for_a_replica_that_missed_it(0, false);
   a_tombstone_waits_for_a_replica_that_missed_it(0, true);
   a_tombstone_waits_for_a_replica_that_missed_it(1, false);
-  swept_tombstones_are_not_copied_back();
+  swept_tombstones_are_not_copied_back(0);
+  swept_tombstones_are_not_copied_back(1);
+  a_needed_tombstone_spreads_around_a_cut_link();
   an_eventual_replica_stays_open();
   return check_result("test_sim_anti_entropy");
 }
