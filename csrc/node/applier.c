@@ -11,6 +11,7 @@
 #include "../replica/tombstones.h"
 #include "../replica/wake.h"
 #include "background.h"
+#include "background_repair.h"
 
 #define BATCH 128u /* records applied under one hold of a seat's lock */
 #define GRACE_US 20000u
@@ -25,6 +26,7 @@ typedef struct backlog {
 typedef struct watched_group {
   dsm_group group;
   dsm_tombstones tombstones;
+  dsm_background_repair repair;
   backlog requests, seats[DSM_SEATS_MAX];
 } watched_group;
 
@@ -98,6 +100,8 @@ static void complete_group(dsm_applier *self, watched_group *watched, bool colle
         dsm_digest_rebuild_step(&call, group, seat) == DSM_OK)
       self->wait_us = 0;
   }
+  if (dsm_background_repair_step(call.space, group, &watched->repair, &self->wait_us))
+    self->wait_us = 0;
   dsm_tombstones_step(&call, group, &watched->tombstones, collect);
 }
 
@@ -141,6 +145,7 @@ void dsm_applier_close(dsm_applier *self) {
   dsm_store_release_u32(&self->background.stop, 1);
   dsm_applier_wake(&self->cluster->space);
   dsm_background_stop(&self->background);
+  for (uint32_t i = 0; i < self->count; i++) dsm_background_repair_stop(&self->groups[i].repair);
   free(self->groups);
   free(self);
 }

@@ -3,11 +3,11 @@
  * Members only decide (agreement/member.h). Clients order the decided requests and apply them to
  * the replicas, because both steps take locks. The applier does the same when no client does: after
  * a client was killed or timed out, after a transaction, and behind an emulated link. It also
- * collects tombstones.
+ * collects tombstones and runs the rounds of anti-entropy.
  *
  * Only the coordinator's applier works. The coordinator is the cluster's owner, which is no member,
  * or else a node. The applier waits until a replica has made no progress between two checks, so
- * such a node takes no lock while clients keep up.
+ * such a node applies nothing while clients keep up.
  */
 #ifndef DSM_NODE_APPLIER_H
 #define DSM_NODE_APPLIER_H

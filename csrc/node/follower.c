@@ -3,13 +3,13 @@
 
 #include <stdlib.h>
 
-#include "../replica/anti_entropy.h"
 #include "../replica/digest.h"
 #include "../replica/tombstones.h"
 #include "../replica/follow.h"
 #include "../replica/wake.h"
 #include "../mem/region_record.h"
 #include "background.h"
+#include "background_repair.h"
 
 #define BATCH 128u      /* records applied under one hold of a seat's lock */
 #define SPIN_ROUNDS 400 /* about twenty microseconds: a writer that goes on wakes nobody */
@@ -19,25 +19,19 @@
 #define HELD_US 5000u /* … and one that a cut link, or a full store, holds back */
 #define CLOSE_US 100u
 #define TIDY_NS 1000000000ull
-#define REPAIR_WAIT_MS 1u        /* for a lock, so that a busy writer cannot starve a repair */
-#define STALLED_NS 2000000000ull /* a repair that fails for so long is given up */
-#define AUDIT_SHARE 2000u        /* audits take one part in so many of the time */
-#define AUDIT_BLOCKS 64u         /* at most, after each round */
+#define REBUILD_WAIT_MS 1u /* for a lock, so that a busy writer cannot starve a rebuild */
 
 typedef struct followed {
   dsm_group group;
   dsm_tombstones tombstones;
-  dsm_repair_run resync, round;
-  uint64_t failing_ns[2]; /* since when the steps of those two fail; 0: they do not */
-  uint64_t rebuild_ns;    /* no rebuild is tried before this time */
-  uint64_t audit_ns;      /* the time that audits have used up so far */
-  uint32_t audits;        /* blocks still to be audited after the latest round */
+  dsm_background_repair repair;
+  uint64_t rebuild_ns; /* no rebuild is tried before this time */
 } followed;
 
 struct dsm_follower {
   dsm_cluster *cluster;
   dsm_background background;
-  dsm_atomic_u32 exited;
+  dsm_atomic_u32 running; /* 1 while the thread may sleep on the semaphore */
   followed *groups;
   uint32_t count, room;
   uint64_t regions; /* of them that were looked at */
@@ -62,7 +56,7 @@ static void find_groups(dsm_follower *self) {
       self->room = room;
     }
     followed *next = &self->groups[self->count];
-    *next = (followed){.audit_ns = dsm_os_monotonic_ns()};
+    *next = (followed){0};
     if (dsm_group_open(&call, (uint16_t)self->regions, &next->group) != DSM_OK) return;
     self->count++;
   }
@@ -80,13 +74,6 @@ static bool is_behind(dsm_call *call, const dsm_group *group, unsigned seat) {
   return false;
 }
 
-static void wake_by(uint64_t due_ns, uint32_t *wait_us) {
-  if (due_ns == UINT64_MAX) return;
-  uint64_t now_ns = dsm_os_monotonic_ns();
-  uint64_t due_us = due_ns > now_ns ? (due_ns - now_ns) / 1000 + 1 : 1;
-  if (due_us < *wait_us) *wait_us = (uint32_t)due_us;
-}
-
 /* *wait_us: how long until it is worth to look again, if that is sooner than what stands there. */
 static bool follow(dsm_follower *self, uint32_t *wait_us) {
   bool progress = false;
@@ -100,28 +87,10 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
       progress |= some.applied > 0;
       if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;
       if ((status != DSM_OK || some.behind) && *wait_us > HELD_US) *wait_us = HELD_US;
-      wake_by(some.due_ns, wait_us);
+      dsm_wake_by(some.due_ns, wait_us);
     }
   }
   return progress;
-}
-
-static bool step(dsm_call *call, const dsm_group *group, dsm_repair_run *run, uint64_t *failing_ns,
-                 uint32_t *wait_us) {
-  if (run->phase == DSM_REPAIR_DONE) return false;
-  dsm_status status = dsm_repair_step(call, group, run);
-  bool failed = status != DSM_OK && run->due_ns == UINT64_MAX;
-  if (!failed) {
-    *failing_ns = 0;
-  } else if (!*failing_ns) {
-    *failing_ns = dsm_os_monotonic_ns();
-  } else if (dsm_os_monotonic_ns() - *failing_ns > STALLED_NS) {
-    dsm_repair_stop(run);
-    *failing_ns = 0;
-  }
-  if (status != DSM_OK && *wait_us > HELD_US) *wait_us = HELD_US;
-  wake_by(run->due_ns, wait_us);
-  return status == DSM_OK;
 }
 
 /* Only the follower at the seat's node rebuilds its digest ahead of need. */
@@ -137,34 +106,14 @@ static bool rebuild(dsm_call *call, followed *self, uint64_t now_ns) {
   return false;
 }
 
-static bool audit(dsm_call *call, followed *self, uint64_t now_ns) {
-  if (self->audit_ns > now_ns) self->audits = 0;
-  if (!self->audits) return false;
-  self->audits--;
-  dsm_digest_audit_step(call, &self->group);
-  self->audit_ns += (dsm_os_monotonic_ns() - now_ns) * AUDIT_SHARE;
-  return true;
-}
-
 /* One step of anti-entropy in each group that needs one. True if more can be done at once. */
 static bool repair(dsm_follower *self, uint32_t *wait_us) {
   bool progress = false;
   for (uint32_t i = 0; i < self->count; i++) {
     followed *next = &self->groups[i];
-    const dsm_group *group = &next->group;
-    dsm_call call = dsm_call_make(&self->cluster->space, REPAIR_WAIT_MS);
-    uint64_t now_ns = dsm_os_monotonic_ns();
-    for (unsigned seat = 0; next->resync.phase == DSM_REPAIR_DONE && seat < group->seat_count;
-         seat++)
-      dsm_repair_start_resync(&call, group, seat, false, &next->resync);
-    if (next->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
-      dsm_repair_start_round(&next->round, false);
-      next->audits = AUDIT_BLOCKS;
-    }
-    progress |= audit(&call, next, now_ns);
-    progress |= rebuild(&call, next, now_ns);
-    progress |= step(&call, group, &next->resync, &next->failing_ns[0], wait_us);
-    progress |= step(&call, group, &next->round, &next->failing_ns[1], wait_us);
+    dsm_call call = dsm_call_make(&self->cluster->space, REBUILD_WAIT_MS);
+    progress |= rebuild(&call, next, dsm_os_monotonic_ns());
+    progress |= dsm_background_repair_step(call.space, &next->group, &next->repair, wait_us);
   }
   return progress;
 }
@@ -195,6 +144,8 @@ static void run(void *argument) {
   dsm_follower *self = argument;
   const dsm_space *space = &self->cluster->space;
   bool applied = false;
+  dsm_store_relaxed_u32(&self->running, 1);
+  dsm_fence_seq_cst(); /* either we see `stop`, or the closing thread sees that we run */
   while (!dsm_background_stopping(&self->background)) {
     uint32_t wait_us = NAP_US;
     bool was_busy = applied;
@@ -213,7 +164,7 @@ static void run(void *argument) {
     if (applied) continue;
     if (!dsm_background_stopping(&self->background)) dsm_followers_sleep(space, wait_us);
   }
-  dsm_store_release_u32(&self->exited, 1);
+  dsm_store_release_u32(&self->running, 0);
 }
 
 dsm_follower *dsm_follower_open(dsm_cluster *cluster) {
@@ -228,15 +179,13 @@ dsm_follower *dsm_follower_open(dsm_cluster *cluster) {
 void dsm_follower_close(dsm_follower *self) {
   if (!self) return;
   dsm_store_release_u32(&self->background.stop, 1);
-  while (!dsm_load_acquire_u32(&self->exited)) { /* a post may wake another node's follower */
+  dsm_fence_seq_cst();
+  while (dsm_load_acquire_u32(&self->running)) { /* a post may wake another node's follower */
     dsm_followers_post(&self->cluster->space);
     dsm_os_pause(CLOSE_US);
   }
   dsm_background_stop(&self->background);
-  for (uint32_t i = 0; i < self->count; i++) {
-    dsm_repair_stop(&self->groups[i].resync);
-    dsm_repair_stop(&self->groups[i].round);
-  }
+  for (uint32_t i = 0; i < self->count; i++) dsm_background_repair_stop(&self->groups[i].repair);
   free(self->groups);
   free(self);
 }

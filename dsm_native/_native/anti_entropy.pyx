@@ -102,7 +102,7 @@ def read_interval(ReplicaReader region not None):
     """Return the microseconds between background rounds, or None if there are no such rounds."""
     handle_ready(region.handle)
     cdef uint64_t interval_us = dsm_repair_interval_us(&region.group)
-    return None if interval_us == DSM_INTERVAL_NEVER or region.group.protocol else interval_us
+    return None if interval_us == DSM_INTERVAL_NEVER else interval_us
 
 
 def set_interval(ReplicaReader region not None, interval_us):

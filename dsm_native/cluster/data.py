@@ -102,7 +102,7 @@ class Data(ClusterState):
             protocol: "raft", "paxos", "two_phase_commit" or "module:Class". See `ConsensusRegion`.
             learners: With "raft", the number of replicas that follow the log without voting.
             anti_entropy_interval: Seconds between background rounds of anti-entropy at the weaker
-                levels. Defaults to 10. None disables the rounds.
+                levels, or with a `protocol`. Defaults to 10. None disables the rounds.
             ttl: Seconds after which objects expire. The region is then the `cache` of the same
                 name, and accepts no other setting except `max_bytes`.
             max_bytes: The size above which objects are evicted. Like `ttl`, it makes the region a

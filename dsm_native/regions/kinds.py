@@ -89,7 +89,7 @@ def _open_with_settings(
     is_new, interval_us = name not in handle.region_numbers(), _interval_microseconds(interval)
     _check_conflict(name, conflict, bool(resolver), consistency, bool(consensus), is_new)
     wants_rounds = interval is not None and interval_us is not None
-    if wants_rounds and (consensus or (is_new and not level)):
+    if wants_rounds and is_new and not level:
         raise _no_rounds_error(name)
     if consensus == CUSTOM:
         resolver = str(protocol)
@@ -116,7 +116,7 @@ def _open_with_settings(
                 f"region {name!r} exists with {label}={found!r}, not {requested!r}; omit the "
                 "setting, or use another name"
             )
-    if wants_rounds and (has_protocol or not has_level):
+    if wants_rounds and not has_level:
         raise _no_rounds_error(name)
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
@@ -182,7 +182,7 @@ def _set_interval(region: ReplicatedRegion, interval_us: int | None, given: bool
 def _no_rounds_error(name: str) -> UsageError:
     return UsageError(
         f"cannot set anti_entropy_interval for region {name!r}, which is strong; it needs "
-        f'consistency="eventual", "causal" or "sequential"'
+        f'consistency="eventual", "causal" or "sequential", or a protocol'
     )
 
 

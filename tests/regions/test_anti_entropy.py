@@ -86,6 +86,20 @@ def test_background_rounds_repair_and_are_reported(cluster, label):
     assert f'dsm_anti_entropy_keys_repaired_total{{region="{label}"}} 1' in exposition(stats)
 
 
+def test_a_consensus_region_has_background_rounds(cluster, label):
+    region = cluster.region(label, protocol="raft", anti_entropy_interval=0.02)
+    assert region.anti_entropy_interval == 0.02
+    sums = []
+
+    def add_until_rounds_repeat():
+        sums.append(region.at(len(sums) % 3).add("n"))
+        return totals(cluster, region)["rounds"] > 3
+
+    eventually(add_until_rounds_repeat, "rounds repeat")
+    assert sums == list(range(1, len(sums) + 1))
+    assert contents(region) == [{"n": len(sums)}] * 3
+
+
 def test_a_put_at_a_stale_replica_loses_no_addition(cluster, region):
     near, far = region.at(0), region.at(2)
     near.add("n", 5)
@@ -231,9 +245,8 @@ def test_an_invalid_interval_creates_no_region(cluster, label, interval):
 
 
 def test_invalid_arguments_change_nothing(cluster, label):
-    for settings in ({}, {"protocol": "raft"}):
-        with pytest.raises(dsm.UsageError, match="which is strong"):
-            cluster.region(label, anti_entropy_interval=1, **settings)
+    with pytest.raises(dsm.UsageError, match="which is strong"):
+        cluster.region(label, anti_entropy_interval=1)
     region = cluster.region(label, consistency="eventual", replication_factor=2)
     assert cluster.region(label, anti_entropy_interval=10).anti_entropy_interval == 10
     with pytest.raises(dsm.UsageError, match=r"exists with anti_entropy_interval=10\.0, not None"):

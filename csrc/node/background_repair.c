@@ -1,0 +1,60 @@
+/* Starting, stepping and giving up the repairs of one region. */
+#include "background_repair.h"
+
+#include "../replica/digest.h"
+
+#define RETRY_US 5000u           /* after a step that failed */
+#define REPAIR_WAIT_MS 1u        /* for a lock, so that a busy writer cannot starve a repair */
+#define STALLED_NS 2000000000ull /* a repair that fails for so long is given up */
+#define AUDIT_SHARE 2000u        /* audits take one part in so many of the time */
+#define AUDIT_BLOCKS 64u         /* at most, after each round */
+
+static bool step(dsm_call *call, const dsm_group *group, dsm_repair_run *run, uint64_t *failing_ns,
+                 uint32_t *wait_us) {
+  if (run->phase == DSM_REPAIR_DONE) return false;
+  dsm_status status = dsm_repair_step(call, group, run);
+  bool failed = status != DSM_OK && run->due_ns == UINT64_MAX;
+  if (!failed) {
+    *failing_ns = 0;
+  } else if (!*failing_ns) {
+    *failing_ns = dsm_os_monotonic_ns();
+  } else if (dsm_os_monotonic_ns() - *failing_ns > STALLED_NS) {
+    dsm_repair_stop(run);
+    *failing_ns = 0;
+  }
+  if (status != DSM_OK && *wait_us > RETRY_US) *wait_us = RETRY_US;
+  dsm_wake_by(run->due_ns, wait_us);
+  return status == DSM_OK;
+}
+
+static bool audit(dsm_call *call, const dsm_group *group, dsm_background_repair *self,
+                  uint64_t now_ns) {
+  if (self->audit_ns > now_ns) self->audits = 0;
+  if (!self->audits) return false;
+  self->audits--;
+  dsm_digest_audit_step(call, group);
+  self->audit_ns += (dsm_os_monotonic_ns() - now_ns) * AUDIT_SHARE;
+  return true;
+}
+
+bool dsm_background_repair_step(dsm_space *space, const dsm_group *group,
+                                dsm_background_repair *self, uint32_t *wait_us) {
+  dsm_call call = dsm_call_make(space, REPAIR_WAIT_MS);
+  uint64_t now_ns = dsm_os_monotonic_ns();
+  if (!self->audit_ns) self->audit_ns = now_ns;
+  for (unsigned seat = 0; self->resync.phase == DSM_REPAIR_DONE && seat < group->seat_count; seat++)
+    dsm_repair_start_resync(&call, group, seat, false, &self->resync);
+  if (self->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
+    dsm_repair_start_round(&self->round, false);
+    self->audits = AUDIT_BLOCKS;
+  }
+  bool progress = audit(&call, group, self, now_ns);
+  progress |= step(&call, group, &self->resync, &self->failing_ns[0], wait_us);
+  progress |= step(&call, group, &self->round, &self->failing_ns[1], wait_us);
+  return progress;
+}
+
+void dsm_background_repair_stop(dsm_background_repair *self) {
+  dsm_repair_stop(&self->resync);
+  dsm_repair_stop(&self->round);
+}
