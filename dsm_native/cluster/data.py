@@ -23,7 +23,7 @@ from dsm_native.exceptions import (
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.regions.kinds import open_region
 from dsm_native.regions.region import DirectRegion, Region
-from dsm_native.regions.transaction import Result, Transaction
+from dsm_native.regions.transaction import RETRIES, Result, Transaction
 
 if TYPE_CHECKING:
     from types import EllipsisType
@@ -353,17 +353,27 @@ class Data(ClusterState):
         """
         return self.default.transaction(timeout=timeout)
 
-    def transact(self, function: Callable[[Transaction], Result], **options: Any) -> Result:
+    def transact(
+        self,
+        function: Callable[[Transaction], Result],
+        *,
+        retries: int = RETRIES,
+        timeout: float | None = None,
+    ) -> Result:
         """Run a function in a transaction on `default` and commit, retrying after conflicts.
 
         Args:
             function: Called with the `Transaction`, once per attempt.
-            **options: As for `Region.transact`.
+            retries: The maximum number of retries.
+            timeout: Seconds after which no further attempt starts. Defaults to no limit.
 
         Returns:
             The result of the call that committed.
+
+        Raises:
+            TransactionAbortedError: If every attempt conflicts.
         """
-        return self.default.transact(function, **options)
+        return self.default.transact(function, retries=retries, timeout=timeout)
 
     def _all_regions(self) -> list[Region]:
         return [self.region(name) for name in self.regions]

@@ -9,6 +9,7 @@ complete, and a failed restore leaves nothing behind.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -43,6 +44,7 @@ from dsm_native.checkpoints.frames import (
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
+from dsm_native.health.detection import Detection
 from dsm_native.regions.kinds import seats_for
 
 _CLOCKS = ("taken_at", "monotonic")
@@ -190,11 +192,25 @@ def restore(
     name: str | None = None,
     *,
     allow_previous: bool = False,
-    **options: Any,
+    virtual_nodes: int | None = None,
+    segment_bytes: int | str | None = None,
+    lock_timeout: float | None = None,
+    detach: bool | None = None,
+    recovery: str | None = None,
+    detection: str | Detection | None = None,
+    faults: bool | None = None,
+    scrub_bytes_per_s: int | str | None = None,
+    rebalance_bytes_per_s: int | str | None = None,
+    checkpoint_interval: float | None = None,
+    checkpoint_path: str | os.PathLike[str] | None = None,
+    recover_from: str | os.PathLike[str] | None = None,
+    threads_per_node: int | None = None,
+    stripes: None = None,
 ) -> Cluster:
     """Start a new cluster with the contents of a checkpoint, including versions.
 
-    The call takes about as long as reading the files. If it fails, no cluster remains.
+    The call takes about as long as reading the files. If it fails, no cluster remains. The keywords
+    that are not described here have the same meaning and default as in `Cluster`.
 
     Args:
         source: A checkpoint directory, a checkpoint file, or an object with `read(size)`, which
@@ -205,8 +221,8 @@ def restore(
         name: The new cluster's name. Defaults to a random name.
         allow_previous: If a directory's newest checkpoint is unreadable, use the newest one that
             can be restored.
-        **options: Any keyword of `Cluster` except `stripes`. `virtual_nodes` defaults to the saved
-            value.
+        virtual_nodes: Defaults to that of the saved cluster.
+        stripes: Not accepted, because the saved number of stripes must be used.
 
     Returns:
         The new `Cluster`, which the caller owns.
@@ -216,36 +232,62 @@ def restore(
         NewerFormatError: If a newer release wrote the checkpoint.
         UsageError: If a setting is invalid, or the directory holds no checkpoint.
     """
-    if "stripes" in options:
+    keywords = {
+        "virtual_nodes": virtual_nodes,
+        "segment_bytes": segment_bytes,
+        "lock_timeout": lock_timeout,
+        "detach": detach,
+        "recovery": recovery,
+        "detection": detection,
+        "faults": faults,
+        "scrub_bytes_per_s": scrub_bytes_per_s,
+        "rebalance_bytes_per_s": rebalance_bytes_per_s,
+        "checkpoint_interval": checkpoint_interval,
+        "checkpoint_path": checkpoint_path,
+        "recover_from": recover_from,
+        "threads_per_node": threads_per_node,
+    }
+    if stripes is not None:
         raise UsageError(
             "cannot restore with stripes=: versions are valid only with the saved number of "
             "stripes; omit the setting"
         )
 
-    def restore_one(skip: int) -> Cluster:
-        with opened(source, skip) as readers:
-            loader = Loader(readers)
-            header = loader.header
-            count = header["nodes"] if nodes is None else nodes
-            factor = replication_factor
-            if factor is None:
-                factor = (
-                    min(header["replicas"], parse_count("nodes", count))
-                    if as_integer(count)
-                    else None
-                )
-            return Cluster(
-                count, factor, name, stripes=header["stripes"], _seed=header["seed"],
-                _fill=loader.fill, **{"virtual_nodes": header["virtual_nodes"], **options},
-            )  # fmt: skip
-
+    options = {key: value for key, value in keywords.items() if value is not None}
     older = 0
     if allow_previous and not hasattr(source, "read"):
         older = max(len(numbers_of(path_of(source))) - 1, 0)
     for skip in range(older):
         with contextlib.suppress(CorruptError, OSError):
-            return restore_one(skip)
-    return restore_one(older)
+            return _restore_one(source, skip, nodes, replication_factor, name, options)
+    return _restore_one(source, older, nodes, replication_factor, name, options)
+
+
+def _restore_one(
+    source: Any,
+    skip: int,
+    nodes: int | None,
+    factor: int | None,
+    name: str | None,
+    options: dict[str, Any],
+) -> Cluster:
+    """Restore the newest checkpoint after skipping `skip` of them."""
+    with opened(source, skip) as readers:
+        loader = Loader(readers)
+        header = loader.header
+        count = header["nodes"] if nodes is None else nodes
+        if factor is None and as_integer(count):
+            factor = min(header["replicas"], parse_count("nodes", count))
+        options = {"virtual_nodes": header["virtual_nodes"], **options}
+        return Cluster(
+            count,
+            factor,
+            name,
+            stripes=header["stripes"],
+            _seed=header["seed"],
+            _fill=loader.fill,
+            **options,
+        )
 
 
 @public

@@ -315,13 +315,23 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             return default
         return value
 
-    def apply(self, key: Any, function: Callable[[Any], Any], **options: Any) -> tuple[Any, int]:
+    def apply(
+        self,
+        key: Any,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = _MISSING,
+        timeout: float | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Any, int]:
         """Replace a value atomically with `function(value)`.
 
         Args:
             key: The key.
             function: Computes the new value. It runs again after a conflict.
-            **options: As for `Region.apply`.
+            default: The value to start from if the key is absent.
+            timeout: As for `Region.apply`.
+            consistency: Overrides the region's level for this call.
 
         Returns:
             The new value and its version.
@@ -330,7 +340,8 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             UsageError: If the region is causal or eventual.
         """
         self._require_order("apply()")
-        return super().apply(key, function, **options)
+        initial = {} if default is _MISSING else {"default": default}
+        return super().apply(key, function, timeout=timeout, consistency=consistency, **initial)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
         """Start a strictly serializable transaction.

@@ -40,6 +40,9 @@ from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import EllipsisType
+
     from dsm_native.attached import ClusterLike
 
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
@@ -214,17 +217,40 @@ class Session:
         if after is not None:
             self._seen.take(_decode_token(cluster._handle, after))
 
-    def region(self, name: str, **settings: Any) -> Region:
-        """Open or create a region for use in this session.
+    def region(
+        self,
+        name: str,
+        *,
+        consistency: str | None = None,
+        replication_factor: int | None = None,
+        allow_pickle: bool | None = None,
+        conflict: str | Callable[..., Any] | None = None,
+        protocol: str | None = None,
+        learners: int | None = None,
+        anti_entropy_interval: float | EllipsisType | None = ...,
+        ttl: float | None = None,
+        max_bytes: int | str | None = None,
+    ) -> Region:
+        """Open or create a region in this session, with the keywords of `Cluster.region`.
 
         Args:
             name: The region's name.
-            **settings: As for `Cluster.region`.
 
         Returns:
             The region at the session's home node. A strong region is the same in all sessions.
         """
-        region: Region = self._cluster.region(name, **settings)
+        region: Region = cast(Any, self._cluster).region(
+            name,
+            consistency=consistency,
+            replication_factor=replication_factor,
+            allow_pickle=allow_pickle,
+            conflict=conflict,
+            protocol=protocol,
+            learners=learners,
+            anti_entropy_interval=anti_entropy_interval,
+            ttl=ttl,
+            max_bytes=max_bytes,
+        )
         if self._home is None or not isinstance(region, ReplicatedRegion):
             return region
         return self._seen.only(region._from_node(self._home))

@@ -124,7 +124,7 @@ class StampedWait(Region):
 
         Reads run in the loop's executor, but its threads do not sleep between them.
         """
-        import asyncio  # here, so that whoever never awaits does not pay for it
+        import asyncio  # imported on demand
 
         timeout = optional_timeout(timeout)
         deadline = deadline_after(timeout)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.printable import escape_markup
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
@@ -18,7 +19,6 @@ from dsm_native.exceptions import QueueEmptyError
 
 SLOTS = 4096  # DSM_TRACE_SLOTS in csrc/agreement/trace.h
 HEAD = struct.Struct("=QQIBBBB")
-SLICE_S = 0.05
 LISTEN_NS = 1_000_000_000  # tracing ends this long after the last renewal
 
 TOP, STEP, LANE, MARGIN = 60, 26, 260, 90  # of a chart, in pixels

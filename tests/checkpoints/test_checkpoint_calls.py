@@ -278,7 +278,7 @@ def test_a_stream_that_makes_no_progress_is_an_error(answer, kind):
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         cluster["a"] = 1
         stream = Taker(lambda size: answer)
-        with pytest.raises(kind, match="took|returned|interpreted"):
+        with pytest.raises(kind, match="reported writing|returned|interpreted"):
             cluster.checkpoint(stream)
         assert len(stream.kept) == 1
         cluster.checkpoint(io.BytesIO())

@@ -123,12 +123,12 @@ def test_files_of_others_are_refused(saved, tmp_path):
         dsm.restore(path)
     assert not dsm.verify(path).sound
     os.unlink(path / "00000001.full")
-    with pytest.raises(dsm.CorruptError, match="gone"):
+    with pytest.raises(dsm.CorruptError, match="is missing"):
         dsm.restore(path)
 
 
 def test_a_delta_alone_is_no_checkpoint(saved):
-    with pytest.raises(dsm.CorruptError, match="builds"):
+    with pytest.raises(dsm.CorruptError, match="base file"):
         dsm.restore(saved / "00000002.delta")
     assert not dsm.verify(saved / "00000002.delta").sound
 

@@ -110,7 +110,7 @@ def test_a_store_that_others_have_filled(level):
         event.set()
         with cluster.lock("till"):
             assert event.is_set()
-        with pytest.raises(dsm.ReplicaBehindError, match=r"will be seen.*is full"):
+        with pytest.raises(dsm.ReplicaBehindError, match=r"will be (seen|applied).*is full"):
             region["in the log"] = bytes(100)
         for number in range(5):
             with pytest.raises(dsm.StoreFullError):
