@@ -156,6 +156,48 @@ cdef str system_text(int number):
     return text
 
 
+cdef object state_error(dsm_status status, const dsm_fault *fault, object subject, int number):
+    # The errors about limits, ownership and the cluster's state. `number` is the saved errno.
+    if status == DSM_TOO_MANY:
+        what = fault.what.decode() if fault.what != NULL else "entries"
+        return exceptions.LimitError(
+            f"limit reached for {subject!r}: at most {fault.left} {what} are possible"
+        )
+    if status == DSM_USAGE:
+        return exceptions.UsageError(usage_text(fault, subject))
+    if status == DSM_EXISTS:
+        return exceptions.ClusterExistsError(
+            f"cannot create the cluster: a cluster named {subject!r} is running; join it with "
+            f"attach({subject!r}), or stop it with `dsm stop {subject}`"
+        )
+    if status == DSM_NO_CLUSTER:
+        has_cause = fault.what != NULL and fault.left == fault.right
+        cause = f": {fault.what.decode()}" if has_cause else ""
+        return exceptions.ClusterNotFoundError(
+            f"no cluster named {subject!r} is running for this user{cause}; run `dsm ls` to list "
+            "the clusters"
+        )
+    if status == DSM_CLOSED:
+        return exceptions.ClosedError(f"cannot use {subject!r}: its cluster is closed")
+    if status == DSM_FORKED:
+        return exceptions.ForkedError(
+            f"cannot use {subject!r} in a forked child: it belongs to the parent process"
+        )
+    if status == DSM_NOT_OWNER:
+        return exceptions.NotOwnerError(
+            f"cannot release {subject!r}: {fault.what.decode()} ({fault.left:#x} against "
+            f"{fault.right:#x})"
+        )
+    if status == DSM_BROKEN:
+        return exceptions.BrokenBarrierError(
+            f"barrier {subject!r} is broken: a party died, timed out or aborted it; call reset() "
+            "to use it again"
+        )
+    if status == DSM_OS:
+        return exceptions.SystemCallError(number, system_text(number), str(subject))
+    return exceptions.DSMError(f"{subject!r}: {dsm_status_message(status).decode()}")
+
+
 cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited,
                         bint changed=False):
     cdef int number = errno
@@ -200,41 +242,4 @@ cdef object fault_error(dsm_status status, const dsm_fault *fault, object subjec
         )
     if status == DSM_CORRUPT or status == DSM_NO_REPLICAS or status == DSM_LAYOUT:
         return corruption_error(status, fault, subject)
-    if status == DSM_TOO_MANY:
-        what = fault.what.decode() if fault.what != NULL else "entries"
-        return exceptions.LimitError(
-            f"limit reached for {subject!r}: at most {fault.left} {what} are possible"
-        )
-    if status == DSM_USAGE:
-        return exceptions.UsageError(usage_text(fault, subject))
-    if status == DSM_EXISTS:
-        return exceptions.ClusterExistsError(
-            f"cannot create the cluster: a cluster named {subject!r} is running; join it with "
-            f"attach({subject!r}), or stop it with `dsm stop {subject}`"
-        )
-    if status == DSM_NO_CLUSTER:
-        has_cause = fault.what != NULL and fault.left == fault.right
-        cause = f": {fault.what.decode()}" if has_cause else ""
-        return exceptions.ClusterNotFoundError(
-            f"no cluster named {subject!r} is running for this user{cause}; run `dsm ls` to list "
-            "the clusters"
-        )
-    if status == DSM_CLOSED:
-        return exceptions.ClosedError(f"cannot use {subject!r}: its cluster is closed")
-    if status == DSM_FORKED:
-        return exceptions.ForkedError(
-            f"cannot use {subject!r} in a forked child: it belongs to the parent process"
-        )
-    if status == DSM_NOT_OWNER:
-        return exceptions.NotOwnerError(
-            f"cannot release {subject!r}: {fault.what.decode()} ({fault.left:#x} against "
-            f"{fault.right:#x})"
-        )
-    if status == DSM_BROKEN:
-        return exceptions.BrokenBarrierError(
-            f"barrier {subject!r} is broken: a party died, timed out or aborted it; call reset() "
-            "to use it again"
-        )
-    if status == DSM_OS:
-        return exceptions.SystemCallError(number, system_text(number), str(subject))
-    return exceptions.DSMError(f"{subject!r}: {dsm_status_message(status).decode()}")
+    return state_error(status, fault, subject, number)

@@ -237,7 +237,7 @@ def test_intervals_and_the_last_one(path):
         deadline = 200
         while cluster._timer.taken < 2 and deadline:
             deadline -= 1
-            cluster._timer._ended.wait(0.05)
+            cluster._timer._closing.wait(0.05)
         assert cluster._timer.taken >= 2
         cluster["key"] = "at the end"
     with dsm.restore(path) as cluster:

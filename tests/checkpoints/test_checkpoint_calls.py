@@ -168,7 +168,7 @@ def test_any_failure_of_one_leaves_the_timer_going(path, monkeypatch):
         with warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
             eventually(tried, "the last one succeeds")
-        assert {str(entry.message)[-1] for entry in warned} >= {"m", "d", "v"}
+        assert {str(entry.message).split(";")[0][-1] for entry in warned} >= {"m", "d", "v"}
 
 
 def test_a_disk_that_is_full_keeps_no_half_of_a_file(path):

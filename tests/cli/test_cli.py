@@ -324,7 +324,7 @@ def test_the_foreground_is_for_one_cluster(name):
 
 def test_stat_does_not_say_that_an_opened_cluster_stays(name):
     with dsm.open(name):
-        assert "ends when the last has left" in dsm_command("stat", name).stdout
+        assert "ends when the last process has left" in dsm_command("stat", name).stdout
 
 
 class Colour(enum.Enum):

@@ -53,7 +53,7 @@ def read_checkpoint(data):
         _list_objects(stream)
     loader = Loader([FrameReader(io.BytesIO(stream).read, "stream")])
     watching = packed(check_detection("default"), "takeover", False)
-    stripes, seed = loader.began["stripes"], loader.began["seed"]
+    stripes, seed = loader.header["stripes"], loader.header["seed"]
     handle = Handle.create(f"fuzz{os.getpid()}", 1, 1, stripes, 64 << 20, watching, seed)
     try:
         loader.fill(handle)

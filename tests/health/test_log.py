@@ -63,7 +63,7 @@ def test_a_process_without_a_log_does_not_take_it(name, caplog):
         with dsm.open(name) as cluster:
             say("open")
             eventually(cluster.failures, "the first death")
-            cluster._log._note(next(each for each in cluster.events() if "dead" in each.kind))
+            cluster._log._log_event(next(each for each in cluster.events() if "dead" in each.kind))
             say("has seen it")
             signal.pause()
 

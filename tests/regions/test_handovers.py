@@ -269,7 +269,7 @@ def die_at_line(last):
 
     def trace(frame, _event, _argument):
         if frame.f_code not in [
-            one.__code__ for one in (sessions.give, sessions._note, sessions.take)
+            one.__code__ for one in (sessions.give, sessions._record_handover, sessions.take)
         ]:
             return None
         if next(lines) == last:
