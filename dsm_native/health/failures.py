@@ -35,11 +35,11 @@ class NodeEvent:
     - "suspected", "cleared": A node sent no heartbeat for `suspect_ms`, or sent one again.
     - "fenced": A hung node was sent SIGKILL.
     - "dead": The kernel is terminating a node's process, and none of its tasks can continue.
-        Its segment is taken over only after the kernel has freed the process's memory.
+      Its segment is taken over only after the kernel has freed the process's memory.
     - "repaired": `amount` locks that the dead process held were repaired.
     - "exited": The process's parent has received `exitcode`.
     - "replaced": The node's next process is ready, `recovery_ms` after the death. It repaired
-        `amount` parts of the segment.
+      `amount` parts of the segment.
     - "client_dead", "owner_dead": A client or the owner died.
     - "draining", "left": The removal of a node has started or finished.
     - "segment_lost", "rebuild_started", "rebuild_done": A segment is lost and rebuilt.
