@@ -1,4 +1,4 @@
-"""Storages that a cache can stand in front of."""
+"""Backing stores for caches: an SQLite table or the keys of a Redis server, as a mapping."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import ast
 import contextlib
 import importlib
 import inspect
+import itertools
 import os
 import pickle
 import re
 import sqlite3
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from typing import Any
 
 from dsm_native._base.validation import check_lock_timeout
@@ -25,24 +26,67 @@ _PLAIN = (str, int, float, bytes, type(None))
 _KINDS = 32  # kinds of keys are below, text is above
 _INTEGERS = range(-(1 << 63), 1 << 63)  # what SQLite keeps as a number
 _RETRY_S = 0.005
+_BATCH = 1000  # keys in one Redis command
+_SURROGATE = re.compile("[\ud800-\udfff]")  # SQLite's text is UTF-8, which has none
+# Name, declared type and position in the primary key. With a type, SQLite would convert values.
+_COLUMNS = [("key", "", 1), ("value", "", 0), ("pickled", "INTEGER", 0)]
+_REPLACE = "REPLACE INTO {table} (key, value, pickled) VALUES (?, ?, ?)"
 
 _tables: weakref.WeakValueDictionary[int, SQLite] = weakref.WeakValueDictionary()
 
 
-class SQLite(MutableMapping[Any, Any]):
+class _Items(ItemsView[Any, Any]):
+    _mapping: _Store
+
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        return self._mapping._pairs()
+
+
+class _Values(ValuesView[Any]):
+    _mapping: _Store
+
+    def __iter__(self) -> Iterator[Any]:
+        return (value for _key, value in self._mapping._pairs())
+
+
+class _Store(MutableMapping[Any, Any]):
+    """A mapping that reads its items in bulk."""
+
+    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+        raise NotImplementedError
+
+    def items(self) -> ItemsView[Any, Any]:
+        """Return a view of the (key, value) pairs."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[Any]:
+        """Return a view of the values."""
+        return _Values(self)
+
+
+class SQLite(_Store):
     """A table of an SQLite database as a mapping: `SQLite("app.db", "users")`.
 
-    The table has the columns key, value and pickled, and is made if there is none. Numbers, texts
-    and bytes lie there as such, other values pickled. For any number of threads and processes,
-    forked ones too; the database is set to keep a write-ahead log, so that readers go on while one
-    writes. `update` is one transaction. timeout: seconds to wait for other writers.
+    The first use creates the table, with the columns key, value and pickled. Numbers, strings and
+    bytes are stored as they are, and other values are pickled. Any number of threads and processes
+    may use the table, forked ones too. The database is switched to a write-ahead log, so that a
+    writer does not block readers.
+
+    Args:
+        path: The database file.
+        table: The name of the table.
+        timeout: Seconds to wait for other writers.
+
+    Raises:
+        UsageError: If an argument is invalid. Also at the first use, if the table exists with other
+            columns. The database is then unchanged.
     """
 
     def __init__(
         self, path: str | os.PathLike[str], table: str = "objects", *, timeout: float = 10.0
     ) -> None:
-        if "\0" in table or not table:
-            raise UsageError(f"a table needs a name, not {table!r}")
+        if not isinstance(table, str) or not table or "\0" in table or _SURROGATE.search(table):
+            raise UsageError(f"cannot open the SQLite store: {table!r} is not a table name")
         self.path, self.table = os.path.abspath(parse_path("path", path)), as_text(table)
         self.timeout = check_lock_timeout(timeout, "timeout")
         self._name = '"' + table.replace('"', '""') + '"'
@@ -50,7 +94,7 @@ class SQLite(MutableMapping[Any, Any]):
         _tables[id(self)] = self
 
     def _run(self, statement: str, values: tuple[Any, ...] = ()) -> tuple[list[Any], int]:
-        """The rows found, and how many were changed."""
+        """Return the rows that a statement finds, and the number that it changes."""
         with self._connection() as connection:
             cursor = connection.execute(statement.format(table=self._name), values)
             return cursor.fetchall(), cursor.rowcount
@@ -61,7 +105,7 @@ class SQLite(MutableMapping[Any, Any]):
             connection = self._idle.pop()
         except IndexError:
             connection = self._connect()
-        with connection:  # which ends a transaction, in the one way or the other
+        with connection:  # commits or rolls back
             yield connection
         self._idle.append(connection)
 
@@ -69,6 +113,30 @@ class SQLite(MutableMapping[Any, Any]):
         connection = sqlite3.connect(
             self.path, self.timeout, isolation_level=None, check_same_thread=False
         )
+        try:
+            self._check_columns(connection)
+            self._enable_log(connection)
+            connection.execute(
+                f"CREATE TABLE IF NOT EXISTS {self._name} "
+                "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
+            )
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _check_columns(self, connection: sqlite3.Connection) -> None:
+        rows = connection.execute(f"PRAGMA table_info({self._name})").fetchall()
+        columns = [(name.lower(), kind.upper(), place) for _, name, kind, _, _, place in rows]
+        if columns and columns != _COLUMNS:
+            found = ", ".join(f"{name} {kind}".strip() for name, kind, _ in columns)
+            raise UsageError(
+                f"cannot use table {self.table!r} of {self.path} as a store: it has the columns "
+                f"({found}), not (key PRIMARY KEY, value, pickled INTEGER). Nothing was changed; "
+                f"choose another table name, or give the cache load= and save= functions"
+            )
+
+    def _enable_log(self, connection: sqlite3.Connection) -> None:
         end = time.monotonic() + self.timeout
         while True:
             try:
@@ -78,11 +146,6 @@ class SQLite(MutableMapping[Any, Any]):
                 if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > end:
                     raise
                 time.sleep(_RETRY_S)
-        connection.execute(
-            f"CREATE TABLE IF NOT EXISTS {self._name} "
-            "(key PRIMARY KEY NOT NULL, value, pickled INTEGER NOT NULL) WITHOUT ROWID"
-        )
-        return connection
 
     def __getitem__(self, key: Any) -> Any:
         rows, _ = self._run("SELECT value, pickled FROM {table} WHERE key = ?", (_key(key),))
@@ -92,27 +155,46 @@ class SQLite(MutableMapping[Any, Any]):
         return pickle.loads(value) if pickled else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._run("REPLACE INTO {table} VALUES (?, ?, ?)", (_key(key), *_value(value)))
+        self._run(_REPLACE, (_key(key), *_value(value)))
 
     def __delitem__(self, key: Any) -> None:
         if not self._run("DELETE FROM {table} WHERE key = ?", (_key(key),))[1]:
             raise KeyError(key)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Stores all items in one transaction."""
+        """Store all items in one transaction."""
         pairs: Iterable[Any] = other.items() if isinstance(other, Mapping) else other
         rows = [(_key(key), *_value(value)) for key, value in [*pairs, *more.items()]]
         with self._connection() as connection:
             connection.execute("BEGIN IMMEDIATE")
-            connection.executemany(f"REPLACE INTO {self._name} VALUES (?, ?, ?)", rows)
+            connection.executemany(_REPLACE.format(table=self._name), rows)
+
+    def clear(self) -> None:
+        """Delete all rows in one transaction."""
+        self._run("DELETE FROM {table}")
+
+    def popitem(self) -> tuple[Any, Any]:
+        """Remove and return any (key, value) pair. Raises KeyError if the table is empty."""
+        with self._connection() as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            query = f"SELECT key, value, pickled FROM {self._name} LIMIT 1"
+            for key, value, pickled in connection.execute(query).fetchall():
+                connection.execute(f"DELETE FROM {self._name} WHERE key = ?", (key,))
+                return _decode_key(key), pickle.loads(value) if pickled else value
+        raise KeyError(f"table {self.table!r} is empty")
+
+    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+        for key, value, pickled in self._run("SELECT key, value, pickled FROM {table}")[0]:
+            yield _decode_key(key), pickle.loads(value) if pickled else value
+
+    def __contains__(self, key: object) -> bool:
+        return bool(self._run("SELECT 1 FROM {table} WHERE key = ?", (_key(key),))[0])
 
     def __iter__(self) -> Iterator[Any]:
-        for (key,) in self._run("SELECT key FROM {table}")[0]:
-            odd = type(key) is bytes and key[:1] == b"\0"
-            if odd and key[1] < _KINDS:
-                yield key_of(key[1], key[2:])
-            else:
-                yield ast.literal_eval(key[1:].decode()) if odd else key
+        return (_decode_key(key) for (key,) in self._run("SELECT key FROM {table}")[0])
+
+    def __bool__(self) -> bool:
+        return bool(self._run("SELECT 1 FROM {table} LIMIT 1")[0])
 
     def __len__(self) -> int:
         return int(self._run("SELECT count(*) FROM {table}")[0][0][0])
@@ -122,9 +204,11 @@ class SQLite(MutableMapping[Any, Any]):
 
 
 def _disconnect() -> None:
-    """Around a fork. With an inherited connection, SQLite takes its parent's locks for the child's,
-    in all connections to that file: the parent, when it ends, would remove the log that the child
-    writes to."""
+    """Close the idle connections around a fork.
+
+    With an inherited connection, SQLite mistakes the parent's file locks for the child's. At its
+    exit, the parent would then remove the log that the child writes to.
+    """
     for reference in _tables.valuerefs():
         table = reference()
         with contextlib.suppress(IndexError):
@@ -139,12 +223,18 @@ def _open(path: str, table: str, timeout: float) -> SQLite:
     return SQLite(path, table, timeout=timeout)
 
 
-class Redis(MutableMapping[Any, Any]):
-    """Keys of a Redis server as a mapping: `Redis("redis://localhost", "users:")`.
+class Redis(_Store):
+    """The keys of a Redis server as a mapping: `Redis("redis://localhost", "users:")`.
 
-    server: a URL, or a `redis.Redis` that does not decode responses; needs the package `redis`.
-    Only by a URL it can be pickled. A key that is a str lies there behind the prefix as it is;
-    values are pickles, so the server must be trusted. `update` and `load_many` are one command.
+    This class needs the package `redis`. Values are pickled, so the server must be trusted.
+
+    Args:
+        server: A URL, or a `redis.Redis` without `decode_responses`. Only a store that was given a
+            URL can be pickled.
+        prefix: The start of every Redis key of this store. A string key follows it unchanged.
+
+    Raises:
+        UsageError: If the client is asynchronous or decodes responses.
     """
 
     def __init__(self, server: Any, prefix: str = "") -> None:
@@ -153,14 +243,19 @@ class Redis(MutableMapping[Any, Any]):
         self._client = importlib.import_module("redis").from_url(server) if named else server
         awaits = inspect.iscoroutinefunction(self._client.execute_command)
         if awaits or self._client.get_encoder().decode_responses:
-            raise UsageError("the client must be a redis.Redis without decode_responses")
+            raise UsageError(
+                "cannot open the Redis store: the client is asynchronous or decodes responses; "
+                "pass a URL, or a redis.Redis without decode_responses"
+            )
 
     def _name(self, key: Any) -> bytes:
         plain = isinstance(key, str) and key[:1] != "\0"
-        return self.prefix.encode() + (key.encode() if plain else b"\0" + encoded_key(key))
+        return _utf8(self.prefix) + (_utf8(key) if plain else b"\0" + encoded_key(key))
 
     def load_many(self, keys: list[Any]) -> dict[Any, Any]:
-        """The values of those keys that have one."""
+        """Return the values of those keys that have one, with one command."""
+        if not keys:
+            return {}
         found = zip(keys, self._client.mget([*map(self._name, keys)]), strict=True)
         return {key: pickle.loads(value) for key, value in found if value is not None}
 
@@ -175,26 +270,77 @@ class Redis(MutableMapping[Any, Any]):
             raise KeyError(key)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Stores all items at one instant."""
+        """Store all items atomically, with one command."""
         if items := dict(other, **more).items():
             self._client.mset({self._name(key): pickle.dumps(value, 5) for key, value in items})
 
-    def __iter__(self) -> Iterator[Any]:
+    def clear(self) -> None:
+        """Delete all keys that start with the prefix."""
+        for names in _batches(self._scan()):
+            self._client.delete(*names)
+
+    def popitem(self) -> tuple[Any, Any]:
+        """Remove and return any (key, value) pair. Raises KeyError if the store is empty."""
+        for name in self._scan():
+            value, _deleted = self._client.pipeline().get(name).delete(name).execute()
+            if value is not None:
+                return self._key_of(name), pickle.loads(value)
+        raise KeyError(f"no key starts with {self.prefix!r}")
+
+    def _scan(self) -> Iterator[bytes]:
         pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self.prefix) + "*"
-        for name in set(self._client.scan_iter(pattern, 1000)):  # a scan may tell one twice
-            key = name.removeprefix(self.prefix.encode())
-            yield key_of(key[1], key[2:]) if key[:1] == b"\0" else key.decode()
+        seen = set()  # a scan may return a key twice
+        for name in self._client.scan_iter(_utf8(pattern), _BATCH):
+            if name not in seen:
+                seen.add(name)
+                yield name
+
+    def _key_of(self, name: bytes) -> Any:
+        key = name.removeprefix(_utf8(self.prefix))
+        return key_of(key[1], key[2:]) if key[:1] == b"\0" else key.decode(errors="surrogatepass")
+
+    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+        for keys in _batches(iter(self)):
+            yield from self.load_many(keys).items()
+
+    def __contains__(self, key: object) -> bool:
+        return bool(self._client.exists(self._name(key)))
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._key_of, list(self._scan()))  # the caller may add keys meanwhile
+
+    def __bool__(self) -> bool:
+        return next(self._scan(), None) is not None
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return sum(1 for _ in self._scan())
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Redis, (self._server, self.prefix)
 
 
+def _batches(items: Iterator[Any]) -> Iterator[list[Any]]:
+    while batch := list(itertools.islice(items, _BATCH)):
+        yield batch
+
+
+def _utf8(text: str) -> bytes:
+    return text.encode(errors="surrogatepass")
+
+
+def _decode_key(stored: Any) -> Any:
+    if type(stored) is not bytes or stored[:1] != b"\0":
+        return stored
+    if stored[1] < _KINDS:
+        return key_of(stored[1], stored[2:])
+    return ast.literal_eval(stored[1:].decode())
+
+
 def _key(key: Any) -> Any:
-    """What SQLite has no type for is kept as text, or as regions keep it, behind a zero byte."""
-    if type(key) is str or (type(key) is int and key in _INTEGERS):
+    """Encode a key that SQLite has no type for as a zero byte and its repr or its region key."""
+    if type(key) is str:
+        return b"\0" + ascii(key).encode() if _SURROGATE.search(key) else key
+    if type(key) is int and key in _INTEGERS:
         return key
     if type(key) is bytes and key[:1] != b"\0":
         return key
@@ -212,5 +358,5 @@ def _key(key: Any) -> Any:
 def _value(value: Any) -> tuple[Any, bool]:
     # SQLite would make a NaN a NULL.
     plain = type(value) in _PLAIN and (type(value) is not int or value in _INTEGERS)
-    plain = plain and value == value
+    plain = plain and value == value and not (type(value) is str and _SURROGATE.search(value))
     return (value, False) if plain else (pickle.dumps(value, 5), True)

@@ -203,3 +203,19 @@ with dsm.open({!r}) as cluster:
 def test_greenlets_wait_for_each_other(name):
     ran = run(GREEN.format(name))
     assert ran.stdout == "{} [1, 2, 2, 2, 3]\n", ran.stderr
+
+
+def test_bulk_operations_on_redis_take_few_commands(url):
+    client = pytest.importorskip("redis").from_url(url)
+    from dsm_native.stores import Redis
+
+    store, items = Redis(url, "users:"), {"\udc80": 0} | {key: [key] for key in range(2500)}
+    client.set("other", 1)
+    store.update(items)
+    before = client.info("stats")["total_commands_processed"]
+    assert dict(store.items()) == items
+    key, value = store.popitem()
+    assert (items[key], key in store) == (value, False)
+    store.clear()
+    assert client.info("stats")["total_commands_processed"] - before < 50
+    assert (client.keys(), store.load_many([]), bool(store)) == ([b"other"], {}, False)
