@@ -28,6 +28,11 @@ from dsm_native.exceptions import NodeLostError, SystemCallError, UsageError
 
 cdef extern from "os/os.h" nogil:
     void dsm_os_thread_prompt()
+    uint64_t dsm_os_room_bytes() noexcept
+
+
+cdef extern from "node/lifetime.h" nogil:
+    void dsm_lifetime_init(const dsm_space *space, uint64_t linger_ms) noexcept
 
 
 cdef extern from "object/fast_read.h" nogil:
@@ -185,6 +190,17 @@ def sizes(Handle handle):
             "stripes": config.stripe_count, "segment_bytes": config.node_segment_bytes,
             "scrub_bytes_per_s": config.scrub_kib_per_s, "identity": config.cluster_id,
             "linger": dsm_lifetime_linger_ms(handle.space)}
+
+
+def set_linger(Handle handle not None, uint64_t milliseconds):
+    """Store the linger time of an ownerless cluster. The caller must be keeping it alive."""
+    handle_ready(handle)
+    dsm_lifetime_init(handle.space, milliseconds)
+
+
+def available_bytes():
+    """Return the bytes by which segments can still grow, within /dev/shm and the memory limit."""
+    return dsm_os_room_bytes()
 
 
 def areas(Handle handle):

@@ -18,6 +18,7 @@ from dsm_native.cache.settings import (
 )
 from dsm_native.cache.storage import Storage
 from dsm_native.exceptions import UsageError, VersionConflictError
+from dsm_native.health.log import log_setting
 from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.locks import agree
 
@@ -37,14 +38,16 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
             f"cache {name!r} exists with write='back', not {write!r}; pass the same backing store "
             f"and write='back' in every process"
         )
-    _check_limit(handle, name, settings.size_limit)
     _create_regions(handle, name, settings.replication_factor, write == "back")
     if (storage.loads or storage.saves) and not lookup(handle, BACKED, name):
         kept_region(handle, BACKED)[name] = True
     cache = _class_for(write)(handle, name, settings, storage)
     if limit := settings.size_limit:
-        if lookup(handle, BOUNDS, name) != limit:
+        if (old := lookup(handle, BOUNDS, name)) != limit:
             kept_region(handle, BOUNDS)[name] = tuple(limit)
+            if old is not None:
+                shown = map(_describe, (SizeLimit(*old), limit))
+                log_setting(handle.name, f"the bound of cache {name!r}", *shown)
         cache._set_bound(limit.counts_entries, min(limit.limit, 1 << 62))
         cache._trim()
     return cache
@@ -62,11 +65,8 @@ def _class_for(write: str | None) -> type[Cache[Any, Any]]:
     return Cache
 
 
-def _check_limit(handle: Handle, name: str, limit: SizeLimit | None) -> None:
-    existing = lookup(handle, BOUNDS, name)
-    if limit and existing and SizeLimit(*existing).counts_entries != limit.counts_entries:
-        keyword = "max_bytes" if limit.counts_entries else "maxsize"
-        raise UsageError(f"cache {name!r} exists with {keyword}=; pass that, or use another name")
+def _describe(limit: SizeLimit) -> str:
+    return f"{limit.limit} {'entries' if limit.counts_entries else 'bytes'}"
 
 
 def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back: bool) -> None:
@@ -84,10 +84,12 @@ def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back
 def expiring_settings(
     handle: Handle, name: str, ttl: float | None, max_bytes: int | str | None
 ) -> dict[str, Any]:
-    """Return the settings of a region with `ttl` or `max_bytes`. Its creator chooses them.
+    """Return the settings of a region with `ttl` or `max_bytes`.
+
+    Its creator chooses the `ttl`, and whether it has a bound. The newest size of the bound wins.
 
     Raises:
-        UsageError: If the given settings differ from those of the existing region.
+        UsageError: If the given settings contradict the existing region.
     """
     if name in handle.region_numbers():
         raise UsageError(f"region {name!r} exists without ttl and max_bytes; use another name")
@@ -100,5 +102,8 @@ def expiring_settings(
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]
+    old, new = existing["max_bytes"], requested["max_bytes"]
+    if old and new and old != new and requested["ttl"] in (None, existing["ttl"]):
+        regions[name] = existing = existing | {"max_bytes": new}
     agree("region", name, **{label: (requested[label], existing[label]) for label in requested})
     return existing

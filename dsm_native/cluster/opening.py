@@ -23,11 +23,11 @@ from dsm_native._base.validation import (
     check_saving,
     cluster_name_of,
 )
-from dsm_native._native.handle import Handle
+from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.settings import ClusterSettings
-from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, UsageError
+from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
 from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, ensure_nodes, revive
 from dsm_native.regions.region import Region
 
@@ -251,7 +251,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         if the URL is wrapped in `EtcdURL`, or if `host` is passed.
 
     Raises:
-        UsageError: If a setting is invalid or differs from that of the running cluster.
+        UsageError: If a setting is invalid, or differs from that of the running cluster. Only
+            `linger` can change: the newest value wins and is logged.
         StoreFullError: If /dev/shm has no space for a new cluster.
         CorruptError: If the existing segments are corrupt.
         LimitError: If 192 processes are already attached.
@@ -292,6 +293,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     cluster = _open_shared(check_name(name), settings, lock_timeout)
     try:
         settings.check_matches(cluster._handle)
+        settings.apply(cluster._handle)
         if threads_per_node is not None:
             cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:
@@ -333,6 +335,8 @@ def _open_shared(name: str, settings: ClusterSettings, lock_timeout: float) -> O
 def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
+        if settings.may_conflict:
+            _check_as_visitor(name, settings)
         try:
             handle = Handle.attach(name)
             revive(handle)
@@ -348,6 +352,22 @@ def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
             if time.monotonic() > deadline:
                 raise
         time.sleep(RETRY_S)
+
+
+def _check_as_visitor(name: str, settings: ClusterSettings) -> None:
+    """Refuse conflicting settings before attaching, which would restart the linger time."""
+    try:
+        handle = Handle.attach(name, VISITOR)
+    except DSMError:  # the attachment that follows handles or reports it
+        return
+    try:
+        settings.check_matches(handle)
+    except UsageError:
+        handle.close()
+        if not clear(name, expired=True):  # its guard may have been killed
+            raise
+    finally:
+        handle.close()
 
 
 def _after_fork() -> None:

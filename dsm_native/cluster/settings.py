@@ -25,13 +25,15 @@ from dsm_native._base.validation import (
     scrub_pace,
 )
 from dsm_native._native.handle import FOREVER_MS, VISITOR, Handle
-from dsm_native._native.members import sizes, watching
+from dsm_native._native.members import set_linger, sizes, watching
 from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes.lifetimes import LINGER_MAX_S
+from dsm_native.health.log import log_setting
+from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 
 PAGE_BYTES = 4096
 REPLICAS_MAX = 5
+_OWNED_MS = FOREVER_MS - 1  # DSM_LINGER_SERVED: the owner decides when the cluster stops
 
 
 def _check_linger(seconds: Any) -> int:
@@ -152,14 +154,32 @@ class ClusterSettings:
             virtual_nodes=values["virtual_nodes"],
         )
 
+    @property
+    def may_conflict(self) -> bool:
+        """Whether any setting was passed that a running cluster cannot change."""
+        return bool(self._values.keys() - {"linger"})
+
+    def apply(self, handle: Handle, *, quiet: bool = False) -> None:
+        """Store a changed `linger` in a running cluster that this process keeps alive."""
+        old = sizes(handle)["linger"]
+        new = self._values.get("linger", old)
+        if new != old:
+            set_linger(handle, new)
+            ensure_guard(handle)
+            if not quiet:
+                shown = (_to_argument("linger", value) for value in (old, new))
+                log_setting(handle.name, "linger", *shown)
+
     def check_matches(self, handle: Handle) -> None:
-        """Raise UsageError if a running cluster was created with different settings."""
+        """Raise UsageError if a running cluster has other values of settings that are fixed."""
         stored: dict[str, Any] = {**sizes(handle), "virtual_nodes": get_virtual_nodes(handle)}
         if not self._values.keys() <= stored.keys():
             from dsm_native.health.detection import unpacked
 
             stored["detection"], stored["recovery"], stored["faults"] = unpacked(watching(handle))
         for name, value in self._values.items():
+            if name == "linger" and stored[name] != _OWNED_MS:
+                continue
             if stored[name] != value and (name, value) != ("segment_bytes", 0):
                 raise UsageError(
                     f"cannot open cluster {handle.name!r}: it was created with "

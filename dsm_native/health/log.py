@@ -58,6 +58,12 @@ def get_logger(level: int) -> logging.Logger | None:
     return None
 
 
+def log_setting(cluster: str, setting: str, old: object, new: object) -> None:
+    """Log that this process has changed a setting of a running cluster."""
+    if logger := get_logger(WARNING):
+        logger.warning("cluster %r: %s changed from %s to %s", cluster, setting, old, new)
+
+
 class _LogSubscription(Subscription):
     """Skips events, and the modules that describe them, in a program that does not log."""
 

@@ -9,8 +9,8 @@ over.
 Servers are stopped by a SIGTERM to all of their processes, of which some end by it at once, as if
 killed. It reaches this one, too, and means that nobody will come.
 
-Arguments: the descriptor of the control segment, seconds to linger, seconds to wait after kills,
-then the command that removes the cluster.
+Arguments: the descriptor of the control segment, seconds to wait after kills, then the command that
+removes the cluster. The linger time is read from the segment, because it can change.
 """
 
 import fcntl
@@ -21,7 +21,7 @@ import time
 
 FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
-ENDS_OFFSET = 240  # docs/segment-format.md
+LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 SEALED_BITS = 44
 LOOK_S = 0.25
 
@@ -35,14 +35,18 @@ def file_lock(descriptor: int, command: int, kind: int) -> int:
 class Guard:
     """Of the cluster whose control segment the descriptor is."""
 
-    def __init__(self, descriptor: int, linger: float, patience: float) -> None:
+    def __init__(self, descriptor: int, patience: float) -> None:
         self.descriptor = descriptor
-        self.linger = linger
-        self.patience = max(linger, patience)
+        self.patience = patience
+
+    def seconds_at(self, offset: int) -> float:
+        """Read a checksummed word of milliseconds. The value for "forever" is centuries."""
+        word = int.from_bytes(os.pread(self.descriptor, 8, offset), "little")
+        return (word & (1 << SEALED_BITS) - 1) / 1000
 
     def terminate(self, *_: object) -> None:
-        """All are told to end."""
-        if self.linger:
+        """Handle SIGTERM, which all processes of a server get."""
+        if self.seconds_at(LINGER_OFFSET):
             sys.exit()
         self.patience = 0.0
 
@@ -57,9 +61,9 @@ class Guard:
             file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
             and not self.gone()
         ):
-            noted = int.from_bytes(os.pread(self.descriptor, 8, ENDS_OFFSET), "little")
-            ends = (noted & (1 << SEALED_BITS) - 1) / 1000
-            if time.monotonic() >= (ends if ends and self.patience else began + self.patience):
+            ends, linger = self.seconds_at(ENDS_OFFSET), self.seconds_at(LINGER_OFFSET)
+            patience = max(linger, self.patience)
+            if time.monotonic() >= (ends if ends and patience else began + patience):
                 return True
             time.sleep(LOOK_S)
         return False
@@ -76,8 +80,8 @@ class Guard:
 
 if __name__ == "__main__":
     os.chdir("/")
-    guard = Guard(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]))
+    guard = Guard(int(sys.argv[1]), float(sys.argv[2]))
     import signal  # only the guard process needs it
 
     signal.signal(signal.SIGTERM, guard.terminate)
-    guard.watch(sys.argv[4:])
+    guard.watch(sys.argv[3:])

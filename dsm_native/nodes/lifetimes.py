@@ -127,8 +127,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
 
     patience: seconds that it gives the next to come. Nothing if the cluster has one, or needs none.
     """
-    linger = sizes(handle)["linger"] / 1000
-    if linger > LINGER_MAX_S:
+    if sizes(handle)["linger"] / 1000 > LINGER_MAX_S:
         return
     remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
@@ -138,7 +137,6 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
         "-S",
         program,
         str(LOCK_DESCRIPTOR),
-        str(linger),
         str(patience),
         interpreter(),
         "-P",

@@ -152,8 +152,6 @@ def test_settings_that_were_given_and_differ_are_refused(name):
     with small(name, replication_factor=1, linger=0):
         with pytest.raises(dsm.UsageError, match=r"stripes=64.*128"):
             dsm.open(name, stripes=128)
-        with pytest.raises(dsm.UsageError, match=r"linger=0.*60"):
-            dsm.open(name, linger=60)
         with dsm.open(name, stripes=64, replication_factor=1) as cluster:
             cluster["k"] = 1
     with pytest.raises(dsm.UsageError, match="colour"):
@@ -346,7 +344,7 @@ def test_regions_and_caches_are_those_of_the_cluster_that_is_there(name):
     from dsm_native.cachelib import Cache
 
     with small(name) as cluster:
-        adapter = Cache(name, stripes=64)
+        adapter = Cache(name, stripes=64, linger=0)
         adapter.set("k", 1)
         cluster.region("r")["k"] = cluster.cache("c")["k"] = 1
         assert service.stop(name) == []
