@@ -78,11 +78,11 @@ test-wheel:
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
 
 # Suites that others wrote: CPython's of executors, managers, pools, locks and queues, joblib's of
-# Parallel; of caches CPython's, Django's, cachelib's, cachetools', dogpile's and zict's. Some lie
+# Parallel; of caches CPython's, Django's, cachelib's, cachetools', dogpile's, limits' and zict's. Some lie
 # only in the source distributions. And our own tests of several hosts, over Ray.
 build/others: | $(VENV)/built
 	$(BIN)/python -m pip install -q --group others
-	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django
+	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django limits
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
 others: build $(VENV)/test build/others

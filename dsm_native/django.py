@@ -1,42 +1,150 @@
-"""Django's cache in shared memory: one for all workers, whoever of them is restarted or killed.
+"""A Django cache backend in shared memory, which all workers of a host share.
+
+::
 
     CACHES = {
         "default": {
             "BACKEND": "dsm_native.django.Cache",
             "LOCATION": "shop",  # the cluster's name
-            "OPTIONS": {"max_bytes": "256M", "linger": 60},
+            "OPTIONS": {"max_bytes": "256M"},
         }
     }
 
-OPTIONS are those of `dsm_native.open` and `Cluster.cache`, both optional. `cache.get_or_set` loads
-a value once for all workers.
+OPTIONS takes `MAX_ENTRIES` and the keywords of `dsm_native.open` and `Cluster.cache`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import pickle
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
+from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from dsm_native._native.parsing import parse_seconds
+from dsm_native._native.parsing import parse_count, parse_seconds
+from dsm_native.cache.batches import read_batch, write_batch
 from dsm_native.cache.cache import Cache as SharedCache
-from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
+from dsm_native.cache.settings import parse_bytes
+from dsm_native.cache.storage import NO_VALUE
+from dsm_native.cluster.adapters import (
+    CacheOfFramework,
+    Origin,
+    cache_name,
+    cluster_name,
+    open_cache_of,
+    seconds_left,
+)
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
+
+# Options of Django's own backends and of django-redis that have no meaning in shared memory.
+_IGNORED_OPTIONS = frozenset({
+    "cull_frequency", "db", "pool_class", "parser_class", "serializer", "username", "password",
+    "max_connections", "socket_timeout", "socket_connect_timeout", "retry_on_timeout",
+    "health_check_interval", "client_class", "connection_pool_kwargs", "ignore_exceptions",
+    "compressor", "no_delay", "ignore_exc", "max_pool_size", "use_pooling", "binary", "behaviors",
+})  # fmt: skip
+_ALWAYS_STORABLE = (str, bytes, int, float, bool, type(None))
+
+
+def _cluster_of(location: Any) -> str:
+    if isinstance(location, list | tuple):
+        location = ",".join(map(str, location))
+    return cluster_name(str(location or "django"))
+
+
+def _options_of(params: Mapping[str, Any]) -> dict[str, Any]:
+    given = params.get("OPTIONS") or {}
+    options = {key: given[key] for key in given if key.lower() not in _IGNORED_OPTIONS}
+    max_entries = params.get("max_entries", options.pop("MAX_ENTRIES", None))
+    if max_entries is not None:
+        options["maxsize"] = parse_count("MAX_ENTRIES", max_entries)
+    return options
+
+
+def _bound_of(params: Mapping[str, Any]) -> tuple[Any, ...]:
+    options = _options_of(params)
+    size = options.get("max_bytes")
+    return options.get("maxsize"), None if size is None else parse_bytes(size)
+
+
+def _aliases_of(cluster: str) -> dict[str, Mapping[str, Any]]:
+    """Return the aliases that use this backend and that cluster, with "default" first."""
+    from django.utils.module_loading import import_string
+
+    aliases = settings.CACHES if settings.configured else {}
+    return {
+        alias: aliases[alias]
+        for alias in sorted(aliases, key=lambda alias: (alias != "default", alias))
+        if _cluster_of(aliases[alias].get("LOCATION")) == cluster
+        and issubclass(import_string(aliases[alias]["BACKEND"]), Cache)
+    }
+
+
+def _origin_of(params: Mapping[str, Any], aliases: Mapping[str, Mapping[str, Any]]) -> Origin:
+    """Choose the cache of an alias.
+
+    The bound is not part of the name, so a deploy can change it and keep the entries. If aliases
+    differ only in their bounds, all but the first have the alias in the name.
+    """
+    prefix = str(params.get("KEY_PREFIX", ""))
+    first_with_bound: dict[tuple[Any, ...], str] = {}
+    for alias, other in aliases.items():
+        if str(other.get("KEY_PREFIX", "")) == prefix:
+            first_with_bound.setdefault(_bound_of(other), alias)
+    names = [cache_name("django", prefix)] + ["django"] * bool(prefix)
+    if _bound_of(params) in list(first_with_bound)[1:]:
+        names.insert(0, cache_name(f"django@{first_with_bound[_bound_of(params)]}"[:32], prefix))
+    return Origin(names[0], tuple(names[1:]), "" if params.get("KEY_FUNCTION") else f"{prefix}:")
+
+
+def _inline(method: str) -> Callable[..., Awaitable[Any]]:
+    """Build the async form of a method that needs no thread, unless there is a backing store."""
+
+    async def call(self: Cache, *arguments: Any, **keywords: Any) -> Any:
+        function, storage = getattr(self, method), self._cache._storage
+        if storage.loads or storage.saves:
+            return await sync_to_async(function)(*arguments, **keywords)
+        return function(*arguments, **keywords)
+
+    call.__name__, call.__doc__ = f"a{method}", f"Await `{method}`."
+    return call
+
+
+def _in_thread(method: str) -> Callable[..., Awaitable[Any]]:
+    """Build the async form of a method that may wait, or that pickles. Pickling runs a QuerySet."""
+
+    async def call(self: Cache, *arguments: Any, **keywords: Any) -> Any:
+        return await sync_to_async(getattr(self, method))(*arguments, **keywords)
+
+    call.__name__, call.__doc__ = f"a{method}", f"Await `{method}`."
+    return call
 
 
 class Cache(BaseCache):  # type: ignore[misc]
-    """The backend; Django's documentation says what its methods do."""
+    """The cache backend. Django's documentation describes its methods.
 
-    def __init__(self, location: str, params: dict[str, Any]) -> None:
-        super().__init__(params)
-        self._location = location or "django"
-        self._options = dict(params.get("OPTIONS", {}))
+    Aliases with the same LOCATION, KEY_PREFIX and bound share their entries. Other aliases have
+    separate caches, which evict and clear independently.
+
+    Args:
+        location: The cluster's name. Any other string, such as a URL or a path, is mapped to one.
+        params: The alias's entry in `CACHES`.
+    """
+
+    def __init__(self, location: Any, params: dict[str, Any]) -> None:
+        super().__init__({**params, "OPTIONS": params.get("OPTIONS") or {}})
+        self._location, self._params = location, params
 
     @CacheOfFramework
-    def _cache(self) -> SharedCache:
-        return open_cache_of(self._location, "django", self._options)
+    def _cache(self) -> SharedCache[str, Any]:
+        cluster = _cluster_of(self._location)
+        aliases = _aliases_of(cluster)
+        # All aliases are prepared together, so that none inherits what another stores later.
+        origins = [_origin_of(params, aliases) for params in (self._params, *aliases.values())]
+        return open_cache_of(cluster, origins[0].cache, _options_of(self._params), origins)
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
@@ -48,11 +156,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         if ttl <= 0:
             return key not in self._cache
-        try:
-            self._cache.put(key, value, ttl=ttl, if_version=0)
-            return True
-        except VersionConflictError:
-            return False
+        return self._cache.put_if_absent(key, value, ttl=ttl)
 
     def get(self, key: str, default: Any = None, version: Any = None) -> Any:
         return self._cache.get(self.make_and_validate_key(key, version=version), default)
@@ -75,29 +179,100 @@ class Cache(BaseCache):  # type: ignore[misc]
     def delete(self, key: str, version: Any = None) -> bool:
         try:
             self._cache.delete(self.make_and_validate_key(key, version=version))
-            return True
         except KeyNotFoundError:
             return False
+        return True
 
     def has_key(self, key: str, version: Any = None) -> bool:
         return self.make_and_validate_key(key, version=version) in self._cache
 
     def incr(self, key: str, delta: int = 1, version: Any = None) -> int:
-        made = self.make_and_validate_key(key, version=version)
-        if made not in self._cache:
-            raise ValueError(f"Key {key!r} not found")
-        return self._cache.add(made, delta)
+        """Add to an existing counter atomically. The counter keeps its timeout."""
+        try:
+            return self._cache.increment(self.make_and_validate_key(key, version=version), delta)
+        except KeyNotFoundError:
+            raise ValueError(f"Key '{key}' not found") from None
+
+    def incr_version(self, key: str, delta: int = 1, version: Any = None) -> int:
+        """Move a value to another version of its key. The value keeps its timeout."""
+        version = self.version if version is None else version
+        source = self.make_and_validate_key(key, version=version)
+        target = self.make_and_validate_key(key, version=version + delta)
+        cache = self._cache
+        while True:
+            value, stored_version, times = cache._current(source)
+            if times is None:
+                raise ValueError(f"Key '{key}' not found")
+            try:
+                if target != source:
+                    cache.delete(source, if_version=stored_version)  # one concurrent caller wins
+                    cache.put(target, value, ttl=seconds_left(cache, times[1]))
+            except (VersionConflictError, KeyNotFoundError):
+                continue
+            return int(version + delta)
 
     def get_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> Any:
-        """If `default` is a function, it is called once for all processes that ask."""
+        """Return the value, or store `default`. One process calls a callable for all that miss."""
         ttl = self._ttl(timeout)
         if not callable(default) or ttl <= 0:
             return super().get_or_set(key, default, timeout, version)
-        call: Callable[[], Any] = default
-        made = self.make_and_validate_key(key, version=version)
-        return self._cache.get_or_load(made, lambda _: call(), ttl=ttl)
+        key, cache, computed = self.make_and_validate_key(key, version=version), self._cache, []
+
+        def compute() -> Any:
+            computed.append(True)
+            return default()
+
+        value = cache._get_or_call(key, compute, (), None, ttl)
+        if value is NO_VALUE:  # the backing store has no such key
+            value = compute()
+        if computed and (stored := cache._cached(key)) is not NO_VALUE:
+            return stored  # a `set` during the call wins
+        return value
+
+    def get_many(self, keys: Iterable[str], version: Any = None) -> dict[str, Any]:
+        """Return the values of those keys that have one, as of one instant."""
+        names = {self.make_and_validate_key(key, version=version): key for key in keys}
+        return {names[key]: value for key, value in read_batch(self._cache, [*names]).items()}
+
+    def set_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: Any = None
+    ) -> list[str]:
+        """Store many values, which `get_many` sees together. A bad key or value stores nothing."""
+        items = {self.make_and_validate_key(key, version=version): data[key] for key in data}
+        cache, ttl = self._cache, self._ttl(timeout)
+        if ttl <= 0:
+            write_batch(cache, lambda: cache.invalidate(*items))
+        elif items:
+            for value in items.values():
+                if type(value) not in _ALWAYS_STORABLE:
+                    pickle.dumps(value, 5)  # also runs a QuerySet before the lock is taken
+            write_batch(cache, lambda: cache.put_many(items, ttl=ttl))
+        return []
+
+    def delete_many(self, keys: Iterable[str], version: Any = None) -> None:
+        """Delete many keys, which `get_many` sees vanish together."""
+        keys = list(keys)
+        names = [self.make_and_validate_key(key, version=version) for key in keys]
+        cache = self._cache
+        if cache._storage.saves:
+            super().delete_many(keys, version=version)
+        else:
+            write_batch(cache, lambda: cache.invalidate(*names))
 
     def clear(self) -> None:
+        """Delete the entries of this alias and of the aliases that share its cache."""
         self._cache.clear()
+
+    # Django builds several of these from separate reads and writes, which is not atomic.
+    aget = _inline("get")
+    ahas_key = _inline("has_key")
+    atouch = _inline("touch")
+    adelete = _inline("delete")
+    aincr = _inline("incr")
+    aincr_version = _in_thread("incr_version")
+    aget_or_set = _in_thread("get_or_set")
+    aget_many = _in_thread("get_many")
+    aset_many = _in_thread("set_many")
+    adelete_many = _in_thread("delete_many")

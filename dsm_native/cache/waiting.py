@@ -7,6 +7,7 @@ Python, so these waits poll there.
 from __future__ import annotations
 
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,15 +19,17 @@ from dsm_native._native.waiting import wait_version
 
 if TYPE_CHECKING:
     from dsm_native._native.cache import CacheCore
+    from dsm_native._native.region import RegionCore
     from dsm_native.sync.locks import Lock
 
 _POLL_S = 0.005
 
 
-def await_change(cache: CacheCore, key: Any, version: int) -> None:
+def await_change(cache: CacheCore | RegionCore, key: Any, version: int) -> None:
     """Wait until the key has another version, or for one slice."""
-    if green():
-        threading.Event().wait(_POLL_S)
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_anything_patched():
+        sys.modules["gevent"].sleep(_POLL_S)
     else:
         wait_version(cache, key, version, SLICE_S, True)
 

@@ -37,7 +37,9 @@ def test_django_calls_a_default_once(name):
     from dsm_native.django import Cache
 
     def ask():
-        return Cache(name, {"OPTIONS": {"max_bytes": "1M"}}).get_or_set("key", lambda: slow(name))
+        return Cache(name, {"OPTIONS": {"max_bytes": "1M", "linger": 0}}).get_or_set(
+            "key", lambda: slow(name)
+        )
 
     assert together(name, ask) == 1
 
@@ -47,7 +49,9 @@ def test_cachelib_counts_for_all(name):
     from dsm_native.cachelib import Cache
 
     with dsm.open(name):
-        children = [Child(lambda say: say(Cache(name).inc("visits"))) for _ in range(ASKING)]
+        children = [
+            Child(lambda say: say(Cache(name, linger=0).inc("visits"))) for _ in range(ASKING)
+        ]
         assert sorted(child.hears() for child in children) == list(range(1, ASKING + 1))
         for child in children:
             assert child.ends() == 0
@@ -66,7 +70,7 @@ def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
         return slow(name)
 
     def ask():
-        region = make_region().configure("dsm_native", arguments={"cluster": name})
+        region = make_region().configure("dsm_native", arguments={"cluster": name, "linger": 0})
         return region.get_or_create("key", create)
 
     with dsm.open(name), Child(lambda _: ask()) as first:
@@ -77,7 +81,10 @@ def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
 def test_flask_caching_takes_it_by_its_name(name):
     caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
     app = flask.Flask(__name__)
-    settings = {"CACHE_TYPE": "dsm_native.cachelib.Cache", "CACHE_OPTIONS": {"cluster": name}}
+    settings = {
+        "CACHE_TYPE": "dsm_native.cachelib.Cache",
+        "CACHE_OPTIONS": {"cluster": name, "linger": 0},
+    }
     app.get("/")(caching.Cache(app, config=settings).cached(60)(lambda: str(os.getpid())))
     with dsm.open(name):
         pages = []

@@ -1,0 +1,353 @@
+"""The adapters behave like the backends that they replace, and survive deploys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from children import Child
+from processes import eventually, gone, run, segments_of
+
+import dsm_native as dsm
+from dsm_native._base import stale_segments
+from dsm_native.cli import service
+from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name, fallback_name
+
+django = pytest.importorskip("django.core.cache")
+
+
+@pytest.fixture
+def site(name):
+    """The name of a cluster that adapters keep open."""
+    yield name
+    for cluster in (name, fallback_name(name)):
+        with contextlib.suppress(dsm.ClusterNotFoundError):
+            service.stop(cluster)
+
+
+@pytest.fixture
+def configure(site):
+    """Return a function that takes the aliases of CACHES and returns their backends."""
+    from django.conf import settings
+    from django.test import override_settings
+
+    if not settings.configured:
+        settings.configure()
+    with contextlib.ExitStack() as stack:
+
+        def backends(**aliases):
+            base = {"BACKEND": "dsm_native.django.Cache", "LOCATION": site}
+            caches = {alias: base | params for alias, params in aliases.items()}
+            stack.enter_context(override_settings(CACHES=caches))
+            return [django.caches[alias] for alias in aliases]
+
+        yield backends
+
+
+@pytest.fixture
+def busy_threads():
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    with ThreadPoolExecutor(4) as pool:
+        yield pool
+    sys.setswitchinterval(interval)
+
+
+def succeed(source):
+    result = run(source)
+    assert result.returncode == 0, result.stderr
+
+
+def seconds_left(backend, key, version=None):
+    return backend._cache._entry(backend.make_key(key, version)).expires - backend._cache._now()
+
+
+# ---- Django -------------------------------------------------------------------------------------
+
+
+def test_a_counter_that_expires_under_incr_stays_gone(configure):
+    (cache,) = configure(default={})
+    for key in map(str, range(100)):
+        cache.add(key, 0, timeout=0.001)
+        end = time.monotonic() + 20
+        with contextlib.suppress(ValueError):
+            while time.monotonic() < end:
+                cache.incr(key)
+        assert not cache.has_key(key)
+
+
+def test_async_methods_are_atomic_and_keep_the_timeout(configure):
+    (cache,) = configure(default={"TIMEOUT": None})
+
+    async def count():
+        await cache.aset_many({"calls": 0, "other": 1}, timeout=100)
+        await asyncio.gather(*(cache.aincr("calls", 2) for _ in range(50)), cache.adecr("calls"))
+        assert await cache.aincr_version("calls") == 2
+        assert await cache.aget_many(["calls", "other"], version=2) == {"calls": 99}
+        assert await cache.aget_or_set("other", lambda: 5) == 1
+        assert not await cache.ahas_key("calls")
+
+    asyncio.run(count())
+    assert 0 < seconds_left(cache, "calls", 2) <= 100
+
+
+def test_get_many_never_sees_half_of_a_set_many(configure, busy_threads):
+    (cache,) = configure(default={})
+    keys = list("abcdef")
+
+    def write():
+        for number in range(500):
+            cache.set_many(dict.fromkeys(keys, number))
+            if number % 5 == 0:
+                cache.delete_many(keys)
+
+    writers = [busy_threads.submit(write) for _ in range(2)]
+    while not all(writer.done() for writer in writers):
+        found = cache.get_many(keys)
+        assert not found or (len(found), len(set(found.values()))) == (len(keys), 1)
+    assert [writer.result() for writer in writers] == [None, None]
+    with pytest.raises(TypeError):
+        cache.set_many({"first": 1, "second": threading.Lock()})
+    assert not cache.has_key("first")
+
+
+def test_batches_continue_after_a_writer_is_killed(configure):
+    from dsm_native.cache.batches import write_batch
+
+    (cache,) = configure(default={})
+    cache.set_many({"a": 1, "b": 2})
+    with Child(lambda _: write_batch(cache._cache, lambda: os.kill(os.getpid(), 9))) as child:
+        assert child.ends() == 9
+    assert cache.get_many("ab") == {"a": 1, "b": 2}
+
+
+def test_a_set_during_get_or_set_wins(configure):
+    (cache,) = configure(default={})
+    assert cache.get_or_set("key", lambda: cache.set("key", "newer")) == "newer"
+
+
+@pytest.mark.parametrize("prefix", ["", "pages", "ü" * 100])
+def test_aliases_with_other_prefixes_or_bounds_are_separate(configure, prefix):
+    bound = {"MAX_ENTRIES": 10, "CULL_FREQUENCY": 3}
+    sessions, twin, pages = configure(
+        default={}, twin={"TIMEOUT": 5}, pages={"KEY_PREFIX": prefix, "OPTIONS": bound}
+    )
+    sessions.set("ada", 1)
+    assert (twin.get("ada"), pages.get("ada")) == (1, None)
+    for key in map(str, range(100)):
+        pages.set(key, key)
+    assert 0 < len(pages.get_many(map(str, range(100)))) <= 10
+    pages.clear()
+    assert sessions.get("ada") == 1
+
+
+def test_any_location_names_a_cluster():
+    locations = ["redis://:secret@127.0.0.1:6379/1", "redis://127.0.0.1:6379/2", "/var/a", "ü" * 99]
+    names = {cluster_name(location) for location in locations}
+    assert len(names) == len(locations)
+    assert all(stale_segments.NAME.fullmatch(name) and "secret" not in name for name in names)
+    assert cluster_name("unique-snowflake") == "unique-snowflake"
+    assert stale_segments.NAME.fullmatch(fallback_name("n" * 63))
+
+
+def test_entries_from_before_prefixes_had_caches_are_copied_once(site, configure):
+    from dsm_native.cachelib import Cache
+
+    with dsm.open(site) as cluster:
+        cluster.cache("django").put("sessions:1:ada", [1], ttl=100)
+        cluster.cache("django")["pages:1:home"] = 2
+        cluster.cache("cachelib")["view//"] = 3
+        (sessions,) = configure(default={"KEY_PREFIX": "sessions"})
+        assert sessions.get("ada") == [1]
+        assert 0 < seconds_left(sessions, "ada") <= 100
+        assert list(cluster.cache(cache_name("django", "sessions"))) == ["sessions:1:ada"]
+        sessions.delete("ada")
+        (sessions,) = configure(default={"KEY_PREFIX": "sessions", "OPTIONS": {"MAX_ENTRIES": 9}})
+        assert sessions.get("ada") is None
+        assert Cache(site).get("view//") == Cache(site, key_prefix="staff").get("view//") == 3
+
+
+# ---- Flask and dogpile --------------------------------------------------------------------------
+
+
+def test_flask_applications_with_other_prefixes_have_their_own_pages(site):
+    caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
+    from dsm_native.cachelib import Cache
+
+    def application(prefix, text):
+        app = flask.Flask(__name__)
+        config = {"CACHE_TYPE": "dsm_native.cachelib.Cache", "CACHE_OPTIONS": {"cluster": site}}
+        cache = caching.Cache(app, config=config | {"CACHE_KEY_PREFIX": prefix})
+        app.get("/")(cache.cached(60)(lambda: text))
+        return app.test_client().get("/").text
+
+    assert application("", "none") == "none"
+    assert [application("staff", "a"), application("public", "b")] == ["a", "b"]
+    Cache(site, key_prefix="public").clear()
+    assert [application("staff", "c"), application("public", "d")] == ["a", "d"]
+
+
+@pytest.mark.parametrize("patch", ["", "thread=False"])
+def test_greenlets_that_miss_one_key_compute_it_once(site, patch):
+    pytest.importorskip("gevent")
+    pytest.importorskip("dogpile.cache")
+    succeed(f"""
+from gevent import monkey; monkey.patch_all({patch})
+import gevent
+from dogpile.cache import make_region, register_backend
+from dsm_native.django import Cache
+register_backend("shared", "dsm_native.dogpile", "Backend")
+region = make_region().configure("shared", arguments={{"cluster": {site!r}}})
+for get in (region.get_or_create, Cache({site!r}, {{}}).get_or_set):
+    calls = []
+    def query():
+        calls.append(gevent.sleep(0.05))
+        return 7
+    requests = [gevent.spawn(get, "price", query) for _ in range(4)]
+    assert [request.get() for request in requests] == [7] * 4 and len(calls) == 1, calls
+""")
+
+
+def test_another_thread_may_release_a_dogpile_mutex(site):
+    pytest.importorskip("dogpile.cache")
+    from dsm_native.dogpile import Backend
+
+    backend = Backend({"cluster": site})
+    mutex, other = backend.get_mutex("key"), backend.get_mutex("key")
+    assert mutex.acquire()
+    assert not other.acquire(False)
+    with ThreadPoolExecutor(1) as pool:
+        released = pool.submit(mutex.release)
+        assert other.acquire()
+        released.result()
+    other.release()
+    assert not mutex.locked()
+
+
+# ---- limits -------------------------------------------------------------------------------------
+
+STRATEGIES = ["fixed-window", "moving-window", "sliding-window-counter"]
+
+
+@pytest.fixture
+def limits():
+    limits = pytest.importorskip("limits")
+    import dsm_native.limits  # noqa: F401
+
+    return limits
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_processes_together_get_exactly_the_limit(site, limits, strategy):
+    storage = limits.storage.storage_from_string(f"dsm://{site}?max_bytes=1M&linger=5")
+    limiter, rate = limits.strategies.STRATEGIES[strategy](storage), limits.parse("300/20 years")
+    assert storage.check()
+    children = [
+        Child(lambda say: say(sum(limiter.hit(rate, "ada") for _ in range(200)))) for _ in range(3)
+    ]
+    assert sum(child.hears() for child in children) == 300
+    assert [child.ends() for child in children] == [0] * 3
+    reset, remaining = limiter.get_window_stats(rate, "ada")
+    assert remaining == 0
+    assert time.time() < reset <= time.time() + rate.get_expiry()
+    assert not limiter.hit(rate, "bob", cost=301)
+    limiter.clear(rate, "ada")
+    assert limiter.hit(rate, "ada", cost=300)
+
+
+def test_windows_reopen_for_async_callers(site, limits):
+    storage = limits.storage.storage_from_string(f"async+dsm://{site}")
+    rate = limits.parse("2/second")
+    limiters = {name: limits.aio.strategies.STRATEGIES[name](storage) for name in STRATEGIES}
+    for key, limiter in limiters.items():
+        assert asyncio.run(limiter.hit(rate, key, cost=2))
+    for key, limiter in limiters.items():
+        eventually(lambda: asyncio.run(limiter.test(rate, key)), "it reopens")  # noqa: B023
+
+
+def test_flask_limiter_refuses_the_third_request(site, limits):
+    flask, extension = pytest.importorskip("flask"), pytest.importorskip("flask_limiter")
+    app = flask.Flask(__name__)
+    limiter = extension.Limiter(lambda: "ada", app=app, storage_uri=f"dsm://{site}")
+    app.get("/")(limiter.limit("2/day")(lambda: "ok"))
+    assert [app.test_client().get("/").status_code for _ in range(3)] == [200, 200, 429]
+    with pytest.raises(limits.errors.ConfigurationError):
+        limits.storage.storage_from_string("dsm://localhost:6379")
+
+
+# ---- deploys ------------------------------------------------------------------------------------
+
+
+def test_entries_survive_the_exit_of_all_workers(site):
+    start = f"from dsm_native.cachelib import Cache; cache = Cache({site!r})\n"
+    succeed(start + "cache.set('session', 1)")
+    succeed(start + "assert cache.get('session') == 1")
+    with dsm.open(site) as cluster:
+        assert cluster.stats()["linger_s"] == LINGER_S
+
+
+def test_the_newest_bound_wins_and_old_workers_do_not_undo_it(site, configure, caplog):
+    from dsm_native.django import Cache
+
+    old = {"OPTIONS": {"MAX_ENTRIES": 100, "linger": 30}}
+    Cache(site, old).set("session", 1)
+    with caplog.at_level(logging.WARNING, "dsm_native"):
+        assert Cache(site, {"OPTIONS": {"max_bytes": "1M", "linger": 40}}).get("session") == 1
+    assert "linger changed from 30.0 to 40.0" in caplog.text
+    assert "changed from 100 entries to 1048576 bytes" in caplog.text
+    assert Cache(site, old)._cache.cache_info().maxsize == 1 << 20
+    with dsm.open(site) as cluster:
+        assert cluster.stats()["linger_s"] == 40
+
+
+def test_the_newest_bound_of_a_region_wins(cluster):
+    cluster.region("logins", ttl=100, max_bytes="1M")["ada"] = 1
+    with pytest.raises(dsm.UsageError, match="ttl"):
+        cluster.region("logins", ttl=1, max_bytes="3M")
+    assert cluster.region("logins", ttl=100, max_bytes="2M")["ada"] == 1
+    with dsm.attach(cluster.name) as other:
+        assert other.region("logins").cache_info().maxsize == 2 << 20
+    with pytest.raises(dsm.UsageError, match="linger"):  # it has an owner
+        dsm.open(cluster.name, linger=5)
+
+
+@pytest.mark.usefixtures("exclusive_sweep")
+def test_a_cluster_that_was_to_stay_ends_after_a_new_linger(site):
+    dsm.open(site, linger=None).close()
+    dsm.open(site, linger=0.2).close()
+    gone(site)
+
+
+def test_a_refused_process_does_not_keep_the_cluster_alive(site):
+    dsm.open(site, stripes=64, linger=1).close()
+
+    def admitted():
+        with contextlib.suppress(dsm.UsageError), dsm.open(site, stripes=128):
+            return True
+        return False
+
+    eventually(admitted, "the old cluster ends")
+
+
+def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog):
+    from dsm_native.cachelib import Cache
+
+    header = (b"\0DSMCTRL" + bytes([9, 0, 0, 0, 8])).ljust(184, b"\0")
+    header += (0x6B38A54D | stale_segments.DETACHED << 32).to_bytes(8, "little")
+    control = f"{stale_segments.FOLDER}/{stale_segments.control_of(site)}"
+    with open(control, "w+b", opener=lambda *how: os.open(*how, 0o600)) as file:
+        file.write(header.ljust(1 << 16, b"\0"))
+        file.flush()
+        assert Cache(site).set("session", 1)
+        assert f"starts the empty cluster {fallback_name(site)!r}" in caplog.text
+        assert os.pread(file.fileno(), len(header), 0) == header
+    os.unlink(control)  # the old workers have exited
+    succeed(f"from dsm_native.cachelib import Cache; assert Cache({site!r}).get('session') == 1")
+    assert os.path.basename(control) not in segments_of(site)
