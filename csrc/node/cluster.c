@@ -67,6 +67,14 @@ static dsm_status retire_dead(dsm_call *call) {
   return DSM_OK;
 }
 
+/* Takes a participant slot. If none is free, the slots of exited processes are reclaimed first. */
+static dsm_status join(dsm_call *call, dsm_participant_kind kind, int node, uint32_t *slot) {
+  dsm_status status = dsm_registry_join(call, kind, node, slot);
+  if (status != DSM_TOO_MANY) return status;
+  DSM_TRY(retire_dead(call));
+  return dsm_registry_join(call, kind, node, slot);
+}
+
 /* What a process of its own does for each node's segment, nobody does while there is none. */
 static void take_up(dsm_call *call) {
   dsm_space *space = call->space;
@@ -118,12 +126,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
     return dsm_fail(call, DSM_USAGE, "there is no such node", node, -1, 0, 0);
   dsm_participant_kind kind = node < 0 ? DSM_PARTICIPANT_CLIENT : DSM_PARTICIPANT_NODE;
   uint32_t participant;
-  dsm_status status = dsm_registry_join(call, kind, node, &participant);
-  if (status == DSM_TOO_MANY) {
-    DSM_TRY(retire_dead(call));
-    status = dsm_registry_join(call, kind, node, &participant);
-  }
-  DSM_TRY(status);
+  DSM_TRY(join(call, kind, node, &participant));
   call->space->participant = participant;
   if (alone && dsm_spawner_due(call->space)) take_up(call);
   if (node == DSM_CLIENT) dsm_lifetime_begin(cluster);
@@ -162,7 +165,7 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
     return DSM_NOBODY;
   dsm_call call = dsm_call_make(space, ATTACH_WAIT_MS);
-  if (dsm_registry_join(&call, DSM_PARTICIPANT_FORKING, -1, &slot) != DSM_OK) slot = DSM_NOBODY;
+  if (join(&call, DSM_PARTICIPANT_FORKING, -1, &slot) != DSM_OK) slot = DSM_NOBODY;
   space->pin_floor_of_child = dsm_pin_copy(space, slot);
   return slot;
 }
@@ -192,7 +195,7 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
   if (slot != DSM_NOBODY && status == DSM_OK)
     status = dsm_registry_fill(&cluster->space, slot);
   else if (status == DSM_OK)
-    status = dsm_registry_join(&call, DSM_PARTICIPANT_CLIENT, -1, &slot);
+    status = join(&call, DSM_PARTICIPANT_CLIENT, -1, &slot);
   *fault = call.fault;
   if (status == DSM_OK) cluster->space.participant = slot;
   return status;

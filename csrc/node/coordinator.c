@@ -80,8 +80,8 @@ void dsm_node_coordinator_judge(dsm_call *call, const dsm_liveness *liveness,
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
     const dsm_watched *watched = &watch->participants[i];
     uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-    if (i == space->participant || watched->descriptor < 0 || watched->incarnation != incarnation)
-      continue;
+    bool running = watched->process.pid && !watched->over; /* also without a pidfd */
+    if (i == space->participant || !running || watched->incarnation != incarnation) continue;
     dsm_peer_state verdict = dsm_liveness_verdict(liveness, i, incarnation);
     dsm_report_suspicion(call, i, incarnation, verdict != DSM_PEER_ALIVE);
     if (verdict == DSM_PEER_DEAD && !traced(slot)) fence(call, i, watched);

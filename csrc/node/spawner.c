@@ -100,7 +100,7 @@ static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns
   bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next);
   if (late) {
     int descriptor = dsm_os_process_watch(&next->process);
-    if (descriptor >= 0) dsm_os_process_signal(&next->process, descriptor, DSM_OS_SIGNAL_KILL);
+    dsm_os_process_signal(&next->process, descriptor, DSM_OS_SIGNAL_KILL);
     dsm_os_close(descriptor);
   }
   if (now_ns - next->started_ns > STARTED_NS && joined(call->space, node, next)) next->tries = 0;

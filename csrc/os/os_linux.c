@@ -21,10 +21,9 @@
 
 #include "../base/limits.h"
 #include "os_linux_file.h"
+#include "os_linux_memory.h"
 
 #define SHM_FOLDER "/dev/shm"
-/* Never hand out the machine's last memory: the kernel would kill instead of refuse. */
-#define MEMORY_SPARE_BYTES (64ull << 20)
 #define SHM_SPARE_BYTES_MAX (1u << 20)
 #define PRESENCE_LOOKS 3
 #define PRESENCE_LOOK_US 1000
@@ -238,62 +237,11 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
                                     : status;
 }
 
-/* The beginning of a small file of the kernel, ended by a zero; false if there is none. */
-static bool read_text(const char *path, char *text, size_t room) {
-  int descriptor = open(path, O_RDONLY | O_CLOEXEC);
-  if (descriptor < 0) return false;
-  ssize_t length = read(descriptor, text, room - 1);
-  close(descriptor);
-  if (length > 0) text[length] = 0;
-  return length > 0;
-}
-
-/* The unsigned number that follows `label` in such a file; false if absent. */
-static bool read_number(const char *path, const char *label, uint64_t *out) {
-  char text[4096], *end;
-  const char *at = read_text(path, text, sizeof text) ? strstr(text, label) : NULL;
-  if (!at) return false;
-  at += strlen(label);
-  *out = strtoull(at, &end, 10);
-  return end != at;
-}
-
-/* Room under the memory.max of this process's control group and of its ancestors, which would kill
- * instead of refuse; UINT64_MAX where none is set. */
-static uint64_t cgroup_room(void) {
-  char line[1024], path[1400];
-  char *group = read_text("/proc/self/cgroup", line, sizeof line) ? strstr(line, "0::") : NULL;
-  if (!group) return UINT64_MAX;
-  group += 3;
-  group[strcspn(group, "\n")] = 0;
-  uint64_t room = UINT64_MAX;
-  for (;;) {
-    uint64_t limit, used;
-    snprintf(path, sizeof path, "/sys/fs/cgroup%s/memory.max", group);
-    if (read_number(path, "", &limit)) {
-      snprintf(path, sizeof path, "/sys/fs/cgroup%s/memory.current", group);
-      if (read_number(path, "", &used)) {
-        uint64_t left = limit > used ? limit - used : 0;
-        if (left < room) room = left;
-      }
-    }
-    char *slash = strrchr(group, '/');
-    if (!slash) return room;
-    *slash = 0;
-  }
-}
-
-static uint64_t memory_room(void) {
-  uint64_t kib, room = cgroup_room();
-  if (read_number("/proc/meminfo", "MemAvailable:", &kib) && kib * 1024 < room) room = kib * 1024;
-  return room > MEMORY_SPARE_BYTES ? room - MEMORY_SPARE_BYTES : 0;
-}
-
 /* Room for the range beside what is kept for late readers of memory that was given back: who finds
  * no page there would be ended by the kernel. */
 static bool has_room(uint64_t bytes) {
   struct statvfs info;
-  if (bytes > memory_room()) return false;
+  if (bytes > dsm_os_linux_memory_available(bytes)) return false;
   if (statvfs(SHM_FOLDER, &info) < 0 || info.f_blocks == 0) return true;
   uint64_t spare = (uint64_t)info.f_blocks * info.f_frsize / 64;
   if (spare > SHM_SPARE_BYTES_MAX) spare = SHM_SPARE_BYTES_MAX;
@@ -362,7 +310,7 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed) {
 
 uint64_t dsm_os_room_bytes(void) {
   struct statvfs info;
-  uint64_t memory = memory_room();
+  uint64_t memory = dsm_os_linux_memory_available(UINT64_MAX);
   if (statvfs(SHM_FOLDER, &info) < 0) return memory;
   uint64_t room = (uint64_t)info.f_bavail * info.f_frsize;
   return room < memory ? room : memory;
@@ -370,8 +318,7 @@ uint64_t dsm_os_room_bytes(void) {
 
 uint64_t dsm_os_capacity_bytes(void) {
   struct statvfs info;
-  uint64_t kib, memory = UINT64_MAX;
-  if (read_number("/proc/meminfo", "MemTotal:", &kib)) memory = kib * 1024;
+  uint64_t memory = dsm_os_linux_memory_total();
   if (statvfs(SHM_FOLDER, &info) < 0) return memory;
   uint64_t capacity = (uint64_t)info.f_blocks * info.f_frsize;
   return capacity < memory ? capacity : memory;

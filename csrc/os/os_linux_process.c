@@ -4,6 +4,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <poll.h>
 #include <sched.h>
 #include <signal.h>
 #include <stdio.h>
@@ -33,8 +34,19 @@ typedef struct process_stat {
   uint64_t threads, start_ticks;
 } process_stat;
 
-/* Reads what the kernel says of a pid. DSM_NOT_FOUND if there is no such process; DSM_OS if we
- * cannot ask: without a descriptor all that can be had is whether the number is anybody's. */
+/* Asks the kernel about a pid without /proc. A pidfd also recognizes a zombie. */
+static bool has_exited(uint32_t pid) {
+  if (kill((pid_t)pid, 0) < 0 && errno == ESRCH) return true;
+  struct pollfd watch = {.fd = dsm_os_pidfd_open(pid), .events = POLLIN};
+  if (watch.fd < 0) return false;
+  bool exited = poll(&watch, 1, 0) > 0;
+  close(watch.fd);
+  return exited;
+}
+
+/* Reads /proc/PID/stat. Returns DSM_NOT_FOUND if the process has exited, and DSM_OS if the pid is
+ * in use but the file cannot be read. A missing file proves nothing, because `hidepid` hides
+ * running processes. */
 static dsm_status read_stat(uint32_t pid, process_stat *out) {
   char path[32], text[1024];
   snprintf(path, sizeof path, "/proc/%u/stat", pid);
@@ -42,8 +54,8 @@ static dsm_status read_stat(uint32_t pid, process_stat *out) {
   ssize_t length = descriptor < 0 ? -1 : read(descriptor, text, sizeof text - 1);
   int reason = length < 0 ? errno : 0;
   if (descriptor >= 0) close(descriptor);
-  if (length < 0 && reason != ENOENT && reason != ESRCH) {
-    bool gone = kill((pid_t)pid, 0) < 0 && errno == ESRCH;
+  if (length < 0 && reason != ESRCH) {
+    bool gone = pid == 0 || pid > INT32_MAX || has_exited(pid);
     errno = reason;
     return gone ? DSM_NOT_FOUND : DSM_OS;
   }

@@ -31,6 +31,9 @@ bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os
                                 [DSM_OS_SIGNAL_INTERRUPT] = SIGINT};
   pid_t pid = (pid_t)process->pid;
   bool leads = signal == DSM_OS_SIGNAL_KILL && pid > 1 && getpgid(pid) == pid;
+  if (descriptor < 0) /* no pidfd: the start time in /proc identifies the process instead */
+    return dsm_os_process_state(process) != '?' && dsm_os_process_alive(process) &&
+           kill(leads ? -pid : pid, numbers[signal]) == 0;
   /* It has that number as long as it can be signalled, and its group keeps it for longer. */
   if (leads && syscall(SYS_pidfd_send_signal, descriptor, 0, NULL, 0u) == 0 &&
       kill(-pid, SIGKILL) == 0)

@@ -11,7 +11,7 @@ import sys
 import threading
 from typing import Any
 
-from dsm_native._base import stale_segments
+from dsm_native._base import cgroups, stale_segments
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.parsing import (
@@ -29,7 +29,6 @@ STRIPES = 1024
 SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
 THREADS_MAX = 4096  # of a numeric library in one node
-QUOTA = "/sys/fs/cgroup/cpu.max"  # holds "QUOTA PERIOD" in microseconds, or "max PERIOD"
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
@@ -39,12 +38,7 @@ LOCK_TIMEOUT_MAX_S = 1e6  # eleven days, which fit the core's 32-bit millisecond
 def processors() -> int:
     """Return the number of CPUs that this process may use under its affinity and cgroup quota."""
     allowed = len(os.sched_getaffinity(0))
-    try:
-        with open(QUOTA) as file:
-            quota, period = map(int, file.read().split())
-    except (OSError, ValueError):
-        return allowed
-    return min(allowed, -(-quota // period))
+    return min(allowed, cgroups.cpu_quota() or allowed)
 
 
 def check_count(name: str, value: Any, low: int, high: int) -> int:

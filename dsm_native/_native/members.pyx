@@ -285,7 +285,7 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     cdef int descriptor = dsm_os_process_watch(&info.process)
     if injected and number == DSM_OS_SIGNAL_KILL:
         dsm_report_kill(handle.space, 1 + node, DSM_FINDING_INJECTED)
-    cdef bint sent = descriptor >= 0 and dsm_os_process_signal(&info.process, descriptor, number)
+    cdef bint sent = dsm_os_process_signal(&info.process, descriptor, number)
     dsm_os_close(descriptor)
     if not sent:
         raise NodeLostError(f"cannot signal node {node}: pid {info.process.pid} has already exited")

@@ -13,6 +13,7 @@ with another base is retained too. All other files are removed after the commit.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import json
 import os
@@ -118,12 +119,27 @@ def manifests(path: str) -> list[tuple[int, str]]:
 
 
 def sync_directory(path: str) -> None:
-    """Flush a directory's entries to the disk."""
+    """Flush a directory's entries to the disk, if its file system supports that."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
     finally:
         os.close(descriptor)
+
+
+def create_directory(path: str) -> None:
+    """Create a directory and its missing parents, so that they survive a power failure."""
+    missing, folder = [], os.path.abspath(path)
+    while not os.path.exists(folder):
+        missing.append(folder)
+        folder = os.path.dirname(folder)
+    os.makedirs(path, 0o700, exist_ok=True)
+    for folder in missing:
+        with contextlib.suppress(PermissionError):  # a parent may be writable but not readable
+            sync_directory(os.path.dirname(folder))
 
 
 def path_of(source: Any) -> str:
@@ -271,7 +287,7 @@ def directory_checkpoint(
     cut = Cut(handle)
     cut.begin(timeout)
     try:
-        os.makedirs(path, 0o700, exist_ok=True)
+        create_directory(path)
         with locked(path, deadline):
             return _write_generation(handle, cut, path, full, started)
     finally:

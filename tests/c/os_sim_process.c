@@ -204,9 +204,9 @@ int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
 }
 
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
-  (void)process;
-  DSM_ASSERT(world->handles[descriptor].kind == SIM_HANDLE_WATCH);
-  uint32_t pid = world->handles[descriptor].pid;
+  if (descriptor < 0 && !dsm_os_process_alive(process)) return false;
+  DSM_ASSERT(descriptor < 0 || world->handles[descriptor].kind == SIM_HANDLE_WATCH);
+  uint32_t pid = descriptor < 0 ? process->pid : world->handles[descriptor].pid;
   if (life_of(pid) != SIM_RUNNING && life_of(pid) != SIM_FROZEN) return false;
   if (signal == DSM_OS_SIGNAL_KILL)
     dsm_sim_process_kill(pid);

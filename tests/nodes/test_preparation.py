@@ -11,7 +11,7 @@ import cloudpickle
 from processes import environment, run
 
 import dsm_native as dsm
-from dsm_native._base import validation
+from dsm_native._base import cgroups, validation
 
 # Each line is what a spawned child and a node have; they must be the same.
 LOOKING = """
@@ -132,11 +132,10 @@ def test_numeric_libraries_share_the_processors(name, monkeypatch):
         assert cluster.map(threads, range(1)) == [["5", "5"]]
 
 
-def test_there_are_as_many_nodes_as_processors_may_be_used(name, monkeypatch, tmp_path):
+def test_there_are_as_many_nodes_as_processors_may_be_used(name, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {4, 5, 6, 7, 8})
-    monkeypatch.setattr(validation, "QUOTA", quota := tmp_path / "cpu.max")
-    for said, count in [("max 100000", 5), ("900000 100000", 5), ("250000 100000", 3)]:
-        quota.write_text(said)
+    for quota, count in [(None, 5), (9, 5), (3, 3)]:
+        monkeypatch.setattr(cgroups, "cpu_quota", lambda quota=quota: quota)
         with dsm.open(name, stripes=64) as cluster:
             assert cluster.node_count == count
 
