@@ -1,4 +1,4 @@
-/* Making and verifying the segments of an array. */
+/* Creates and verifies the segments of an array. */
 #define _GNU_SOURCE
 #include "array.h"
 

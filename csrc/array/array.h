@@ -1,22 +1,22 @@
-/* An array's segments: what lies where, and their mapping in this process.
+/* The layout of an array's segments, and their mapping in this process.
  *
- * Each copy of an array is a segment of its own, "/dsm-<uid>-<cluster>-a<number>-<copy>", so that
- * the elements are contiguous and can be used in place. Copy 0 is the primary, which everybody
- * reads and writes; it also holds the tiles' words and the sessions (array/array_session.h). The
- * others are backups. With one replica and undo there is a copy 1 all the same: the undo image,
- * which has memory only where somebody wrote.
+ * Each copy of an array is a separate segment (docs/segment-format.md gives the names), so that the
+ * elements are contiguous and can be used in place. Copy 0 is the primary, which all processes read
+ * and write. It also holds the tile words and the sessions (array/array_session.h). The other
+ * copies are backups. An array with one replica and undo still has a copy 1, the undo image, which
+ * is backed by memory only where the array was written.
  *
- *   I  the header is written before the number is published and never changes; its checksum covers
+ *   I  the header is written before the number is published and never changes. Its checksum covers
  *      the geometry and the description of the element type (I-10)
- *   I  all memory but that of the undo image is backed before the number is published (I-9)
- *   I  a number is never used twice, and the names of the segments carry it and the cluster's
- *      identity. A repaired array has another number and the same geometry, its first number
- *      (`segment_number`) included: its sound files bear the new names as well
+ *   I  all memory except the undo image is backed before the number is published (I-9)
+ *   I  a number is never reused. Segment names contain the number and the cluster's identity. A
+ *      repaired array has a new number but the same geometry, including its first number
+ *      (`segment_number`). Its intact files are linked under the new names too
  *      (array/array_repair.h)
- *   I  a primary whose elements are not to be believed bears another magic, and nothing is begun in
- *      it, published from it or copied out of it any more
+ *   I  a primary with untrusted elements has a different magic. No session starts in it, and
+ *      nothing is published or copied from it
  *
- * A dsm_array is private memory. Opening and closing may happen in any number of processes at once.
+ * A dsm_array is private memory. Any number of processes may open and close an array concurrently.
  */
 #ifndef DSM_ARRAY_ARRAY_H
 #define DSM_ARRAY_ARRAY_H

@@ -1,4 +1,4 @@
-/* The walk over copies, sessions and tiles of one array. */
+/* Checks the copies, sessions and tiles of one array. */
 #include "array_check.h"
 
 #include "array_directory.h"

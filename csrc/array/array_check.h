@@ -1,9 +1,9 @@
-/* Checking one array while it is used: files, sessions, tiles' words, backups against the primary.
+/* Checks a live array: its files, sessions and tile words, and its backups against the primary.
  *
- * Backups are compared tile by tile, each while nobody writes it; a tile that somebody holds is
- * passed over, and none is compared once somebody may write beside the sessions (np.asarray), since
- * backups then lag by design. Where they differ two that agree count, else the primary. A copy that
- * is lost is told and not repaired here: that is array/array_repair.h's.
+ * Backups are compared tile by tile, while the tile has no writer. A held tile is skipped. No tile
+ * is compared once the array may be written outside sessions (np.asarray), because backups then lag
+ * by design. If copies differ, two that agree win; otherwise the primary wins. A lost copy is only
+ * reported here. array/array_repair.h repairs it.
  */
 #ifndef DSM_ARRAY_ARRAY_CHECK_H
 #define DSM_ARRAY_ARRAY_CHECK_H

@@ -1,4 +1,4 @@
-/* Finding, reserving and completing entries. */
+/* Finds, reserves and completes entries of the array directory. */
 #include "array_directory.h"
 
 #include <string.h>

@@ -1,22 +1,22 @@
-/* The directory of arrays in the control segment: which segment number a name means (I-2).
+/* The array directory in the control segment, which maps names to segment numbers (I-2).
  *
- * Making, replacing and removing an array takes long, so it is done by a *worker* that an entry
- * names, without a lock, and becomes true by one store to `current`. Before it `next` names what is
- * to be thrown away if the worker dies, after it `last` does; whoever meets a dead worker does so.
+ * Creating, replacing or removing an array is slow, so a worker named in the entry does it without
+ * a lock. One store to `current` commits the change. If the worker dies, `next` names the segments
+ * to discard before the commit, and `last` names them after it. The process that finds the dead
+ * worker discards them.
  *
- *   reserve   worker = me, next = a new segment number     (nobody else may change the entry)
- *   publish   last = current, then current = next or 0     (the one instant)
- *   complete    unlink what `next` and `last` name but `current` does not; clear them and the
- *               worker
+ *   reserve   sets the worker, and `next` to a new segment number. Only the worker may now change
+ *             the entry
+ *   publish   sets last = current, then current = next or 0. This is the commit point
+ *   complete  unlinks the segments that `next` or `last` names and `current` does not, then clears
+ *             both words and the worker
  *
- *   I  the words are changed under the registry lock, `current` also read without it
- *   I  segment numbers never repeat in a cluster, so an entry read twice the same is the same
+ *   I  the words change under the registry lock. `current` is also read without it
+ *   I  segment numbers never repeat in a cluster, so two equal reads mean an unchanged entry
  *
- * operation   blocks                          may be killed
- * find        registry lock                   anywhere
- * reserve     registry lock; a living worker: DSM_LOCK_TIMEOUT names it
- * publish, complete   registry lock             anywhere: completed by the next find, or on
- * retirement
+ * All operations take the registry lock and may be killed anywhere. If the entry has a live worker,
+ * reserve returns DSM_LOCK_TIMEOUT and names that worker. An interrupted publish or complete is
+ * finished by the next find, or when the dead participant is retired.
  */
 #ifndef DSM_ARRAY_ARRAY_DIRECTORY_H
 #define DSM_ARRAY_ARRAY_DIRECTORY_H

@@ -1,4 +1,4 @@
-/* Mapping an array, whatever is left of it: by its names, then at processes that still have it. */
+/* Maps the surviving copies of an array, by name or through processes that have them open. */
 #include <string.h>
 
 #include "../mem/nodes.h"

@@ -1,4 +1,4 @@
-/* Images, publishing, restoring, releasing; and the recovery that is made of them. */
+/* The image, publish, restore and release steps, and the recovery that is built from them. */
 #include "array_phase.h"
 
 #include "../base/crash.h"

@@ -1,7 +1,7 @@
-/* The steps that a session's phases are made of, shared by its owner and by whoever recovers it.
+/* The steps of a session's phases, used by both the session's owner and recovery.
  *
- * Internal to array_*.c. Every step is a function of shared words alone and may be repeated,
- * so that the owner, a recoverer and a recoverer's recoverer all do the same.
+ * Internal to array_*.c. Each step depends only on shared words and is idempotent. The owner, a
+ * recovering process and the process that recovers that one therefore run the same code.
  */
 #ifndef DSM_ARRAY_ARRAY_PHASE_H
 #define DSM_ARRAY_ARRAY_PHASE_H

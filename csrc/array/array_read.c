@@ -1,4 +1,4 @@
-/* Collect, copy, collect again. */
+/* The lock-free array read: collect the tile words, copy the bytes, and collect again. */
 #include "array_read.h"
 
 #include <stdlib.h>

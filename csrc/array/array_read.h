@@ -1,12 +1,12 @@
-/* A consistent copy of an array's bytes, without a lock.
+/* Takes a consistent copy of an array's bytes without a lock.
  *
- * What every touched tile holds is told by three words: its lock (whose session), its stamp, and
- * that session's phase. They are collected, the bytes are copied from the primary or, where a block
- * is being written, from the image, and the words are collected again. If none has changed, all
- * tiles were as copied at every instant between the two collections: one instant for all of them.
- * A block's tiles change together, since its phase is one word.
+ * Three words determine the state of a tile: its lock, which names a session, its stamp, and that
+ * session's phase. The reader collects these words, copies the bytes, and collects the words again.
+ * It copies from the primary, or from the image where a block is being written. If no word changed,
+ * the copy matches all tiles at every instant between the two collections. The tiles of a block
+ * change together, because its phase is one word.
  *
- * Blocks on nobody, dead or alive, and makes no system call. May be killed anywhere.
+ * Never waits for another process, dead or alive, and makes no system call. May be killed anywhere.
  */
 #ifndef DSM_ARRAY_ARRAY_READ_H
 #define DSM_ARRAY_ARRAY_READ_H

@@ -1,4 +1,4 @@
-/* Repairing, step by step. */
+/* The steps that repair an array. */
 #include "array_repair.h"
 
 #include <string.h>

@@ -1,18 +1,21 @@
-/* Giving an array back the copies that it has lost.
+/* Restores the lost copies of an array.
  *
- * Copies are files of the cluster and belong to no node, so that neither a node's death nor its
- * removal nor the rebuilding of its segment takes one. What can happen to them, and what follows:
+ * Copies are files of the cluster, not of a node. They survive a node's death, its removal and the
+ * rebuild of its segment. Each kind of loss has its own repair:
  *
- *   name gone, a process has it open   its bytes are used as ever, and a new file takes its place
- *   gone, zeroed, cut, header damaged  a new file, filled from the primary or else from a backup
- *   the primary's header alone         written anew in place: its words tell that the rest is there
- *   stamps of single tiles             written anew in place
- *   every copy                         DSM_NO_REPLICAS, until the array is given up
+ *   name removed, file still open       its bytes stay in use, and a new file replaces it
+ *   file gone, zeroed or truncated, or its header corrupt
+ *                                       a new file is filled from the primary, or else from a
+ *                                       backup
+ *   only the primary's header corrupt   rewritten in place; the primary's other words show that the
+ *                                       rest is intact
+ *   stamps of single tiles corrupt      rewritten in place
+ *   all copies lost                     DSM_NO_REPLICAS until the array is given up
  *
- * A file that has taken damage is never used again. The array gets another number, whose files are
- * new ones for what was lost and the old ones, by a second name, for what is sound; so views of a
- * sound primary stay views of the array. Who works by the old number finds it out with its tiles
- * held (array_session.h) and maps the array anew.
+ * A corrupt file is never used again. The array gets a new number. Under it, lost copies are new
+ * files and intact copies are second names of the old files, so views of an intact primary stay
+ * valid. A process that uses the old number detects the change while it holds its tiles
+ * (array_session.h), and remaps the array.
  */
 #ifndef DSM_ARRAY_ARRAY_REPAIR_H
 #define DSM_ARRAY_ARRAY_REPAIR_H

@@ -1,4 +1,4 @@
-/* Claiming a session, taking tiles, waiting for others, releasing. */
+/* Claims a session, locks its tiles, waits for other sessions, and releases them. */
 #include "array_session.h"
 
 #include "../base/crash.h"

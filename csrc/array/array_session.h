@@ -1,16 +1,16 @@
-/* Open blocks on an array: who holds which tiles, and what follows if its process is killed.
+/* Array sessions: the tiles that each open block holds, and recovery if its process is killed.
  *
- * A session is claimed, takes its tiles in ascending order, and goes through phases; the phase is
- * one word, so that all tiles of a block change at one instant, for readers and for recovery alike.
+ * A session is claimed, locks its tiles in ascending order, and passes through the phases below.
+ * The phase is one word, so all tiles of a block change atomically for readers and for recovery.
  *
  *   phase        primary          copies             if the owner is dead
- *   CLAIMED      true             true               the tiles are released
- *   READING      true, held still true               the session is dropped
- *   IMAGING      true             being made true    the copies are made true
- *   WRITING      being written    true (the image)   the primary is restored; without image: torn
- *   RESTORING    being restored   true               as WRITING
- *   PUBLISHING   true, new        being made true    the copies are made true
- *   DONE         true             true               the tiles are released
+ *   CLAIMED      valid            valid              the tiles are released
+ *   READING      valid, frozen    valid              the session is dropped
+ *   IMAGING      valid            being updated      the copies are updated
+ *   WRITING      being written    valid (the image)  the primary is restored; without image: torn
+ *   RESTORING    being restored   valid              as for WRITING
+ *   PUBLISHING   valid, new       being updated      the copies are updated
+ *   DONE         valid            valid              the tiles are released
  */
 #ifndef DSM_ARRAY_ARRAY_SESSION_H
 #define DSM_ARRAY_ARRAY_SESSION_H

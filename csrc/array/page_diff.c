@@ -1,4 +1,4 @@
-/* Comparing pages with the widest unit that the processor has. */
+/* Compares pages with the widest vector unit that the CPU has. */
 #include "page_diff.h"
 
 #include "../base/copy.h"

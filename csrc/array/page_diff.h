@@ -1,12 +1,12 @@
-/* Bringing one copy of some bytes up to another, at memory bandwidth.
+/* Updates one copy of a byte range from another, at memory bandwidth.
  *
- * Most pages of a copy are already right. So each page is compared first, which reads both sides
- * and dirties nothing, and only a page that differs is stored. The vector unit is chosen at run
- * time; without one that is known here, the C library compares.
+ * Most pages of a copy are already equal. Each page is therefore compared first, which dirties
+ * nothing, and stored only if it differs. The vector unit is chosen at run time. If no supported
+ * unit is present, the C library does the comparison.
  *
- *   I  afterwards the target holds what the source held, if nobody changes either meanwhile
- *   I  a target byte is stored only within a page (of DSM_PAGE_BYTES, counted from the target's
- *      own page boundaries) that differs; doing it again, or after a kill half-way, is harmless
+ *   I  afterwards the target equals the source, provided that neither changed concurrently
+ *   I  only pages that differ are written. A page has DSM_PAGE_BYTES and follows the target's own
+ *      page boundaries. Repeating the call, also after a kill, is harmless
  *
  * Never blocks. May be killed anywhere.
  */

@@ -1,8 +1,8 @@
-/* Atomics with the memory order in the name. The only file that includes <stdatomic.h>.
+/* Atomics with the memory order in the name. This is the only file that includes <stdatomic.h>.
  *
- * Words that live in a segment are dsm_atomic_u64 or dsm_atomic_u32: lock-free on x86-64 and arm64,
- * address-free, and of the same size as the integer they hold, so that an offset into a segment is
- * enough to find one.
+ * Atomic words in a segment are dsm_atomic_u64 or dsm_atomic_u32. They are lock-free on x86-64 and
+ * arm64, address-free, and the same size as their integer, so a segment offset suffices to locate
+ * one.
  */
 #ifndef DSM_BASE_ATOMIC_H
 #define DSM_BASE_ATOMIC_H

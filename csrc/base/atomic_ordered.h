@@ -1,10 +1,9 @@
-/* Atomics whose order is an argument: what C11 offers, for users who choose the order themselves.
+/* C11 atomics with the memory order as an argument, for users who choose the order themselves.
  *
- * The engine's own code names its orders (atomic.h). Here the order comes from the caller of the
- * Python API, so each operation switches over the constants that C11 admits for it; an order that
- * it does not admit must be refused before (dsm_order_loads, dsm_order_stores). Where the two
- * orders of a compare-exchange are no pair of C11, the weakest pair that is as strong as both is
- * used.
+ * The engine names its orders statically (atomic.h). Here the order comes from the Python API, so
+ * each operation switches over the orders that C11 allows for it. The caller must reject other
+ * orders first (dsm_order_loads, dsm_order_stores). If the two orders of a compare-exchange are not
+ * a valid C11 pair, the weakest valid pair that is at least as strong is used.
  */
 #ifndef DSM_BASE_ATOMIC_ORDERED_H
 #define DSM_BASE_ATOMIC_ORDERED_H

@@ -1,5 +1,4 @@
-/* Where a failed assertion ends: one line on standard error, then abort(), which leaves a core for
- * gdb. */
+/* Handles a failed assertion: prints one line to standard error and aborts, leaving a core dump. */
 #include "check.h"
 
 #include <stdio.h>

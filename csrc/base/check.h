@@ -1,13 +1,12 @@
-/* Assertions at two prices. assert() is not used: Python builds with -DNDEBUG, which would
+/* Two levels of assertions. assert() is not used, because Python builds with -DNDEBUG, which would
  * silently remove it.
  *
- * DSM_ASSERT  programmer errors, in every build: one predictable branch, aborts with file, line and
- *             expression.
- * DSM_DEBUG   the same in builds with -DDSM_DEBUG_CHECKS (C tests, sanitizers), nothing in a
- *             release.
+ *   DSM_ASSERT  checks for programming errors in every build. It costs one predictable branch, and
+ *               aborts with the file, line and expression
+ *   DSM_DEBUG   checks only in builds with -DDSM_DEBUG_CHECKS (C tests, sanitizers)
  *
- * Neither may be used on bytes that come from a segment: those are input (I-10) and end in
- * DSM_CORRUPT.
+ * Do not use either on bytes from a segment. Those are input (I-10), and invalid ones must result
+ * in DSM_CORRUPT.
  */
 #ifndef DSM_BASE_CHECK_H
 #define DSM_BASE_CHECK_H

@@ -1,8 +1,8 @@
 /* Copies between a segment and private memory.
  *
- * A reader may copy bytes that a writer is replacing: it throws the copy away when its validation
- * fails. That race is meant; under ThreadSanitizer the copies are made of relaxed atomic accesses,
- * so that the tool reports only the races that are not.
+ * A reader may copy bytes while a writer replaces them, and discards the copy if validation fails.
+ * This race is intentional. Under ThreadSanitizer the copies use relaxed atomic accesses, so that
+ * only unintended races are reported.
  */
 #ifndef DSM_BASE_COPY_H
 #define DSM_BASE_COPY_H

@@ -1,4 +1,4 @@
-/* The hook of the planned crash points; the one piece of file-scope state, in test builds only. */
+/* The crash point hook. It is the only file-scope state, and exists only in test builds. */
 #include "crash.h"
 
 #ifdef DSM_CRASH_POINTS

@@ -1,7 +1,7 @@
-/* Planned crash points: a name at every place where a kill would leave a distinct state.
+/* Crash points: a name for every place where a kill would leave a distinct state.
  *
- * In a release they are nothing. With -DDSM_CRASH_POINTS the test's hook is called with the name
- * and may end the process with SIGKILL, or jump out of it in the simulated system.
+ * They compile to nothing in a release. With -DDSM_CRASH_POINTS each one calls the test's hook with
+ * its name. The hook may SIGKILL the process, or jump out of it in the simulated system.
  */
 #ifndef DSM_BASE_CRASH_H
 #define DSM_BASE_CRASH_H

@@ -1,15 +1,15 @@
-/* The one hash of the system: XXH3 with 64 bits of result and a 64-bit seed, written from the
- * published specification (xxHash, "XXH3 Algorithm Overview"). Keys, checksums and the places of
- * stripes all come from it, so its values are part of the segment format and never change.
+/* The engine's only hash function: 64-bit XXH3 with a 64-bit seed, written from the published
+ * specification (xxHash, "XXH3 Algorithm Overview"). Key hashes, checksums and stripe placement all
+ * use it, so its values are part of the segment format and never change.
  *
- * Inputs of up to 128 bytes are hashed inline: keys are 8 to 16 bytes long, small objects'
- * checksums cover 24 to 160, and a call would cost as much as the work. The sum over an input's
- * 16-byte chunks does not depend on their order, so the inline code takes them in the order that
- * needs no loop.
+ * Inputs of up to 128 bytes are hashed inline. Typical keys have 8 to 16 bytes, and checksums of
+ * small objects cover 24 to 160, so a call would cost as much as the hashing. The sum over the
+ * 16-byte chunks is independent of their order, so the inline code uses an order that needs no
+ * loop.
  *
- * Reads any alignment. Little endian only: a big-endian build would have to swap each word and is
- * refused below. Not cryptographic: a secret seed stops chosen collisions from being prepared in
- * advance, not an adversary who sees hashes. Pure, and safe to call from anywhere.
+ * Accepts any alignment. Big-endian builds would need to swap each word, and are rejected below.
+ * The hash is not cryptographic: a secret seed prevents precomputed collisions, but does not stop
+ * an adversary who sees hashes. All functions are pure and safe to call from anywhere.
  */
 #ifndef DSM_BASE_HASH_H
 #define DSM_BASE_HASH_H

@@ -1,13 +1,14 @@
-/* The inner loop over long inputs, written once and expanded once per vector width by hash.c; hence
- * no include guard. Before each inclusion the includer defines
- *   LANES            an unsigned vector of 64-bit lanes, whose width divides a stripe
- *   LANES_FUNCTION   the name of the function to define
- *   LANES_TARGET     the attribute that lets the compiler use the instructions
- *   LANES_MULTIPLY   the product of the low 32 bits of each lane
- *   LANES_SWAP       each lane in the place of its neighbour
+/* The inner hash loop for long inputs. hash.c includes this file once per vector width, so it has
+ * no include guard. Define these macros before each inclusion:
  *
- * The function consumes all of the input but its last 1 to 64 bytes: stripe by stripe, with a
- * scramble after every full block of stripes.
+ *   LANES           an unsigned vector of 64-bit lanes, whose width divides a stripe
+ *   LANES_FUNCTION  the name of the function to define
+ *   LANES_TARGET    the attribute that enables the instructions
+ *   LANES_MULTIPLY  the product of the low 32 bits of each lane
+ *   LANES_SWAP      swaps each lane with its neighbor
+ *
+ * The function consumes all but the last 1 to 64 bytes of the input, one stripe at a time. It
+ * scrambles the sums after every full block of stripes.
  */
 
 LANES_TARGET static void LANES_FUNCTION(uint64_t sums[8], const unsigned char *bytes, size_t length,

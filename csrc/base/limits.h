@@ -1,5 +1,5 @@
-/* The fixed sizes of the engine, each with its reason. What may be chosen per cluster is in
- * dsm_config_shm (mem/layout.h); what stands here is part of the segment format.
+/* The engine's fixed sizes, each with its reason. They are part of the segment format. Per-cluster
+ * settings are in dsm_config_shm (mem/layout.h).
  */
 #ifndef DSM_BASE_LIMITS_H
 #define DSM_BASE_LIMITS_H

@@ -1,4 +1,4 @@
-/* Names, exception classes and messages of the outcomes, each expanded from DSM_STATUS_LIST. */
+/* The names, exception classes and messages of status codes, expanded from DSM_STATUS_LIST. */
 #include "status.h"
 
 static const struct {

@@ -1,9 +1,9 @@
-/* The one list of outcomes.
+/* The list of status codes.
  *
- * Every fallible function of the core returns a dsm_status. The list below is expanded into the
- * enum, the names, the messages and (in dsm_native/_native) the table of Python exceptions; a test
- * proves that all four agree. Columns: NAME, Python exception class, message for a reader who has
- * nothing else to go by.
+ * Every fallible function of the core returns a dsm_status. The list expands into the enum, the
+ * names, the messages and the table of Python exceptions in dsm_native/_native. A test checks that
+ * all four agree. The columns are the name, the Python exception class, and a message that is
+ * understandable without context.
  */
 #ifndef DSM_BASE_STATUS_H
 #define DSM_BASE_STATUS_H

@@ -1,11 +1,12 @@
-/* Words of a segment that carry their own check.
+/* Sealed words: segment words that contain their own checksum.
  *
- * Bytes in a segment are input (I-10). A word that steers the engine (an offset, a list head, a
- * count) is sealed: 44 bits of value under a 20-bit check, or 56 under 8 where two links share a
- * word. The salt names the place, so a word copied elsewhere, a zeroed page and a flipped bit are
- * all told from a true one. A sealed word is still one atomic store.
+ * Bytes in a segment are input (I-10), so every word that controls the engine (an offset, a list
+ * head, a count) is sealed. It has a 44-bit value and a 20-bit check, or 56 and 8 bits where two
+ * links share a word. The check is salted with the word's location, which detects a misplaced word
+ * as well as a zeroed page or a flipped bit. Writing a sealed word is still one atomic store.
  *
- * Locators name a word in any segment: segment number (0 control, 1 + node) and byte offset.
+ * A locator identifies a word in any segment by segment number (0 for control, 1 + node) and byte
+ * offset.
  */
 #ifndef DSM_BASE_WORD_H
 #define DSM_BASE_WORD_H

@@ -1,4 +1,4 @@
-/* Sealing and verifying frames; taking records off a payload. */
+/* Seals and verifies frames, and parses the records of a payload. */
 #include "frame.h"
 
 #include <string.h>

@@ -1,11 +1,12 @@
-/* Frames: the pieces of a checkpoint file, each of which verifies by itself.
+/* Frames: the independently verifiable units of a checkpoint file (docs/checkpoint-format.md).
  *
- * A file is frames, one after another, each 64 bytes of header and a payload padded to 64. The
- * header repeats the file's random number and the place of the frame in the file, and its check
- * covers all other bytes of the frame: so a flipped bit, a frame out of its place, one of another
- * file and a file that was cut are all told from a true one. docs/checkpoint-format.md shows it.
+ * A file is a sequence of frames. Each has a 64-byte header and a payload padded to a multiple
+ * of 64. The header repeats the file's random number and the frame's position, and its checksum
+ * covers all other bytes of the frame. This detects a flipped bit, a misplaced frame, a frame from
+ * another file and a truncated file.
  *
- * Frames are made in a private buffer, which the caller writes out; they need no seeking. Pure.
+ * Frames are built in a private buffer, which the caller writes out without seeking. The functions
+ * are pure.
  */
 #ifndef DSM_CHECKPOINT_FRAME_H
 #define DSM_CHECKPOINT_FRAME_H

@@ -1,4 +1,4 @@
-/* From records to objects. */
+/* Turns checkpoint records back into objects. */
 #include "reload.h"
 
 #include <stdlib.h>

@@ -1,11 +1,12 @@
-/* Putting back what a checkpoint holds.
+/* Loads the contents of a checkpoint into a cluster.
  *
- * The payload of a frame that was verified is still input: every length is bounded, every key must
- * belong to the stripe that the frame names, and every region must be known, else DSM_CORRUPT with
- * the offset in the payload. A key that is present is left alone, so the newest file of a chain
- * comes first, and marks say what of an older file was still there.
+ * The payload of a verified frame is still input. Every length is bounds-checked, every key must
+ * belong to the frame's stripe, and every region must be known. Otherwise the result is DSM_CORRUPT
+ * with the offset in the payload. Existing keys are not overwritten, so the newest file of a chain
+ * is loaded first. Its marks identify the objects of older files that still existed.
  *
- * Any thread; blocks for a stripe's lock, at most call->wait_ms. A kill leaves whole objects.
+ * Any thread may call this. It waits at most call->wait_ms for a stripe's lock. A kill leaves only
+ * complete objects.
  */
 #ifndef DSM_CHECKPOINT_RELOAD_H
 #define DSM_CHECKPOINT_RELOAD_H

@@ -1,4 +1,4 @@
-/* Stripe by stripe: slices, saved objects, marks. */
+/* Writes each stripe's slices, saved objects and marks. */
 #include "scan.h"
 
 #include <stdlib.h>

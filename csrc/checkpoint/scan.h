@@ -1,20 +1,19 @@
-/* Scanning all stripes for a checkpoint, into frames.
+/* Scans all stripes into the frames of a checkpoint.
  *
- * dsm_checkpoint_scan_fill fills a private buffer and is called again until it has said that all is
- * done; the caller writes the buffer out between the calls, with no lock held. A stripe is scanned
- * in slices, each under its lock and bounded in slots and bytes, so that a writer waits for one
- * slice at most. Slots do not move within a table, so slices fit together; if the table was
- * replaced between two of them the stripe is scanned again, and what is written twice is the same
- * twice. A large value is pinned and written without the lock. When a slice has seen the last slot
- * the stripe is marked as scanned under the same lock; what changes had saved is written after
- * that.
+ * The caller repeats dsm_checkpoint_scan_fill until it reports completion, and writes out the
+ * private buffer between calls, with no lock held. A stripe is scanned in slices. Each slice holds
+ * the stripe's lock and is bounded in slots and bytes, so a writer waits for at most one slice.
+ * Slots do not move within a table, so the slices fit together. If the table is replaced between
+ * two slices, the stripe is rescanned, and any duplicate records are identical. A large value is
+ * pinned and written without the lock. The slice that reaches the last slot marks the stripe as
+ * scanned before it unlocks. The pre-images that writers saved are written after that.
  *
- * An incremental scan passes over stripes whose generation is that of the checkpoint before. Of the
- * others it writes the objects that are newer, and a mark for every object, so that what is gone is
- * known. If an object of the primary does not validate, a backup's is taken; if none does, the scan
- * ends in DSM_CORRUPT.
+ * An incremental scan skips stripes whose generation is unchanged since the previous checkpoint.
+ * For the others it writes the newer objects, and a mark for every object so that deletions can be
+ * inferred. If an object fails validation at the primary, a backup's is used. If no replica
+ * validates, the scan fails with DSM_CORRUPT.
  *
- * One thread at a time. Blocks for a stripe's lock, at most call->wait_ms. May be killed anywhere.
+ * One thread at a time. Waits at most call->wait_ms for a stripe's lock. May be killed anywhere.
  */
 #ifndef DSM_CHECKPOINT_SCAN_H
 #define DSM_CHECKPOINT_SCAN_H

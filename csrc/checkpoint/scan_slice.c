@@ -1,4 +1,4 @@
-/* Copying objects into a frame, each verified. */
+/* Verifies objects and copies them into a frame. */
 #include "scan_slice.h"
 
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-/* One slice of a scan: records of one stripe, in one frame. For scan.c alone. */
+/* One slice of a scan: records of one stripe in one frame. Internal to scan.c. */
 #ifndef DSM_CHECKPOINT_SCAN_SLICE_H
 #define DSM_CHECKPOINT_SCAN_SLICE_H
 

@@ -1,4 +1,4 @@
-/* Beginning, opening and ending a checkpoint's snapshot. */
+/* Starts, opens and ends the snapshot of a checkpoint. */
 #include "snapshot_point.h"
 
 #include "../array/array_directory.h"

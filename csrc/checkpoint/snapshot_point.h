@@ -1,20 +1,23 @@
-/* The snapshot of a checkpoint: one instant, at which no writer stops.
+/* The snapshot point of a checkpoint, which is set without stopping writers.
  *
- * The instant is one store to control->snapshot. Every change reads that word once, after all its
- * locks are held. Who finds 0 is before the snapshot, who finds a number is after it and, the first
- * time that a stripe changes, notes the generation that it had; whatever it replaces that is not
- * younger, it saves first: a copy, or a pin on the run of a large value. So until the checkpoint
- * has scanned a stripe (checkpoint/scan.h), what was in it at the snapshot is what is there and not
- * younger than that generation, and what was saved.
+ * The snapshot point is one store to control->snapshot. Every change reads that word once, after it
+ * has taken all its locks. A change that reads 0 precedes the snapshot, and one that reads a number
+ * follows it. The first later change to a stripe records the stripe's generation. Before a change
+ * replaces an object that is not newer than that generation, it saves a copy, or pins the run of a
+ * large value. Until the stripe is scanned (checkpoint/scan.h), its snapshot consists of the saved
+ * objects and the current objects that are not newer than that generation.
  *
- *   I  a change that returned before another began never reads the word later: the changes before
- *      the snapshot are closed under "came before", so a checkpoint is a state that could be read
- *   I  saved before the change is armed: a killed writer leaves a saved object too many, never one
- *      too few; the same object twice is harmless
- *   I  saved memory belongs to one number. It is handed out anew only when every stripe has been
- *      taken after that number's end, so that no writer still stores for it
- *   I  pins count while control->snapshot is not 0: a dead checkpoint holds nothing back for long
- *   I  who cannot save goes on and invalidates the checkpoint: writers never wait for it, nor fail
+ *   I  if one change returns before another starts, it also reads the word first. The changes
+ *      before the snapshot are thus closed under happens-before, and a checkpoint is an observable
+ *      state
+ *   I  an object is saved before the change is armed. A killed writer may leave an extra saved
+ *      object but never omits one, and duplicates are harmless
+ *   I  the save area belongs to one checkpoint number. It is reused only after every stripe has
+ *      been locked since that checkpoint ended, so no writer can still be storing into it
+ *   I  pins count only while control->snapshot is not 0, so a dead checkpoint does not retain
+ *      memory for long
+ *   I  a writer that cannot save invalidates the checkpoint and continues. A checkpoint never makes
+ *      a writer wait or fail
  */
 #ifndef DSM_CHECKPOINT_SNAPSHOT_POINT_H
 #define DSM_CHECKPOINT_SNAPSHOT_POINT_H

@@ -1,4 +1,4 @@
-/* Taking and giving page runs under the arena's lock. */
+/* Allocates and frees page runs under the arena's lock. */
 #include "arena.h"
 
 #include "../base/crash.h"

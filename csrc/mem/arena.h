@@ -1,19 +1,19 @@
-/* The arena: page runs of one node's segment, handed to stripes and taken back.
+/* The arena: allocates page runs of one node's segment to stripes.
  *
- * A node's pages form runs. A run is free (in a bin by size), without memory yet (unbacked), in use
- * by one stripe, or in limbo (given back while a reader still pins it). The page map records kind
- * and length at the run's first page and the length once more at its last, so that neighbours are
- * found and merged; runs tile the segment without gaps. Placement is good-fit over segregated bins
- * (two-level segregated fit, Masmano et al. 2004).
+ * A run is free (in a bin by size), unbacked (without memory yet), in use by one stripe, or in
+ * limbo (released while a reader still pins it). Runs tile the segment without gaps. The page map
+ * records the kind and length at a run's first page, and the length again at its last page, so that
+ * neighbors can be found and merged. Allocation is good-fit over segregated bins (two-level
+ * segregated fit, Masmano et al. 2004).
  *
- *   I  a run changes hands in one intent, together with the word of the copy that receives or loses
- *      it
- *   I  memory is taken from the kernel before a run becomes free (I-9); nothing is ever remapped
- *   I  the arena's lock and intent live in the control segment; it is taken after a stripe's lock
+ *   I  a run changes owner in one intent, which also updates the word of the stripe copy that gains
+ *      or loses it
+ *   I  a run is backed by memory before it becomes free (I-9). Nothing is ever remapped
+ *   I  the arena's lock and intent are in the control segment. Lock order: stripe, then arena
  *
- * operation       blocks                    may be killed
- * dsm_arena_take  arena lock, page backing  anywhere: the next locker finishes the intent
- * dsm_arena_give  arena lock                anywhere: as above
+ *   operation       blocks                    may be killed
+ *   dsm_arena_take  arena lock, page backing  anywhere; the next lock holder finishes the intent
+ *   dsm_arena_give  arena lock                anywhere; as above
  */
 #ifndef DSM_MEM_ARENA_H
 #define DSM_MEM_ARENA_H

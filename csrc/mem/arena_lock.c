@@ -1,4 +1,4 @@
-/* The arena's lock, and reading what it protects. */
+/* Locks an arena and reads the state that the lock protects. */
 #include "../base/crash.h"
 #include "lock.h"
 #include "nodes.h"

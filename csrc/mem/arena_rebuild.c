@@ -1,9 +1,9 @@
-/* Making an arena's lists and counters from the heads of its runs: at first, and anew.
+/* Builds an arena's lists and counters from its run heads, at creation and during repair.
  *
- * The heads tile the segment, each sealed by its place; all else (tails, bins, the lists of runs
- * without memory and in limbo, the counters) follows from them. If the chain of heads itself is
- * broken, nothing is changed: then only another segment can take the node's place. A rebuild that
- * is cut off leaves the arena quarantined, and is begun again by the next who needs it.
+ * The heads tile the segment, and each is sealed with its location. Everything else is derived from
+ * them: tails, bins, the unbacked and limbo lists, and the counters. If the chain of heads is
+ * broken, nothing is changed, and the node's segment must be replaced. An interrupted rebuild
+ * leaves the arena quarantined, and the next process that needs the arena restarts it.
  */
 #include "../base/crash.h"
 #include "arena.h"

@@ -1,4 +1,4 @@
-/* Walking an arena: every run from the first page on, and what must agree with them. */
+/* Validates an arena by walking all its runs and checking the state that is derived from them. */
 #include "arena.h"
 #include "run.h"
 

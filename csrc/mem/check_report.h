@@ -1,4 +1,4 @@
-/* What a check of stripes or arrays has found, and how it tells. */
+/* The findings of a check of stripes or arrays, and how they are reported. */
 #ifndef DSM_MEM_CHECK_REPORT_H
 #define DSM_MEM_CHECK_REPORT_H
 

@@ -1,4 +1,4 @@
-/* Arming, deciding, carrying out and recovering the stripes of a transaction. */
+/* Arms, decides, applies and recovers the stripes of a transaction. */
 #include "decision.h"
 
 #include "../base/crash.h"

@@ -1,21 +1,22 @@
-/* Decisions: the changes of several stripes, carried out all or not at all.
+/* Decision records: atomic changes across several stripes.
  *
- * A transaction lists the words that it will store in the log of a decision record, stripe by
- * stripe, and arms the intent of each stripe with the place of its part of the log, the locator of
- * the record's decision word and the number of the transaction. Storing that number in the decision
- * word is the moment of decision: before it a kill leaves nothing changed, after it whoever repairs
- * a stripe carries out that stripe's part, each by itself, in any order.
+ * A transaction lists the words to store in the log of a decision record, stripe by stripe. It arms
+ * each stripe's intent with the location of that stripe's part of the log, the locator of the
+ * record's decision word, and the transaction number. Storing that number in the decision word is
+ * the commit point. A kill before it changes nothing. After it, the process that repairs a stripe
+ * applies that stripe's part, independently of the others and in any order.
  *
- *   I  who commits holds the record's lock until every intent that names the record is cleared, so
- *      log and decision are not reused before; after a death, transaction/commit_slot.c visits them
- *   I  numbers grow and are never used twice for a record
- *   I  log entries carry a checksum in the intent, and the intent one of its own (I-10)
+ *   I  the committer holds the record's lock until every intent that names the record is cleared,
+ *      so the log and the decision are not reused earlier. If it dies, transaction/commit_slot.c
+ *      visits those stripes
+ *   I  a record's transaction numbers increase and are never reused
+ *   I  the intent holds a checksum of its log entries, and has a checksum of its own (I-10)
  *
- * operation            needs                       may be killed
- * dsm_decision_arm     record and stripe's lock    anywhere: undecided, nothing happens
- * dsm_decision_make    record, all stripes' locks  before: nothing; after: everything happens
- * dsm_decision_carry   stripe's lock               anywhere; the next taker stores all again
- * dsm_decision_replay  stripe's lock               anywhere, as above
+ *   operation            needs                       may be killed
+ *   dsm_decision_arm     record and stripe's lock    anywhere; undecided, so nothing is applied
+ *   dsm_decision_make    record, all stripes' locks  before: nothing is applied; after: everything
+ *   dsm_decision_carry   stripe's lock               anywhere; the next holder repeats all stores
+ *   dsm_decision_replay  stripe's lock               anywhere; as above
  */
 #ifndef DSM_MEM_DECISION_H
 #define DSM_MEM_DECISION_H

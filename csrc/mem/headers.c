@@ -1,4 +1,4 @@
-/* Verifying and restoring headers. */
+/* Verifies and restores segment headers. */
 #include "headers.h"
 
 #include <stdio.h>

@@ -1,10 +1,10 @@
-/* The headers of a cluster's segments, each told by the others when it is damaged.
+/* Restores a corrupt segment header from the headers of the cluster's other segments.
  *
- * Every segment repeats the configuration under a checksum. Who attaches and finds the control
- * segment's header damaged takes the configuration that most nodes' segments agree on, and one that
- * finds a node's header damaged takes the control segment's. What is written is the same, whoever
- * writes it. A segment that is being made, or whose maker was killed, has a magic of its own from
- * before its name appears, and is left alone: a magic of 0 is damage.
+ * Every segment repeats the configuration under a checksum. An attaching process restores a corrupt
+ * control header from the configuration that most node segments agree on. It restores a corrupt
+ * node header from the control segment. Every process writes the same bytes. A segment under
+ * construction, including one whose creator was killed, has a separate magic from before its name
+ * appears, and is not touched. A magic of 0 therefore means corruption.
  */
 #ifndef DSM_MEM_HEADERS_H
 #define DSM_MEM_HEADERS_H

@@ -1,4 +1,4 @@
-/* Arming, carrying out and recovering intents. */
+/* Arms, applies and recovers intents. */
 #include "intent.h"
 
 #include "../base/crash.h"

@@ -1,19 +1,19 @@
-/* Intent records: a multi-step change as a list of absolute words, carried out all or not at all.
+/* Intents: redo records that make a multi-step change atomic.
  *
- * An operation first fills memory that nothing refers to, then lists in its intent every word that
- * it will store, in the order of the stores (backups first, primary last; a published word before
- * the generation, the generation before what makes old memory reusable). Arming the intent is the
- * moment of decision: before it a kill leaves nothing changed, after it whoever repairs stores the
- * rest. Storing twice is harmless, since the values are absolute (I-2).
+ * An operation first fills memory that nothing refers to. It then lists every word to store in its
+ * intent, in store order: backups before the primary, a published word before the generation, and
+ * the generation before any store that makes old memory reusable. Arming the intent is the commit
+ * point. A kill before it changes nothing. After it, the repairing process performs the remaining
+ * stores. The values are absolute, so repeating a store is harmless (I-2).
  *
- *   I  armed is 0 or a checksum of the record, so damage is told from a true intent (I-10).
- *   I  the words listed are protected by the lock whose intent this is (or by a lock nested in it).
- *   I  an intent with a decision locator is carried out only if that word holds `decided`: several
- *      stripes then change by one store elsewhere (decision.h). A dsm_log leaves it 0.
+ *   I  `armed` is 0 or a checksum of the record, which distinguishes corruption from a valid
+ *      intent (I-10)
+ *   I  the listed words are protected by the intent's lock, or by a lock nested in it
+ *   I  an intent with a decision locator is applied only if that word holds `decided`, so one store
+ *      can commit several stripes (decision.h). A dsm_log leaves the locator 0
  *
- * A dsm_log is the intent under construction. Reads through it see its own pending stores. The
- * first damaged word it meets makes it fail: later reads give 0 and dsm_log_commit refuses with
- * DSM_CORRUPT.
+ * A dsm_log is an intent under construction. Reads through it see its pending stores. It fails at
+ * the first corrupt word: later reads return 0, and dsm_log_commit returns DSM_CORRUPT.
  */
 #ifndef DSM_MEM_INTENT_H
 #define DSM_MEM_INTENT_H

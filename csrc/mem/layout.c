@@ -1,4 +1,4 @@
-/* Offsets of the areas of a segment, computed from its configuration. */
+/* Computes the offsets of a segment's areas from its configuration. */
 #include "layout.h"
 
 #include "../base/hash.h"

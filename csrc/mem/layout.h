@@ -1,14 +1,13 @@
-/* The format of the segments: what lies where. docs/segment-format.md shows it as tables. One file,
- * longer than 400 lines: a format is read as a whole.
+/* The segment format. docs/segment-format.md presents it as tables.
  *
  * A cluster has one control segment (identity, participants, regions, routes, locks, intents, pins)
- * and one segment per node (the head of a copy of each stripe; page map; pages). Offsets follow
- * from the configuration alone, so that nothing that could be damaged steers where areas begin.
- * Integers are little-endian and of fixed width; no pointer is ever stored.
+ * and one segment per node (the head of a copy of each stripe, the page map, the pages). The
+ * offsets of areas are computed from the configuration alone, so corrupt data cannot move an area.
+ * Integers are little-endian and have a fixed width. Pointers are never stored.
  *
- *   I  configuration is written once, before any other process can attach, and carries a checksum.
- *   I  words that steer the engine are sealed (base/word.h); routes, counts and heads among them.
- *   I  locks live in the control segment only and are never moved, reused or unmapped (I-4).
+ *   I  the configuration is written once, before any other process can attach, and has a checksum
+ *   I  words that control the engine, such as routes, counts and heads, are sealed (base/word.h)
+ *   I  locks exist only in the control segment, and are never moved, reused or unmapped (I-4)
  */
 #ifndef DSM_MEM_LAYOUT_H
 #define DSM_MEM_LAYOUT_H

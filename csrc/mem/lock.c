@@ -1,4 +1,4 @@
-/* Taking, repairing and dropping a lock of the control segment. */
+/* Acquires, repairs and releases locks in the control segment. */
 #include "lock.h"
 
 #include "../base/crash.h"

@@ -1,13 +1,13 @@
-/* Locks of the control segment: robust, owned, repaired before use (I-4).
+/* Robust locks in the control segment. Each has an owner and is repaired before use (I-4).
  *
- * operation      blocks                may be killed
- * dsm_lock_take  spin, then ≤ wait_ms  anywhere; the next taker is told by *must_repair
- * dsm_lock_drop  no                    anywhere; as above
+ *   operation      blocks                may be killed
+ *   dsm_lock_take  spin, then ≤ wait_ms  anywhere; the next holder gets *must_repair
+ *   dsm_lock_drop  no                    anywhere; as above
  *
- * The death of an owner is written into `pending` before the mutex is made consistent, and only
- * dsm_lock_repaired clears it. So a repair that cannot be finished now (another lock that it needs
- * is held by a stopped process) is left to the next taker, and one that fails quarantines what the
- * lock protects. A lock is dropped by the thread that took it.
+ * An owner's death is recorded in `pending` before the mutex is marked consistent, and only
+ * dsm_lock_repaired clears it. A repair that cannot finish now, because a stopped process holds
+ * another lock that it needs, is thus left to the next holder. A failed repair quarantines the data
+ * that the lock protects. The thread that took a lock must release it.
  */
 #ifndef DSM_MEM_LOCK_H
 #define DSM_MEM_LOCK_H

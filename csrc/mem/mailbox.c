@@ -1,4 +1,4 @@
-/* Rings of records and the wakeups beside them. */
+/* The record rings and wakeups of mailboxes. */
 #include "mailbox.h"
 
 #include <string.h>

@@ -1,23 +1,29 @@
-/* Mailboxes: how tasks reach a node and results come back, without a system call on the hot path.
+/* Mailboxes: carry tasks to a node and results back, without a system call on the hot path.
  *
- * Any participant may send tasks to any node. Each pair of them has a mailbox: two rings of byte
- * records, one each way, and a claim per task under way. Node and sender have one wakeup each.
+ * Any participant may send tasks to any node. Each sender-node pair has a mailbox with one ring of
+ * byte records per direction and one claim per task in flight. Each node and each sender has one
+ * wakeup.
  *
- *   I  a ring has one producing and one consuming process; within each, one thread at a time
- *   I  a record is whole before the tail that shows it is stored: a kill leaves it out or in
- *   I  what is read was bounded and its checksum compared (I-10), salted with its place
- *   I  a claim is 0, a task's serial (queued: whoever changes it first has the task) or that with
- *      DSM_CLAIM_STARTED (its node began it); so after a death the sender knows what had begun
- *   I  a signal to a node's process is for the task whose claim says DSM_CLAIM_UNWANTED
- *   I  a mailbox belongs to one session, the incarnations of both ends: a node reads nothing of
- *      another (I-8), the sender alone begins one, and empties rings only of a dead process
+ *   I  a ring has one producer and one consumer process, each using one thread at a time
+ *   I  a record is complete before the tail that publishes it is stored, so a kill never exposes
+ *      part of one
+ *   I  every record that is read is bounds-checked and verified by a checksum salted with its
+ *      position (I-10)
+ *   I  a claim is 0, the serial of a queued task, or the serial with DSM_CLAIM_STARTED. The first
+ *      process to change a queued claim owns the task. After a node's death, the claims show the
+ *      sender which tasks had started
+ *   I  a signal to a node's process applies to the task whose claim has DSM_CLAIM_UNWANTED
+ *   I  a mailbox belongs to one session, identified by the incarnations of both ends. A node reads
+ *      nothing from another session (I-8). Only the sender starts a session, and it empties only
+ *      the rings of a dead process
  *
- * operation           by               blocks   killed in the middle
- * open                sender           no       the next one begins anew
- * append, publish     producer         no       nothing is seen before the publish
- * next, consume       consumer         no       the record is read again (the sender's end: never)
- * claim/revoke/disown node, sender     no       one compare-and-swap decides
- * ring, wait          anybody          ≤ 50 ms  who sleeps looks by itself after that time */
+ *   operation            caller        blocks   if killed
+ *   open                 sender        no       the next sender starts again
+ *   append, publish      producer      no       nothing is visible before the publish
+ *   next, consume        consumer      no       the record is read again (never at the sender)
+ *   claim/revoke/disown  node, sender  no       one compare-and-swap decides
+ *   ring, wait           any process   ≤ 50 ms  the sleeper polls after that time
+ */
 #ifndef DSM_MEM_MAILBOX_H
 #define DSM_MEM_MAILBOX_H
 

@@ -1,4 +1,4 @@
-/* The node table and the mappings that follow it. */
+/* Reads and writes the node table, and updates this process's mappings to match it. */
 #include "nodes.h"
 
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-/* The tables of pinned runs. */
+/* Claims, releases and scans the pins of runs. */
 #include "pin.h"
 
 #include "../base/crash.h"

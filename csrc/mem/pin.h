@@ -1,17 +1,17 @@
-/* Pins: hazard records that keep a value run from being reused while somebody reads it (I-5).
+/* Pins: hazard records that prevent the reuse of a value's run while it is being read (I-5).
  *
- * Each participant has a table of words in the control segment; a pinned run stands there as
- * segment number << 40 | (node + 1) << 32 | page. The word is not sealed: a leftover bit can only
- * keep memory, never free it.
+ * Each participant has a table of words in the control segment. A pinned run is listed there as
+ * `segment number << 40 | (node + 1) << 32 | page`. The word is not sealed, because a stray bit can
+ * only retain memory, never free it.
  *
- * operation         by             blocks  order
- * dsm_pin_claim     any thread     no      store, full fence; the caller then validates its read
- * dsm_pin_release   any thread     no      store, full fence, then the hint if the run is in limbo
- * dsm_pin_taken     arena's holder no      full fence, then all tables; the run must be unlinked
+ *   operation        caller        blocks  order
+ *   dsm_pin_claim    any thread    no      store, full fence; the caller then validates its read
+ *   dsm_pin_release  any thread    no      store, full fence, then the hint if the run is in limbo
+ *   dsm_pin_taken    arena holder  no      full fence, then all tables; the run must be unlinked
  *
- * Claim-then-validate against unlink-then-scan is the hazard-pointer protocol (Michael 2004):
- * either the reader's validation fails or the scan sees the pin. A dead process's table is cleared
- * by whoever retires the participant; until then its pins only delay reuse.
+ * Readers claim and then validate, while writers unlink and then scan. This is the hazard-pointer
+ * protocol (Michael 2004): either the reader's validation fails or the scan sees the pin. A dead
+ * process's table is cleared when the participant is retired. Until then its pins only delay reuse.
  */
 #ifndef DSM_MEM_PIN_H
 #define DSM_MEM_PIN_H

@@ -1,4 +1,4 @@
-/* Verifying and restoring the records of regions. */
+/* Verifies and restores region records. */
 #include "region_record.h"
 
 #include "../base/copy.h"

@@ -1,8 +1,8 @@
-/* Records of regions, and their copies in the nodes' segments.
+/* Region records, and their copies in the node segments.
  *
- * A record is written once, with its copies, before the count of regions says that it is in use.
- * One that does not verify is written anew from a copy that does, with the same bytes by whoever
- * meets it; a count that does not verify is made anew from the records.
+ * A record and its copies are written once, before the region count includes the record. Any
+ * process that finds a corrupt record rewrites it from a valid copy, always with the same bytes. A
+ * corrupt count is recomputed from the records.
  */
 #ifndef DSM_MEM_REGION_RECORD_H
 #define DSM_MEM_REGION_RECORD_H

@@ -1,4 +1,4 @@
-/* Recovery's counters as plain numbers, each as of about now. */
+/* An approximate snapshot of the recovery counters, as plain numbers. */
 #ifndef DSM_MEM_REPAIR_COUNTS_H
 #define DSM_MEM_REPAIR_COUNTS_H
 

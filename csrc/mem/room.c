@@ -1,4 +1,4 @@
-/* Taking memory back from the arenas. */
+/* Reclaims free memory from the arenas. */
 #include "room.h"
 
 #include "../base/crash.h"

@@ -1,17 +1,17 @@
-/* Memory from the kernel for whatever the cluster needs it for, as long as the cluster has any.
+/* Obtains memory from the kernel, and reclaims free arena memory when the kernel has none left.
  *
- * What objects were deleted from stays with the arena of its node, with its memory, so that the
- * next object costs no system call. When the kernel has none left for somebody else (another node,
- * another kind of object), it gets some of that back first, and only then is asked again.
+ * The memory of deleted objects stays backed in its node's arena, so that the next object needs no
+ * system call. If the kernel cannot serve a request for another node or another kind of object,
+ * some of that memory is returned to the kernel and the request is retried.
  *
- *   I  a free run becomes one without memory by one intent, and only then loses its memory. A kill
- *      in between leaves memory with it, which the next who takes the run uses
- *   I  readers that are late may still look at a page or two of it (longer values are pinned): the
- *      kernel keeps some pages for them (os/os_linux.c), since it would end who finds none
+ *   I  one intent marks a free run as unbacked, and its memory is released only afterwards. A kill
+ *      in between leaves the memory with the run, where the next allocation uses it
+ *   I  a delayed reader may still touch a page or two of such a run (longer values are pinned).
+ *      Some kernel pages are reserved for this (os/os_linux.c), because a page fault without memory
+ *      would kill the reader
  *
- * operation       blocks                                             may be killed
- * dsm_room_take   not for arenas that others hold: it does without   anywhere
- * dsm_room_make   the same
+ * dsm_room_take and dsm_room_make skip arenas that are locked instead of waiting for them. Both may
+ * be killed anywhere.
  */
 #ifndef DSM_MEM_ROOM_H
 #define DSM_MEM_ROOM_H

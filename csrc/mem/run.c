@@ -1,4 +1,4 @@
-/* Page map, bins and lists of runs, all within one intent. */
+/* Updates the page map, bins and run lists within one intent. */
 #include "run.h"
 
 #define BINS_PER_WORD 28u

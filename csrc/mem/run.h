@@ -1,7 +1,7 @@
-/* Runs inside an intent: the page map's words, the bins and the lists that runs hang in.
+/* Changes to runs within an intent: page map words, bins and run lists.
  *
- * Everything here lists stores in the arena's intent and stores nothing itself; arena.c decides
- * what happens, takes the lock and commits. A damaged word makes the log fail (mem/intent.h).
+ * These functions only list stores in the arena's intent. arena.c chooses the changes, takes the
+ * lock and commits. A corrupt word makes the log fail (mem/intent.h).
  */
 #ifndef DSM_MEM_RUN_H
 #define DSM_MEM_RUN_H

@@ -1,9 +1,9 @@
-/* The mapped segments of one cluster in one process, and what a call carries through the layers.
+/* The mapped segments of one cluster in one process, and the context of a call.
  *
- * A dsm_space is filled by node/cluster.c and read by everything below it. While calls run only
- * mem/nodes.c changes it, as nodes come and go; see there why no call is misled. A dsm_call belongs
- * to one thread and lives for one operation: how long it may wait, and, after a failure, the two
- * sides of the broken relation for the message.
+ * node/cluster.c fills a dsm_space, and all lower layers read it. While calls run, only mem/nodes.c
+ * changes it, as nodes join and leave; mem/nodes.h explains why that is safe. A dsm_call belongs to
+ * one thread and lasts for one operation. It holds the wait limit and, after a failure, the two
+ * values of the failed comparison for the error message.
  */
 #ifndef DSM_MEM_SPACE_H
 #define DSM_MEM_SPACE_H

@@ -1,4 +1,4 @@
-/* The looks. */
+/* Polls the files of arrays and starts their repair. */
 #include "array_watch.h"
 
 #include <string.h>

@@ -1,13 +1,12 @@
-/* Looking after the files of arrays, by the coordinator's integrity worker.
+/* Monitors the files of arrays, in the coordinator's integrity worker.
  *
- * A look asks the kernel whether names and sizes are as they were, for some arrays at a time; one
- * of which they are not, or that was not seen before, is mapped and its headers are verified. What
- * is lost is repaired (array/array_repair.h). One that cannot be repaired now, since somebody
- * writes in it or there is no room, waits ten times as long as the attempt took; one of which
- * nothing is left is remembered as such.
+ * Each poll asks the kernel for the names and sizes of a few arrays. If an array is new or has
+ * changed, it is mapped and its headers are verified. Lost copies are repaired
+ * (array/array_repair.h). If a writer or a lack of space prevents the repair, the retry waits ten
+ * times as long as the attempt took. Arrays with no copy left are remembered.
  *
- * The watch is private memory of one thread. Killed anywhere: the next coordinator looks at
- * everything.
+ * The watch is private to one thread. It may be killed anywhere, because the next coordinator
+ * checks every array.
  */
 #ifndef DSM_NODE_ARRAY_WATCH_H
 #define DSM_NODE_ARRAY_WATCH_H

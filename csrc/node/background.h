@@ -1,14 +1,14 @@
-/* A native thread that works at leisure and sleeps until it is woken: background_worker.h and
- * integrity_worker.h.
+/* A native background thread that sleeps until it is woken. background_worker.h and
+ * integrity_worker.h use it.
  *
- * No wakeup is lost: who works reads the wakeup, then looks what there is to do, then sleeps only
- * if the wakeup has not changed since. `stop` is told once; whether a last round is due is the
- * work's.
+ * No wakeup is lost: the thread reads the wakeup word, checks for work, and sleeps only if the word
+ * is unchanged. `stop` is reported once, and the work function decides whether to run a final
+ * round.
  *
- * operation            who                 blocks
- * dsm_background_ring  any thread of ours  no
- * dsm_background_stop  the one that owns   until the thread has ended
- * the others           the thread itself   sleep alone
+ *   operation            caller                  blocks
+ *   dsm_background_ring  any thread of ours      no
+ *   dsm_background_stop  the thread's owner      until the thread has exited
+ *   the others           the background thread   only to sleep
  */
 #ifndef DSM_NODE_BACKGROUND_H
 #define DSM_NODE_BACKGROUND_H

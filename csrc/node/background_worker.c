@@ -1,4 +1,4 @@
-/* What the second thread does, and how it is told. */
+/* The background worker's jobs, and the functions that request them. */
 #include "background_worker.h"
 
 #include <stdlib.h>

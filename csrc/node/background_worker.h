@@ -1,19 +1,18 @@
-/* The second native thread: work that may take its time, so that the service thread never does.
+/* The second native thread, which does slow work on behalf of the service thread.
  *
- * The service thread (service.h) beats, watches and judges, and must not wait for a lock or hash a
- * gigabyte. What it finds is done here. Idle costs nothing: this thread sleeps until it is woken.
+ * The service thread (service.h) sends heartbeats and detects failures, so it must not wait for a
+ * lock or hash a gigabyte. It passes such work to this thread, which sleeps when idle.
  *
- *   a participant died    repair the locks it held, drop its pins, free its slot (registry.h);
- *                         again at the next heartbeat while a stopped process keeps a lock that is
- *                         needed
- *   the owner died        unless detached or kept: it stops, its names are removed; likewise one
- *                         that nobody owns nor keeps, by the coordinator, when its time is over
- *                         (lifetime.h)
- *   values over a page    hash those of this node: their checksums (stripe/fill_checksum.h)
- *   a node has come       map its segment (mem/nodes.h)
- *   the coordinator's own move what is not where it is to be, a piece at a time (balance.h)
+ *   a participant died  repair its locks, drop its pins and free its slot (registry.h). Retry at
+ *                       the next heartbeat while a stopped process holds a needed lock
+ *   the owner died      stop the cluster and remove its names, unless it is detached or kept alive.
+ *                       The coordinator does the same when the time of an unowned, unused cluster
+ *                       expires (lifetime.h)
+ *   values over a page  compute the checksums of those on this node (stripe/fill_checksum.h)
+ *   a node joined       map its segment (mem/nodes.h)
+ *   coordinator only    move misplaced stripes, one piece at a time (balance.h)
  *
- * dsm_background_worker_* are for the service thread of the same process.
+ * Only the service thread of the same process calls dsm_background_worker_*.
  */
 #ifndef DSM_NODE_BACKGROUND_WORKER_H
 #define DSM_NODE_BACKGROUND_WORKER_H

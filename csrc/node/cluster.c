@@ -1,4 +1,4 @@
-/* Attaching to a cluster, references, leaving. Creation is in creation.c. */
+/* Attaches to a cluster, counts references, and leaves. creation.c creates clusters. */
 #include "cluster.h"
 
 #include "../array/array_directory.h"

@@ -1,12 +1,13 @@
-/* A cluster in this process: its segments created or attached, its participant, its close.
+/* A cluster in this process: creating or attaching its segments, joining it, and closing it.
  *
- *   creation   all segments are made and filled first, the control segment's magic is stored last:
- *              who attaches sees a whole cluster or none, and is told which (DSM_RETRY) while its
- *              maker lives; what a killed one has left is removed by the next (I-11)
- *   lifetime   a handle is freed by its last reference; views hold references, so that closing a
- *              cluster never unmaps what somebody still looks at
+ * Creation initializes all segments first and stores the control segment's magic last. An attaching
+ * process thus sees a complete cluster or none, and gets DSM_RETRY while the creator is alive. The
+ * next creator removes the remains of a killed one (I-11).
  *
- * dsm_cluster_create and dsm_cluster_attach may run in any number of processes at once.
+ * The last reference frees a handle. Views hold references, so closing a cluster never unmaps
+ * memory that is still in use.
+ *
+ * Any number of processes may run dsm_cluster_create and dsm_cluster_attach concurrently.
  */
 #ifndef DSM_NODE_CLUSTER_H
 #define DSM_NODE_CLUSTER_H

@@ -1,4 +1,4 @@
-/* A handle's beginning and end; ending a cluster: its state, the names of its segments. */
+/* Creates and frees a handle. Ends a cluster by setting its state and unlinking its segments. */
 #include "cluster_state.h"
 
 #include <stdlib.h>

@@ -1,5 +1,6 @@
-/* A cluster's handle in this process, and whether the cluster runs: for cluster.c and all that it
- * is made of (service threads, lifetime, spawner). */
+/* A cluster's handle in this process, and the cluster's run state. Used by cluster.c and its
+ * components (service threads, lifetime, spawner).
+ */
 #ifndef DSM_NODE_CLUSTER_STATE_H
 #define DSM_NODE_CLUSTER_STATE_H
 

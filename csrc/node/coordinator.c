@@ -1,4 +1,4 @@
-/* Who is coordinator, and what a verdict leads to. */
+/* Determines the coordinator and acts on failure verdicts. */
 #include "coordinator.h"
 
 #include "../base/crash.h"

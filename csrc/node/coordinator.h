@@ -1,16 +1,17 @@
-/* The coordinator: who acts on a verdict. The owner while it lives, else the lowest living node.
+/* The coordinator acts on failure verdicts. It is the owner while that is alive, and otherwise the
+ * lowest live node.
  *
- * Every service thread judges for itself; the coordinator alone (of those that it does not suspect)
- * records suspicions and ends hung nodes: recorded first, then SIGKILL by pidfd, so that the signal
- * reaches the incarnation that was judged. Nobody takes over before the kernel has reported that
- * end (I-6). A process that is being traced is left to its tracer.
+ * Every service thread detects failures independently, and picks the coordinator from the processes
+ * that it does not suspect. Only the coordinator records suspicions and kills hung nodes. It
+ * records the kill first, then sends SIGKILL through a pidfd, so that the signal reaches the right
+ * incarnation. No takeover starts before the kernel has reported the exit (I-6). A traced process
+ * is left to its tracer.
  *
- *   I  two that both think to be coordinator do no harm: records are made once, a dead process
- *      cannot be killed, and a node has one living process (registry.h)
- *   I  a coordinator that is killed between any two steps is followed by the next one, who judges
- *      anew
+ *   I  two simultaneous coordinators are harmless: each record is created once, a dead process
+ *      cannot be killed again, and a node has one live process (registry.h)
+ *   I  if a coordinator is killed between any two steps, its successor evaluates the state again
  *
- * In the service thread; waits at most a millisecond for the ring of events.
+ * Runs in the service thread. Waits at most a millisecond for the event ring.
  */
 #ifndef DSM_NODE_COORDINATOR_H
 #define DSM_NODE_COORDINATOR_H

@@ -1,4 +1,4 @@
-/* Making a cluster: segments, locks, routes, arenas; the magic last. */
+/* Creates a cluster's segments, locks, routes and arenas, and stores the magic last. */
 #define _GNU_SOURCE
 #include <string.h>
 

@@ -1,4 +1,4 @@
-/* Posting, reading and awaiting events. */
+/* Posts, reads and waits for events. */
 #include "event.h"
 
 #include <string.h>

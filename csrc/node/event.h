@@ -1,20 +1,20 @@
-/* Events: what happened to the members of the cluster, each fact once, in one order.
+/* Membership events of the cluster, each recorded once and in one total order.
  *
- * A ring in the control segment. Posting takes the ring's lock for some hundred nanoseconds;
- * reading takes none. A *fact* (kind of fact, subject, value) makes a record unique, however many
- * threads learn of it: a value that is not above the recorded one is known already.
+ * Events are stored in a ring in the control segment. Posting holds the ring's lock for a few
+ * hundred nanoseconds. Reading takes no lock. A fact (kind, subject, value) deduplicates an event
+ * that several threads observe: a value that does not exceed the recorded one is already known.
  *
- *   I  order of a post: record, then head, then fact. Whoever is killed between is finished by the
- *      next poster, who notes the fact of the latest record again before it looks at its own
- *   I  a record carries its sequence under its checksum: one that is being overwritten, torn or
- *      damaged is never taken for another
- *   I  readers may look at the latest DSM_EVENTS_MAX - 1 records; who is slower is told that it
- *      missed some, and how many follows from the sequences
+ *   I  a post stores the record, then the head, then the fact. The next poster completes an
+ *      interrupted post by storing the latest record's fact again before it checks its own
+ *   I  a record's checksum covers its sequence number, so a record that is being overwritten, torn
+ *      or corrupt is never mistaken for another
+ *   I  readers can access the latest DSM_EVENTS_MAX - 1 records. A slower reader is notified that
+ *      it missed events, and the sequence numbers show how many
  *
- * operation       by           blocks           killed
- * dsm_event_post  any process  ≤ call->wait_ms  the record is in with its fact, or not at all
- * dsm_event_read  any process  no               –
- * dsm_event_wait  any process  ≤ wait_us        –
+ *   operation       caller       blocks           if killed
+ *   dsm_event_post  any process  ≤ call->wait_ms  record and fact are both posted, or neither
+ *   dsm_event_read  any process  no               –
+ *   dsm_event_wait  any process  ≤ wait_us        –
  */
 #ifndef DSM_NODE_EVENT_H
 #define DSM_NODE_EVENT_H

@@ -1,4 +1,4 @@
-/* Round after round over all groups, for as long as there is something to be applied. */
+/* Applies records in rounds over all groups, until none is left to apply. */
 #include "follower.h"
 
 #include <stdlib.h>

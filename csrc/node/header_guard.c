@@ -1,4 +1,4 @@
-/* Comparing the header with what is known of it. */
+/* Compares the control header with this process's copy, and repairs it. */
 #include "header_guard.h"
 
 #include "../base/crash.h"

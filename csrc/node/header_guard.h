@@ -1,14 +1,14 @@
-/* The control segment's header as this process knows it, which it writes back where it is damaged.
+/* This process's copy of the control header, which it uses to repair a corrupt header.
  *
- * The configuration never changes, and this process has a copy from when it was verified. Of the
- * words beside it, and of its own participant's slot, it keeps what it last saw whole. The service
- * thread looks every heartbeat_ms; who meets a damaged state does not wait for that.
+ * The configuration never changes, and the process keeps a verified copy. For the other header
+ * words and its own participant slot, it keeps the last valid values that it saw. The service
+ * thread checks every heartbeat_ms. A caller that finds a corrupt state repairs it immediately.
  *
- *   I  what is whole is never written: a word is swapped with its damaged value only
- *   I  a slot is written under the registry's lock, and only while nobody else has taken it
- *   I  a word that nobody knows is taken for the one that keeps the data: running, detached
+ *   I  a valid word is never overwritten, because each repair swaps against the corrupt value
+ *   I  a slot is written under the registry lock, and only if no other process has taken it
+ *   I  a word with no known value gets the value that preserves the data: running, detached
  *
- * dsm_header_guard_look is for the service thread alone, the others for any thread.
+ * Only the service thread calls dsm_header_guard_look. Any thread may call the other functions.
  */
 #ifndef DSM_NODE_HEADER_GUARD_H
 #define DSM_NODE_HEADER_GUARD_H

@@ -1,4 +1,4 @@
-/* The integrity worker's rounds. */
+/* The main loop of the integrity worker. */
 #include "integrity_worker.h"
 
 #include <stdlib.h>

@@ -1,14 +1,14 @@
-/* The third native thread: what keeps the segments whole, at leisure.
+/* The third native thread, which verifies and repairs segments in the background.
  *
- *   damage that was met and left   repaired as soon as the stripe is free (repair/repair.h)
- *   its own node, if it has one    scrubbed, at most so many bytes a second (object/scrub.h); at
- *                                  once, and faster, if it was taken over (takeover.h)
- *   in the coordinator alone       looks for lost segments and rebuilds them (rebuild.h), and for
- *                                  copies of arrays (array_watch.h)
- *   what was repaired or lost      told as events
+ *   deferred repairs      done as soon as the stripe is unlocked (repair/repair.h)
+ *   its own node, if any  scrubbed at a limited byte rate (object/scrub.h); immediately and faster
+ *                         after a takeover (takeover.h)
+ *   coordinator only      finds and rebuilds lost segments (rebuild.h) and lost array copies
+ *                         (array_watch.h)
+ *   repairs and losses    reported as events
  *
- * A thread of its own, since a rebuild takes as long as it takes, and neither heartbeats nor the
- * reaping of the dead wait for it. Idle, it looks ten times a second at a few words.
+ * It is a separate thread because a rebuild can take arbitrarily long, and must not delay
+ * heartbeats or the reaping of dead processes. When idle, it polls a few words ten times a second.
  */
 #ifndef DSM_NODE_INTEGRITY_WORKER_H
 #define DSM_NODE_INTEGRITY_WORKER_H

@@ -1,4 +1,4 @@
-/* The file lock that keeps a cluster, and the two words that say how long it stays without. */
+/* The file lock that keeps a cluster alive, and the two words that control how long it lingers. */
 #include "lifetime.h"
 
 #include "../base/crash.h"

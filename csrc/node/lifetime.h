@@ -1,20 +1,21 @@
-/* How long a cluster lives: who keeps it, who is alone with it, and when it ends.
+/* The lifetime of a cluster: which processes keep it alive, and when it ends.
  *
- * Whoever works with a cluster keeps it, by a shared file lock on its control segment, which the
- * kernel drops with the process. Nodes and observers do not. Who has it exclusively is alone:
+ * Each process that uses a cluster keeps it alive with a shared file lock on the control segment.
+ * The kernel releases that lock when the process exits. Nodes and observers do not hold it. A
+ * process holds the lock exclusively in three cases:
  *
- *   makes it      from the instant that it has a name until it is whole; who comes tries again
- *   takes it up   the first to come to a cluster that nobody keeps
- *   ends it       the last to leave; or he notes when it is to end, if it is to linger
+ *   creating  from the moment the cluster has a name until it is complete; other processes retry
+ *   resuming  the first process attaches to a cluster that no process keeps alive
+ *   ending    the last process leaves. If the cluster lingers, it records the end time instead
  *
- *   I  who closes a cluster that he owns ends it; if he was killed, or ended without a word, it
- *      is left to those who keep it, and nobody owns it any more
- *   I  where all were killed at once nobody has left: who notices that first gives the next to come
- *      DSM_ABANDONED_MS. Who comes clears the word that says when it ends
- *   I  what cannot be read, or asked, is taken for what keeps the data
+ *   I  an owner that closes its cluster ends it. If the owner is killed or exits without closing,
+ *      the cluster becomes ownerless and stays alive for the processes that keep it
+ *   I  if all processes are killed at once, none records an end time. The first to notice allows
+ *      DSM_ABANDONED_MS for another to attach. Attaching clears the end time
+ *   I  if a value cannot be read or queried, the choice that preserves the data is assumed
  *
- * Any process may be killed anywhere: its file lock is gone, and what it noted is true or was not
- * noted.
+ * Any process may be killed anywhere. Its file lock is released, and each value that it was
+ * recording is either valid or not recorded.
  */
 #ifndef DSM_NODE_LIFETIME_H
 #define DSM_NODE_LIFETIME_H

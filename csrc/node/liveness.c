@@ -1,4 +1,4 @@
-/* Feeding the detector with the beats of the slots. */
+/* Feeds the heartbeats in the participant slots to the failure detector. */
 #include "liveness.h"
 
 #include <float.h>

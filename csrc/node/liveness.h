@@ -1,15 +1,14 @@
-/* Who is silent: the nodes and the owner as this process's service thread judges them.
+/* Detects unresponsive nodes and an unresponsive owner, in this process's service thread.
  *
- * A service thread's beat is a store into its slot, so it comes also while Python computes, and
- * judging costs no message: the pure detector (proto/failure_detector.h) is fed with the times of
- * the beats, on the one clock that all processes of the machine share. A verdict is an opinion: it
- * ends a process only through the coordinator (coordinator.h), and its end is learnt from the
- * kernel.
+ * A heartbeat is a store by a service thread into its slot. It continues while Python computes, and
+ * checking it needs no message. The pure detector (proto/failure_detector.h) receives the heartbeat
+ * times, which use the clock that all processes of the machine share. A verdict is only an opinion.
+ * Only the coordinator kills a process (coordinator.h), and the kernel reports its exit.
  *
- *   I  nobody is judged before its service thread has begun to beat
- *   I  who was away itself (stopped, starved, suspended with the machine) forgives all others as
- *      much silence, and is slower to accuse for a while
- *   I  an incarnation that was given up stays so
+ *   I  a process is not evaluated before its first heartbeat
+ *   I  an observer that was itself paused (stopped, starved or suspended with the machine) excuses
+ *      the same length of silence in all others, and is slower to suspect them for a while
+ *   I  the verdict that an incarnation has failed is final
  *
  * Private to one service thread.
  */

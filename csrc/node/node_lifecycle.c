@@ -1,4 +1,4 @@
-/* Making, adding, draining and removing nodes. */
+/* Creates, adds, drains and removes nodes. */
 #define _GNU_SOURCE
 #include "node_lifecycle.h"
 

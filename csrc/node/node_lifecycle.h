@@ -1,16 +1,17 @@
-/* Node segments: made whole, and gone without a trace.
+/* Creates and removes node segments.
  *
- *   make    the segment of an id, filled; nobody knows of it until the node table names it
- *   add     a free id gets a new segment and its place in the table; routes do not name it yet
- *   drain   the node has no share any more; who rebalances moves everything away
- *   leave   no route names it any more: its process is to end
- *   remove  its process has ended: the segment loses its name, the id is free for another segment
+ *   make    creates and initializes an id's segment, which is invisible until the node table names
+ *           it
+ *   add     gives a free id a new segment and a table entry; no route names it yet
+ *   drain   takes away the node's share, so that rebalancing moves all its data away
+ *   leave   asks its process to exit, once no route names the node
+ *   remove  after the process has exited, unlinks the segment and frees the id for another segment
  *           number
  *
- * Each of the last four is one change of the table (mem/nodes.h) under the registry lock. A kill
- * within add leaves a segment that nobody holds, which the next add of the id removes, or a sweep
- * once the cluster has ended; within remove, a node that is still leaving. All may be called by any
- * participant.
+ * Each of the last four is one change of the node table (mem/nodes.h) under the registry lock. A
+ * kill during add leaves an unused segment. The next add of that id removes it, or a sweep does
+ * after the cluster has ended. A kill during remove leaves the node in the leaving state. Any
+ * participant may call these functions.
  */
 #ifndef DSM_NODE_NODE_LIFECYCLE_H
 #define DSM_NODE_NODE_LIFECYCLE_H

@@ -1,4 +1,4 @@
-/* Looking for lost segments, and replacing them. */
+/* Finds and replaces lost segments. */
 #include "rebuild.h"
 
 #include "../base/crash.h"

@@ -1,19 +1,20 @@
-/* A node's segment that is lost, and another one in its place.
+/* Replaces the lost segment of a node.
  *
- *   lost      its name is gone or means another file; or what lies in it cannot be repaired in
- *             place, since the chain of its arena's runs is broken (zeroed, or damaged at large);
- *             or its process has died and the cluster was made with recovery "rebuild"
- *   vacate    stripe by stripe, whatever route names the node is moved to others, from the best
- *             replica: an unlinked segment is a source like any other, a damaged one is none. If
- *             no whole node is left to take its place, that ends with the move; if none is left at
- *             all, as in a cluster of one, a node is made for the time being
- *   replace   no route names it: a new file, a new segment number; every process maps it by the
- *             epoch
- *   return    whoever rebalances moves the stripes back (node/balance.h)
+ * A segment is lost if its name is gone or refers to another file. It is also lost if its arena's
+ * chain of runs is broken (zeroed or widely corrupt), which cannot be repaired in place, or if its
+ * process died in a cluster with recovery "rebuild". A rebuild has three steps:
  *
- * All of it lies in shared memory: routes and node table say how far it has come, so whoever begins
- * anew goes on. The journal's lock of a rebalance keeps rebalancing away meanwhile.
- * The coordinator's alone, in one thread.
+ *   vacate   moves each stripe whose route names the node to other nodes, from the best replica. An
+ *            unlinked segment is a valid source, but a corrupt one is not. If no intact node is
+ *            free to take its place, the move just drops that place. If no intact node exists at
+ *            all, as in a one-node cluster, a temporary node is created
+ *   replace  once no route names the node, creates a new file with a new segment number. Every
+ *            process maps it when it sees the new epoch
+ *   return   rebalancing moves the stripes back (node/balance.h)
+ *
+ * All progress is in the routes and the node table, so a restarted rebuild resumes. It holds the
+ * lock of the rebalance journal to exclude rebalancing. Only the coordinator runs it, in one
+ * thread.
  */
 #ifndef DSM_NODE_REBUILD_H
 #define DSM_NODE_REBUILD_H

@@ -1,4 +1,4 @@
-/* Regions: names, settings and sizes. */
+/* The names, settings and sizes of regions. */
 #include "registry.h"
 
 #include <stdio.h>

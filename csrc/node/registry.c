@@ -1,4 +1,4 @@
-/* Joining, leaving and retiring participants. */
+/* Registers, deregisters and retires participants. */
 #include "registry.h"
 
 #include "../array/array_session.h"

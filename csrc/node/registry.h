@@ -1,11 +1,12 @@
-/* Participants and regions: the tables of the control segment, under the registry lock.
+/* The participant and region tables of the control segment, protected by the registry lock.
  *
- *   I  slot 0 is the owner's, slot 1 + n is node n's, those from 64 on are for who attaches
- *   I  a slot's kind is stored last when it is taken and first changed when it is left, so a kill
- *      between leaves a slot that is free or one whose process is dead: retiring it is idempotent
- *   I  a region exists once the count of regions says so; that is the last store of its creation
+ *   I  slot 0 belongs to the owner, slot 1 + n to node n, and slots from 64 up to attaching
+ *      processes
+ *   I  a slot's kind is stored last on joining and changed first on leaving. A kill in between
+ *      leaves a free slot or one whose process is dead, and retiring that is idempotent
+ *   I  a region exists once the region count includes it, which is the last store of its creation
  *
- * All functions block for the registry lock, at most call->wait_ms.
+ * All functions wait at most call->wait_ms for the registry lock.
  */
 #ifndef DSM_NODE_REGISTRY_H
 #define DSM_NODE_REGISTRY_H

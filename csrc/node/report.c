@@ -1,4 +1,4 @@
-/* From a participant's slot to the event that tells of it. */
+/* Builds an event from a participant's slot. */
 #include "report.h"
 
 #include "../mem/nodes.h"

@@ -1,10 +1,11 @@
-/* What there is to tell of a participant, made from its slot and recorded once (event.h).
+/* Builds events about a participant from its slot, and records each once (event.h).
  *
- * Any process may report what it sees; the fact's value, the incarnation, keeps the second report
- * out. All may be called concurrently, also under the registry lock (the ring's lock is taken last
- * of all locks, and nothing is taken under it).
+ * Any process may report what it observes. The fact's value is the incarnation, which suppresses
+ * duplicates. All functions may be called concurrently, including under the registry lock, because
+ * the ring's lock is last in the lock order.
  *
- * All return what dsm_event_post returns: after DSM_LOCK_TIMEOUT the caller reports again later.
+ * All functions return the status of dsm_event_post. After DSM_LOCK_TIMEOUT the caller retries
+ * later.
  */
 #ifndef DSM_NODE_REPORT_H
 #define DSM_NODE_REPORT_H

@@ -1,4 +1,4 @@
-/* A sender's look at a node's process, and its mailbox with it. */
+/* Tracks a node's current process for a sender, and manages the mailbox between them. */
 #include "sender.h"
 
 #include "../mem/room.h"

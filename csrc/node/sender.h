@@ -1,7 +1,7 @@
-/* Who sends tasks: any participant, to the process that a node has now.
+/* The sending side of tasks, from any participant to the current process of a node.
  *
- * Its mailboxes (mem/mailbox.h) get memory when they are first used, and keep it for whoever has
- * the participant's slot later. One thread of a process at a time.
+ * A sender's mailboxes (mem/mailbox.h) are backed by memory on first use, and keep it for later
+ * users of the participant slot. One thread per process at a time.
  */
 #ifndef DSM_NODE_SENDER_H
 #define DSM_NODE_SENDER_H

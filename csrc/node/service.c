@@ -1,4 +1,4 @@
-/* The service thread's round. */
+/* The main loop of the service thread. */
 #include "service.h"
 
 #include <stdlib.h>

@@ -1,15 +1,15 @@
-/* The service thread of the owner and of each node: it beats, watches, judges.
+/* The service thread of the owner and of each node, which sends heartbeats and detects failures.
  *
- * One native thread with all signals blocked; it never calls Python and never waits for longer than
- * a millisecond, so it beats while Python computes, whatever that computes. It is joined before
- * anything is unmapped. It sleeps on the pidfds of the other participants and on a wakeup socket
- * where who joins wakes (watch.h), at most until the next beat.
+ * It is a native thread with all signals blocked. It never calls Python and never blocks for more
+ * than a millisecond, so heartbeats continue whatever Python does. It is joined before anything is
+ * unmapped. Between heartbeats it sleeps on the pidfds of the other participants, and on a wakeup
+ * socket that joining processes signal (watch.h).
  *
- *   beat                a store into our slot
- *   a process ended     recorded (report.h); the rest is for background_worker.h
- *   somebody is silent  judged (liveness.h); the coordinator acts on it (coordinator.h)
- *   a node is missing   the coordinator of an ownerless cluster starts it (spawner.h); an owner's
- *                       scheduler does so itself, since tasks depend on it
+ *   heartbeat                  a store into this process's slot
+ *   a process exited           recorded (report.h); background_worker.h does the cleanup
+ *   a process is unresponsive  evaluated (liveness.h); the coordinator acts (coordinator.h)
+ *   a node is missing          the coordinator of an ownerless cluster starts it (spawner.h). An
+ *                              owner's scheduler starts it itself, because tasks depend on it
  */
 #ifndef DSM_NODE_SERVICE_H
 #define DSM_NODE_SERVICE_H

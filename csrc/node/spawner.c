@@ -1,4 +1,4 @@
-/* Noting the command, starting successors, reaping them. */
+/* Records the node command, starts replacement nodes, and reaps them. */
 #include "spawner.h"
 
 #include <stdio.h>

@@ -1,19 +1,20 @@
-/* Starting nodes without Python: the first of an ownerless cluster, and those that replace others.
+/* Starts nodes without Python: the first node of an ownerless cluster, and replacement nodes.
  *
- * The coordinator's own Python may compute for hours; its service thread starts the successor by
- * itself, from a command and an environment that were noted when this process began. Where no node
- * lives, there is no coordinator: whoever needs one starts the lowest, and that one the others.
+ * The coordinator's Python code may compute for hours, so its service thread starts replacements
+ * itself. It uses a command and an environment that were recorded at process start. A cluster
+ * without a live node has no coordinator. A process that needs one starts the lowest node, which
+ * starts the others.
  *
- *   I  a start is tried while the node has no living process, one at a time, ever later after vain
- *      ones; the registry refuses a second process for a node, so that a start which an earlier
- *      coordinator had under way is harmless
- *   I  what we start we reap, and nothing else: other children are Python's
+ *   I  while a node has no live process, starts are attempted one at a time, with a growing delay
+ *      after failures. The registry rejects a second process for a node, so a start left in
+ *      progress by an earlier coordinator is harmless
+ *   I  the spawner reaps exactly the processes that it started. Other children belong to Python
+ *   I  if several processes start the first node concurrently, only one succeeds. The new process
+ *      holds a file lock from before its start until it has joined
  *
- *   I  of any number of processes that start the first node at once, one does: the new process has
- *      a file lock on it from before its start until it has joined
- *
- * In the service thread alone, but for dsm_spawner_set, which any thread may call, and
- * dsm_spawner_begin, which is for processes that have none, one thread at a time.
+ * Only the service thread calls these functions, with two exceptions. Any thread may call
+ * dsm_spawner_set. dsm_spawner_begin is for processes without a service thread, one thread at a
+ * time.
  */
 #ifndef DSM_NODE_SPAWNER_H
 #define DSM_NODE_SPAWNER_H

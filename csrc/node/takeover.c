@@ -1,4 +1,4 @@
-/* Verifying structure, part by part. */
+/* Verifies the structure of a segment during a takeover. */
 #include "takeover.h"
 
 #include "../base/crash.h"

@@ -1,18 +1,17 @@
-/* Taking over a segment: what a node's next process verifies before it says that it serves (I-7).
+/* Takeover: what a node's new process verifies in the segment before it reports ready (I-7).
  *
- *   header    the segment's own, told by the control segment where it does not hold
- *   arena     the chain of runs, if not more than DSM_TAKEOVER_PAGES are in use: the walk holds the
- *             arena's lock; lists and counters are made anew from it
- *   stripes   the words of each copy, the mark of its table, the copy of its route. What does not
- *             hold is repaired under the stripe's lock (repair/repair.h)
+ *   header   restored from the control segment if it is corrupt
+ *   arena    the chain of runs, from which lists and counters are rebuilt. The walk holds the
+ *            arena's lock, so it runs only if at most DSM_TAKEOVER_PAGES are in use
+ *   stripes  each copy's words, table mark and route copy. Corruption is repaired under the
+ *            stripe's lock (repair/repair.h)
  *
- * No value is hashed here unless something is damaged, so this takes milliseconds; what is left
- * after DSM_TAKEOVER_NS is asked for and left to the integrity worker (integrity_worker.h), which
- * verifies the checksums of everything right afterwards. Readers compare checksums by themselves
- * meanwhile.
+ * Values are hashed only if corruption is found, so a takeover lasts milliseconds. Work that
+ * remains after DSM_TAKEOVER_NS is passed to the integrity worker (integrity_worker.h), which
+ * verifies all checksums right afterwards. Meanwhile, readers verify checksums themselves.
  *
- * May be killed anywhere: each step is a repair that others do as well. Blocks for no stripe longer
- * than call->wait_ms.
+ * May be killed anywhere, because each step is a repair that other processes also perform. Waits at
+ * most call->wait_ms for a stripe.
  */
 #ifndef DSM_NODE_TAKEOVER_H
 #define DSM_NODE_TAKEOVER_H

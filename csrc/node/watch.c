@@ -1,4 +1,4 @@
-/* Opening, polling and closing the descriptors. */
+/* Opens, polls and closes the descriptors that report process exits. */
 #include "watch.h"
 
 #include "registry.h"

@@ -1,18 +1,18 @@
-/* The ends of processes: pidfds of the participants, and a wakeup socket for those who join.
+/* Detects process exits through pidfds, and provides a wakeup socket for joining processes.
  *
- * The kernel wakes the service thread at the end of any participant, at once and without false
- * alarms (I-6). Descriptors belong to one incarnation, whose end is told once; a slot that was
- * taken anew gets others.
+ * The kernel wakes the service thread as soon as a participant exits, with no false
+ * positives (I-6). Descriptors belong to one incarnation, whose exit is reported once. A reused
+ * slot gets new descriptors.
  *
- * An end has two steps. When SIGKILL (or whatever ends it) reaches a process, all its threads are
- * doomed; they end one by one, and the last one first frees the memory, which takes a millisecond
- * for every few MiB. So nodes and the owner have two more descriptors, for the two threads that no
- * node lives without; only one of them can be the last one. The first to end tells that the end has
- * begun, however much there is to free. That is for knowing; whoever takes something over waits for
- * the descriptor of the process.
- *   I  a service thread that is stopped in good order takes its number out of the slot before
+ * An exit has two stages. After a fatal signal the threads exit one by one. The last thread first
+ * frees the memory, which takes about a millisecond per few MiB. Nodes and the owner therefore have
+ * two more descriptors, for two threads that every node has. At most one of those can be the last
+ * thread, so the other signals the start of the exit, however much memory there is. This early
+ * signal is only informational. A takeover waits for the descriptor of the process.
  *
- * Private to one service thread; the calls back happen in it, without any lock.
+ *   I  a service thread that stops normally first removes its thread id from the slot
+ *
+ * Private to one service thread. Callbacks run in that thread, with no lock held.
  */
 #ifndef DSM_NODE_WATCH_H
 #define DSM_NODE_WATCH_H

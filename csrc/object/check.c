@@ -1,4 +1,4 @@
-/* The walk over stripes and arenas. */
+/* Traverses all stripes and arenas for a check. */
 #include "check.h"
 
 #include <stdlib.h>

@@ -1,13 +1,14 @@
-/* Checking everything that must hold in a cluster's segments, while it is used.
+/* Checks all invariants of a cluster's segments while the cluster is in use.
  *
- * Stripe by stripe under its lock: copy, table, slots, objects with their checksums (missing ones
- * are filled in), slabs and their bits, replicas against the primary, region counters. Then each
- * arena: runs tile the segment, counters agree, and every run in use is marked by a stripe.
+ * Each stripe is checked under its lock: the copy, table, slots, objects and checksums (missing
+ * ones are filled in), slabs and bitmaps, replicas against the primary, and region counters. Then
+ * each arena is checked: runs tile the segment, counters match, and a stripe has marked every run
+ * in use.
  *
- * With repair, what another replica or the objects themselves still tell is repaired: a damaged
- * object or slot is taken from a replica that validates, counters are recomputed, unmarked runs go
- * back to the arena. What no replica can tell is reported, and stays. A damaged arena that it does
- * not repair is for the coordinator (node/rebuild.h), who is asked.
+ * With repair enabled, a corrupt object or slot is restored from a valid replica, counters are
+ * recomputed, and unmarked runs return to the arena. Corruption that no replica can repair is
+ * reported and left in place. If a corrupt arena is not repaired here, the coordinator is asked to
+ * rebuild it (node/rebuild.h).
  */
 #ifndef DSM_OBJECT_CHECK_H
 #define DSM_OBJECT_CHECK_H

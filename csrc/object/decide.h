@@ -1,5 +1,5 @@
-/* Changes that are decided by what the key has: the caller looks at the object while the stripe's
- * lock is held, and says what it is to become. As atomic as any change (write.h).
+/* Read-modify-write changes. The caller inspects the object under the stripe's lock and chooses its
+ * new state. These changes are as atomic as all others (write.h).
  */
 #ifndef DSM_OBJECT_DECIDE_H
 #define DSM_OBJECT_DECIDE_H

@@ -1,15 +1,16 @@
-/* The short way of a read: a small value that is where it mostly is.
+/* The fast path for reading a small value in its usual location.
  *
- * dsm_fast_read_find finds an object without flags whose key sits in the table, and validates
- * nothing: the caller copies the value, of at most DSM_FAST_READ_BYTES_MAX bytes, and believes the
- * copy only if dsm_fast_read_valid says so, which validates once and compares the checksum.
- * Whatever is unusual (absent, large, damaged, overtaken by a writer) is left to dsm_read_begin,
- * which tells what it is.
+ * dsm_fast_read_find finds an object that has no flags and whose key is in the table. It validates
+ * nothing. The caller copies the value, at most DSM_FAST_READ_BYTES_MAX bytes, and may trust the
+ * copy only if dsm_fast_read_valid succeeds. That function validates once and compares the
+ * checksum. Every other case (absent, large, corrupt or concurrently written) falls back to
+ * dsm_read_begin.
  *
- * A batch takes each step for all its keys before the next, so that their misses overlap. The
- * generation is read in the second step and holds for all that is read after it.
+ * A batch performs each step for all keys before the next step, so that their cache misses overlap.
+ * The generation is read in the second step and covers all later reads.
  *
- * Inline, because a call costs a tenth of a look-up. Takes no lock and leaves nothing (read.h).
+ * The code is inline because a call costs a tenth of a lookup. It takes no lock and leaves no state
+ * (read.h).
  */
 #ifndef DSM_OBJECT_FAST_READ_H
 #define DSM_OBJECT_FAST_READ_H

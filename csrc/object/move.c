@@ -1,4 +1,4 @@
-/* The order of a move: fill, publish, tidy. */
+/* Sequences the phases of a move: fill, publish and tidy. */
 #include "move.h"
 
 #include <stdlib.h>

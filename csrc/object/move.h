@@ -1,22 +1,25 @@
-/* Moving a stripe to other nodes while it is used: one bounded hold of its lock per step.
+/* Moves a live stripe to other nodes. Each step holds the stripe's lock once, for a bounded time.
  *
- *   fill     what each new place needs is copied from the best replica, as ordinary changes of that
- *            node's copy, versions and checksums as they are; between the holds writers go on
- *   publish  in one hold: what changed since is caught up, generations are made equal, and one
- *            store makes the new route true: before it the old nodes have the stripe, then the new
- *   tidy     what nodes hold beyond their place in the route is erased, a piece per hold
+ *   fill     copies the objects that each new place needs from the best replica, as ordinary
+ *            changes to that node's copy. Versions and checksums are preserved. Writers run between
+ *            the steps
+ *   publish  under one hold of the lock, copies recent changes, equalizes generations and stores
+ *            the new route. That store transfers the stripe from the old nodes to the new ones
+ *   tidy     erases what nodes hold beyond their place in the route, one piece per step
  *
- * A place p of a route has the objects of all regions with more than p copies. All that a step does
- * is an intent, the one store, or a bit in the leftovers (route.h); so a kill leaves a stripe that
- * the next step, by whoever, of this move or of another, goes on with. Nothing is kept beside the
- * segments but what makes going on cheap.
+ * Place p of a route holds the objects of all regions with more than p copies. Every effect of a
+ * step is an intent, the route store, or a leftovers bit (route.h). After a kill, any process can
+ * therefore continue with the next step of this move or another. State outside the segments only
+ * makes continuing cheaper.
  *
- *   I  a node is named anew only while the node table says, under the lock, that it is up
- *   I  a generation never falls, so no version is given twice, wherever the stripe is
- *   I  a stripe that could not be repaired stays: a table that a repairer left empty proves nothing
- *   I  an object is copied only after its checksum held; where it does not, another replica's is
+ *   I  a node is added to a route only while the node table, read under the lock, shows it as up
+ *   I  a generation never decreases, so no version is issued twice, wherever the stripe is
+ *   I  a stripe whose repair failed is not moved, because a table that a repair left empty proves
+ *      nothing
+ *   I  an object is copied only after its checksum is verified. If that fails, another replica is
+ *      used
  *
- * One thread per dsm_move. Steps of several processes on one stripe exclude each other by its lock.
+ * One thread per dsm_move. The stripe's lock serializes the steps of different processes.
  */
 #ifndef DSM_OBJECT_MOVE_H
 #define DSM_OBJECT_MOVE_H

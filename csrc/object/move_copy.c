@@ -1,4 +1,4 @@
-/* The pieces of a move that touch objects: copying, comparing, erasing. With the lock held. */
+/* Copies, compares and erases objects for a move. The caller holds the stripe's lock. */
 #include "../base/crash.h"
 #include "../stripe/pending_extent.h"
 #include "move.h"

@@ -1,4 +1,4 @@
-/* The read path. */
+/* The lock-free read path. */
 #include "read.h"
 
 #include "../base/crash.h"

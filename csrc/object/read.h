@@ -1,21 +1,21 @@
-/* Reading an object: no lock, no system call, no waiting for a writer, dead or alive (I-5).
+/* Reads an object without a lock, a system call or a wait for any writer, dead or alive (I-5).
  *
- * dsm_read_begin walks route → copy → slot → object of the primary and returns a header that was
- * true at one instant. The value is then copied and validated (dsm_read_copy), or pinned and used
- * where it lies (dsm_read_pin). What validates is memory that never changes its type: the route,
- * the copy's generation, and the epoch of the node table, by which both were found. A writer raises
- * the generation between unlinking an extent and reusing it. A reader repeats only when some writer
- * has finished a change meanwhile, the stripe has moved, or a node has come or gone.
+ * dsm_read_begin follows route → copy → slot → object at the primary, and returns a header that was
+ * valid at one instant. The value is then copied and validated (dsm_read_copy), or pinned and used
+ * in place (dsm_read_pin). Validation uses only type-stable memory: the route, the copy's
+ * generation, and the epoch of the node table through which both were found. A writer increments
+ * the generation between unlinking an extent and reusing it. A reader retries only if a change
+ * completed meanwhile, the stripe moved, or a node joined or left.
  *
- * Damage at the primary is repaired at once if nobody holds the stripe (repair.h), and otherwise
- * read around: a backup that validates has what the primary had (I-3), and whoever reads this key
- * meets the same damage. A miss is believed only if a backup, or with one copy the slots that were
- * passed, bear it out.
+ * Corruption at the primary is repaired immediately if the stripe is unlocked (repair.h). Otherwise
+ * the read uses a backup. A valid backup has what the primary had (I-3), and every reader of the
+ * key meets the same corruption. A miss is trusted only if a backup confirms it or, with a single
+ * copy, the probed slots do.
  *
- * operation              by          blocks  killed
- * dsm_read_begin, again  any thread  no      leaves nothing; while it repairs: repair.h
- * dsm_read_copy          any thread  no      leaves nothing
- * dsm_read_pin           any thread  no      leaves a pin, cleared as the participant is retired
+ *   operation              caller      blocks  if killed
+ *   dsm_read_begin, again  any thread  no      leaves nothing; during a repair, see repair.h
+ *   dsm_read_copy          any thread  no      leaves nothing
+ *   dsm_read_pin           any thread  no      leaves a pin until the participant is retired
  */
 #ifndef DSM_OBJECT_READ_H
 #define DSM_OBJECT_READ_H

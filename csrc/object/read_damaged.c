@@ -1,4 +1,4 @@
-/* Reads that met damage, or what may be damage (read.h): repairing, and reading at a backup. */
+/* Handles reads that find possible corruption (read.h), by repairing or by reading a backup. */
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "../repair/repair.h"

@@ -1,4 +1,4 @@
-/* Looking for a key at one replica. */
+/* Looks up a key at one replica. */
 #include "read_look.h"
 
 #include "../base/crash.h"

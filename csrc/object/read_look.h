@@ -1,4 +1,4 @@
-/* A read under way, and one look for its key at one replica: for read.c and read_damaged.c. */
+/* The state of a read, and the lookup of its key at one replica. For read.c and read_damaged.c. */
 #ifndef DSM_OBJECT_READ_LOOK_H
 #define DSM_OBJECT_READ_LOOK_H
 

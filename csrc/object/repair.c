@@ -1,4 +1,4 @@
-/* Taking a stripe to repair it. */
+/* Locks a stripe in order to repair it. */
 #include "repair.h"
 
 #include "../repair/repair.h"

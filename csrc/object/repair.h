@@ -1,4 +1,4 @@
-/* Repairing a stripe, and what it has lost, by whoever does not have its lock. */
+/* Repairs a stripe and handles its losses, for callers that do not hold its lock. */
 #ifndef DSM_OBJECT_REPAIR_H
 #define DSM_OBJECT_REPAIR_H
 

@@ -1,4 +1,4 @@
-/* Listing keys. */
+/* Lists the keys of a stripe. */
 #include "scan.h"
 
 #include <stdlib.h>

@@ -1,8 +1,8 @@
-/* Listing the keys of a region, a stripe at a time, without stopping writers.
+/* Lists the keys of a region one stripe at a time, without stopping writers.
  *
- * A key never changes its stripe, and the list of one stripe is true at one instant (validated by
- * the generation, or taken under the lock when writers keep changing it). So a key that is present
- * throughout a scan of all stripes appears in it exactly once.
+ * A key never changes its stripe, and each stripe's list is a consistent snapshot. The list is
+ * validated by the generation, or taken under the lock if writers keep changing the stripe. A key
+ * that is present throughout a scan of all stripes therefore appears exactly once.
  */
 #ifndef DSM_OBJECT_SCAN_H
 #define DSM_OBJECT_SCAN_H

@@ -1,4 +1,4 @@
-/* One stripe's scrubbing. */
+/* Scrubs one stripe. */
 #include "scrub.h"
 
 #include <stdlib.h>

@@ -1,9 +1,9 @@
-/* Looking for damage in what nobody reads: one stripe at one node at a time.
+/* Scrubbing: finds corruption in data that is not being read, one stripe of one node at a time.
  *
- * Objects are verified as a reader does, without the lock and with their checksums, large ones
- * pinned. Then the structure is verified under the stripe's lock, for a short time: values are not
- * hashed again, and a table of more than DSM_SCRUB_SLOTS slots is left to check(). A stripe whose
- * lock somebody holds is left to the next round. What is found is repaired (repair.h).
+ * Objects and their checksums are verified without the lock, as in a read, and large objects are
+ * pinned. The structure is then verified under the stripe's lock. To keep that short, values are
+ * not hashed again, and tables of more than DSM_SCRUB_SLOTS slots are left to check(). A locked
+ * stripe is skipped until the next round. Any corruption found is repaired (repair.h).
  */
 #ifndef DSM_OBJECT_SCRUB_H
 #define DSM_OBJECT_SCRUB_H

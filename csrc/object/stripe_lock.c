@@ -1,4 +1,4 @@
-/* Taking a stripe, with all that a dead holder or a reader left to be done; dropping it. */
+/* Locks and unlocks a stripe, and finishes work that a dead holder or a reader left pending. */
 #include "stripe_lock.h"
 
 #include "../base/crash.h"

@@ -1,8 +1,8 @@
-/* Taking and dropping a stripe's lock: every change of a stripe runs in between.
+/* Locks and unlocks a stripe. Every change to a stripe runs under this lock.
  *
- * Kill points: anywhere. The next taker finishes the arena's intents of the stripe's nodes, then
- * the stripe's own, then releases what was reserved. A repair that meets damage quarantines the
- * stripe.
+ * The holder may be killed anywhere. The next holder finishes the arena intents of the stripe's
+ * nodes, then the stripe's own intent, and then releases reserved space. A repair that finds
+ * corruption quarantines the stripe.
  */
 #ifndef DSM_OBJECT_STRIPE_LOCK_H
 #define DSM_OBJECT_STRIPE_LOCK_H

@@ -1,5 +1,6 @@
-/* Changes of one key: each takes the stripe, does its work (stripe/put.h), once more after a repair
- * if it met damage, and drops the stripe. */
+/* Single-key changes. Each locks the stripe, makes the change (stripe/put.h) and unlocks. If it
+ * finds corruption, it repairs the stripe and retries once.
+ */
 #include "write.h"
 
 #include "../repair/repair.h"

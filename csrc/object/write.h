@@ -1,12 +1,15 @@
-/* Changing objects: put, delete, add. Each is one intent over all replicas, backups first (I-3).
+/* Changes objects: put, delete and add. Each is one intent over all replicas, backups first (I-3).
  *
- *   1 take the stripe        2 find the key at every replica      3 check the condition
- *   4 reserve slot and extent at every replica (can fail, changes nothing that is seen)
- *   5 fill the extents       6 list, arm, store, clear            7 release what is left, drop
+ *   1 lock the stripe
+ *   2 find the key at every replica
+ *   3 check the condition
+ *   4 reserve a slot and an extent at every replica (may fail; has no visible effect)
+ *   5 fill the extents
+ *   6 list the stores, arm the intent, apply it, clear it
+ *   7 release unused space and unlock
  *
- * A kill before the arming of step 6 leaves the old value, after it the new one; a change that
- * fails leaves everything as it was. Step 5 copies the value under the stripe's lock and without
- * the GIL.
+ * A kill leaves the old value before the intent is armed, and the new value afterwards. A failed
+ * change has no effect. Step 5 copies the value under the stripe's lock and without the GIL.
  */
 #ifndef DSM_OBJECT_WRITE_H
 #define DSM_OBJECT_WRITE_H

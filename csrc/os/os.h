@@ -1,20 +1,21 @@
-/* The one contract with the kernel. Nothing else in csrc/ makes a system call.
+/* The interface to the kernel. No other part of csrc/ makes a system call.
  *
- * Two implementations, chosen at link time: os_linux.c, and os_sim.c, in which segments are plain
- * memory, the clock is virtual, the room is a budget and processes die when the test says so.
+ * One of two implementations is chosen at link time: os_linux.c or os_sim.c. In the simulation,
+ * segments are plain memory, the clock is virtual, free space is a budget, and the test decides
+ * when processes die.
  *
- *   segments    named shared memory of full reserved size; backed before use (I-9); mode 0600
- *   presence    a shared file lock on a segment, held for life; the exclusive one is the sweeper's
- *   file locks  by number, on a mapping of a segment; shared or exclusive, and they end with it
- *   mutex       process-shared and robust: the death of the owner is reported to the next one
- *   words       waiting for a word of a segment to change; a wake can be lost, so waits are sliced
- *   semaphore   POSIX, process-shared; it only signals, so waits are sliced too
- *   processes   identity is (pid, start time), so that a reused pid is told from the old one
+ *   segments    named shared memory at its full reserved size; backed before use (I-9); mode 0600
+ *   presence    a shared file lock on a segment, held until exit; the sweeper takes it exclusively
+ *   file locks  numbered, shared or exclusive; they belong to a segment's mapping and end with it
+ *   mutex       process-shared and robust; the next owner learns of the previous owner's death
+ *   words       waits for a segment word to change; a wakeup can be lost, so waits are time-sliced
+ *   semaphore   POSIX, process-shared; it is only a signal, so these waits are time-sliced too
+ *   processes   identified by (pid, start time), which detects a reused pid
  *   fork        a flag that is 1 in the process that opened it and 0 in its forked children
  *
- *   I  "it is not there", "it is dead", "it was cut" are said only when the kernel has said so. A
- *      call that fails for want of descriptors, memory or permission, or is interrupted, tells
- *      nothing about anybody else: DSM_OS, or the answer after which nothing is taken from anybody
+ *   I  a function reports "missing", "dead" or "truncated" only if the kernel said so. A call that
+ *      is interrupted, or lacks descriptors, memory or permission, proves nothing about other
+ *      processes. It returns DSM_OS, or the answer that takes nothing away from any process
  */
 #ifndef DSM_OS_OS_H
 #define DSM_OS_OS_H

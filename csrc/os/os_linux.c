@@ -1,8 +1,8 @@
-/* The contract with the kernel, on Linux: segments and their room.
+/* Segments and their backing memory on Linux.
  *
- * Segments are POSIX shared memory (the objects that multiprocessing.shared_memory opens by name).
- * They are created here and not through Python, because presence locks, backing and sweeping need
- * the descriptor, and because no resource tracker may learn of them (I-11).
+ * Segments are POSIX shared memory objects, the kind that multiprocessing.shared_memory opens by
+ * name. They are created here and not through Python for two reasons. Presence locks, backing and
+ * sweeping need the descriptor, and no resource tracker may learn of the segments (I-11).
  */
 #define _GNU_SOURCE
 #include "os.h"

@@ -1,4 +1,4 @@
-/* Which file a segment's descriptor should mean; for csrc/os/os_linux*.c alone. */
+/* Identifies the file that a segment's descriptor should refer to. Internal to os_linux*.c. */
 #ifndef DSM_OS_OS_LINUX_FILE_H
 #define DSM_OS_OS_LINUX_FILE_H
 

@@ -1,7 +1,8 @@
-/* The contract with the kernel, on Linux: numbered locks on a segment's file.
+/* Numbered locks on a segment's file on Linux.
  *
- * They are open file description locks, on bytes that no segment has. They belong to the descriptor
- * with which a segment is mapped, and end with the last copy of that, whatever ends the process.
+ * They are open file description locks on bytes beyond the end of any segment. They belong to the
+ * descriptor that maps the segment, and are released when its last duplicate closes, however the
+ * process exits.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>

@@ -1,7 +1,7 @@
-/* The contract with the kernel, on Linux: pipes of messages.
+/* Message pipes on Linux.
  *
- * A write of at most PIPE_BUF bytes is never torn nor mixed with another's. The ends have no name;
- * others reach them through /proc, so nothing is left behind when the process ends.
+ * A write of at most PIPE_BUF bytes is never split or interleaved with another. The pipes are
+ * anonymous and other processes open them through /proc, so an exit leaves nothing behind.
  */
 #define _GNU_SOURCE
 #include "os.h"

@@ -1,6 +1,6 @@
-/* The contract with the kernel, on Linux: parts of a segment that are copied when written to.
+/* Copy-on-write mappings of parts of a segment on Linux.
  *
- * Mappings are of whole pages; what is handed out begins where the range does.
+ * A mapping covers whole pages, but the returned address is the start of the requested range.
  */
 #define _GNU_SOURCE
 #include <sys/mman.h>

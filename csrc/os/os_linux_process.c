@@ -1,4 +1,4 @@
-/* The contract with the kernel, on Linux: identity and death of processes, clocks, randomness. */
+/* Process identity and death, clocks and randomness on Linux. */
 #define _GNU_SOURCE
 #include "os.h"
 

@@ -1,6 +1,6 @@
-/* The contract with the kernel, on Linux: signalling, starting and reaping processes.
+/* Signals, starts and reaps processes on Linux.
  *
- * Signals go through pidfds, so that they never reach a later process of the same number.
+ * Signals are sent through pidfds, so they never reach a later process that reuses the pid.
  */
 #define _GNU_SOURCE
 #include "os.h"

@@ -1,8 +1,8 @@
-/* The contract with the kernel, on Linux: robust mutexes, words, events, waiting, threads.
+/* Robust mutexes, waits on words, events and threads on Linux.
  *
- * The mutexes are pthread's process-shared robust ones. The kernel itself walks the robust list of
- * a thread that ends, before it tears down the memory of the process, so that the next locker
- * learns of the death at once, without a service thread and without false positives (I-4, I-6).
+ * The mutexes are process-shared robust pthread mutexes. The kernel walks an exiting thread's
+ * robust list before it tears down the process's memory. The next locker thus learns of the death
+ * immediately, without a service thread and without false positives (I-4, I-6).
  */
 #define _GNU_SOURCE
 #include "os.h"

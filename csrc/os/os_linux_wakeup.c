@@ -1,8 +1,7 @@
-/* The contract with the kernel, on Linux: wakeup sockets, which are datagram sockets of abstract
- * names.
+/* Wakeup sockets on Linux, which are datagram sockets with abstract names.
  *
- * An abstract name vanishes with its socket, so a kill leaves nothing behind (I-11). What comes in
- * is never read for its content: a stranger who wakes costs one look.
+ * An abstract name disappears with its socket, so a kill leaves nothing behind (I-11). The content
+ * of datagrams is ignored, so one from an unrelated process costs only a spurious wakeup.
  */
 #define _GNU_SOURCE
 #include "os.h"

@@ -1,6 +1,6 @@
-/* The initiator's stack of nodes still to ask about. A query takes from its end; children are
- * pushed shallow ones first, so before another node of a level is opened all below the last are
- * gone, and at most one query's children are pending per level.
+/* The initiator keeps a stack of the tree nodes that it has yet to query. A query pops from the
+ * top, and children are pushed shallowest first. A node's subtree is thus finished before another
+ * node of its level is opened, and each level holds the children of at most one query.
  */
 #include "anti_entropy.h"
 

@@ -1,14 +1,15 @@
-/* Anti-entropy (Demers et al. 1987; Merkle trees as in Dynamo section 4.7): one replica finds out
- * in which buckets another differs, without either of them listing what agrees.
+/* Anti-entropy: finds the buckets in which two replicas differ, without listing equal items.
  *
- * The initiator asks about tree nodes by digest; the other side, which keeps no state, answers with
- * the children of those that differ. Depth first, a fixed number of nodes per message, so both the
- * memory and the messages are bounded however different the replicas are. Equal replicas cost one
+ * Source: Demers et al. 1987, with Merkle trees as in Dynamo, section 4.7.
+ *
+ * The initiator sends the digests of tree nodes. The stateless responder replies with the children
+ * of the nodes that differ. The traversal is depth-first with a fixed number of nodes per message,
+ * so memory and message size are bounded however much the replicas differ. Equal replicas cost one
  * small query and its answer.
  *
- * A query stays the same until its answer arrives: send it again whenever one may be lost. Answers
- * that are late or repeated change nothing. Trees may change during an exchange; what it then
- * misses the next one finds. Messages are input and are checked.
+ * A query does not change until its answer arrives, so resend it whenever a message may have been
+ * lost. Late or duplicate answers have no effect. Trees may change during an exchange; the next
+ * exchange finds any differences that this one missed. Messages are input and are validated.
  */
 #ifndef DSM_PROTO_ANTI_ENTROPY_H
 #define DSM_PROTO_ANTI_ENTROPY_H

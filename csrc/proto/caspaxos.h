@@ -1,13 +1,13 @@
-/* CASPaxos: registers that are changed by functions, without a log and without a leader.
+/* CASPaxos: replicated registers that are changed by functions, without a log or a leader.
  *
- * Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018): section 2.2 the
- * register, 2.2.1 the one-round path.
+ * Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018). Section 2.2 describes
+ * the register, and 2.2.1 the one-round path.
  *
- * The law: a change is computed from the value of the highest ballot of a prepare quorum, at the
- * caller's side (`change_wanted`, then dsm_register_change), and told as done only when an accept
- * quorum took it. Reading is the change that returns what it was given. A change is applied at most
- * once: after an ACCEPT was sent, the next round first finds out what became of it; what cannot be
- * found out is DSM_CHANGE_UNKNOWN, never a guess.
+ * The caller computes a change from the value with the highest ballot in a prepare quorum
+ * (`change_wanted`, then dsm_register_change). The change is reported as done only after an accept
+ * quorum has accepted it. A read is the identity change. A change is applied at most once: after an
+ * ACCEPT was sent, the next round first determines its outcome. If that is impossible, the result
+ * is DSM_CHANGE_UNKNOWN, never a guess.
  */
 #ifndef DSM_PROTO_CASPAXOS_H
 #define DSM_PROTO_CASPAXOS_H

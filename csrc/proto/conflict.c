@@ -1,4 +1,5 @@
-/* Siblings are few, so insertion sorts them: stable, in place and without recursion. */
+/* Siblings are few, so they are sorted by insertion, which is stable, in place and not recursive.
+ */
 #include "conflict.h"
 
 static int compare_words(uint64_t left, uint64_t right) {

@@ -1,11 +1,12 @@
-/* Which of several versions of one object wins, the same on every replica.
+/* Chooses the winner among versions of one object, identically on every replica.
  *
- * Versions have one total order: stamp, then node, then checksum of the value; nothing about a
- * version's way to a replica enters it. Last-write-wins takes the greatest, first-write-wins the
- * least. A custom resolver sees the distinct versions in ascending order, so that all replicas that
- * hold the same versions ask it the same question; it must answer from its arguments alone.
+ * Versions are totally ordered by timestamp, then node, then the checksum of the value. How a
+ * version reached a replica has no influence. Last-write-wins takes the greatest version, and
+ * first-write-wins the least. A custom resolver receives the distinct versions in ascending order,
+ * so replicas with the same versions pass it the same input. Its result must depend only on its
+ * arguments.
  *
- * Pure, apart from what the caller's resolver does.
+ * The functions are pure, apart from any effects of the caller's resolver.
  */
 #ifndef DSM_PROTO_CONFLICT_H
 #define DSM_PROTO_CONFLICT_H

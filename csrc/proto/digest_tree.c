@@ -1,4 +1,4 @@
-/* One addition per level, from the leaf to the root. */
+/* Updates the tree with one addition per level, from the leaf to the root. */
 #include "digest_tree.h"
 
 size_t dsm_digest_tree_words(uint32_t depth) {

@@ -1,12 +1,14 @@
-/* Digests of what a replica holds, by key range and kept up to date with every change: the leaves
- * are buckets over the top bits of the key's hash, every node above is the sum of its 16 children.
+/* A tree of digests of a replica's items by key range, updated on every change.
  *
- * A bucket's digest is the sum of its items' hashes, so adding and removing commute, need nothing
- * but the item itself, and cost one addition per level. Sums, not exclusive ors: an item counted
- * twice must show. Two replicas whose roots agree hold the same items but for one chance in 2^64.
+ * The leaves are buckets over the top bits of the key's hash, and each inner node is the sum of its
+ * 16 children. A bucket's digest is the sum of its items' hashes. Adding and removing items
+ * therefore commute, need only the item, and cost one addition per level. Sums are used instead of
+ * XOR so that an item counted twice is detected. Replicas with equal roots hold the same items,
+ * with an error probability of 1 in 2^64.
  *
- * Nodes are numbered as in a heap: the root is 0, the children of n are 16 n + 1 to 16 n + 16.
- * Pure, no allocation: the caller brings dsm_digest_tree_words() words. One writer at a time.
+ * Nodes are numbered as in a heap: the root is 0, and the children of n are 16 n + 1 to 16 n + 16.
+ * The code is pure and does not allocate; the caller provides dsm_digest_tree_words() words. One
+ * writer at a time.
  */
 #ifndef DSM_PROTO_DIGEST_TREE_H
 #define DSM_PROTO_DIGEST_TREE_H

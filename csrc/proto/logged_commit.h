@@ -4,17 +4,18 @@
  * Regions use two_phase_commit.h, which has no log. A C file can include only one of the two.
  *
  * Source: Mohan, Lindsay, Obermarck, "Transaction Management in the R* Distributed Database
- * Management System" (1986), section 3, presumed abort with the read-only vote. The decision by one
- * compare-and-swap word follows the idea of Guo et al., "Cornus" (2022).
+ * Management System" (1986), section 3, presumed abort with the read-only vote. Deciding by one
+ * compare-and-swap word follows Guo et al., "Cornus" (2022).
  *
- * The law: a participant votes yes only once its PREPARED record is durable; a commit is spoken of
- * only once the COMMIT record (or the decision word) holds it; whoever finds no record of a
- * transaction answers ABORT; a participant that prepared never decides alone.
+ *   I  a participant votes yes only after its PREPARED record is durable
+ *   I  a commit is announced only after the COMMIT record or the decision word holds it
+ *   I  a node that has no record of a transaction answers ABORT
+ *   I  a prepared participant never decides on its own
  *
- * Pure: the caller owns every struct, passes `now_us`, and carries the outputs out. One thread at a
- * time per struct. `once_durable` messages leave when every record handed out so far, by this call
- * or an earlier one, is durable; a record that is not `forced` may be lost without harm.
- * Node numbers are 0 to 63, so that a set of nodes is one word.
+ * The code is pure: the caller owns every struct, passes `now_us` and performs the outputs. One
+ * thread at a time per struct. Send `once_durable` messages only after every record output by this
+ * call or an earlier one is durable. A record that is not `forced` may safely be lost. Nodes are
+ * numbered 0 to 63, so a set of nodes fits in one word.
  */
 #ifndef DSM_PROTO_LOGGED_COMMIT_H
 #define DSM_PROTO_LOGGED_COMMIT_H

@@ -2,10 +2,10 @@
  *
  *   IDLE --begin--> PREPARING --all votes, some yes--> COMMITTING --all acknowledged--> DONE
  *                       |  \--all read-only--> DONE (committed, nothing logged)
- *                       \--no, time-out, abort--> DONE (aborted, nothing logged)
+ *                       \--no, timeout, abort--> DONE (aborted, nothing logged)
  *
- * In the non-blocking mode PREPARING goes through DECIDING, and the word says where it leads.
- * Presumed abort is what keeps the abort path free of records and of acknowledgements.
+ * In non-blocking mode, PREPARING is followed by DECIDING, and the decision word selects the next
+ * state. Because of presumed abort, the abort path needs no log records and no acknowledgments.
  */
 #include "logged_commit.h"
 #include "../base/check.h"

@@ -1,14 +1,16 @@
-/* The decision word of a non-blocking two-phase commit: one 64-bit word that anybody may swap once.
+/* The decision word of non-blocking two-phase commit: 64 bits that any process may swap once.
  *
- * Layout: transaction number in the upper 62 bits, outcome in the lower two. Opened by whoever
- * starts the transaction, swapped from "none" to "committed" or "aborted" exactly once, and read
- * for ever after. The first swap is the decision, whoever made it and however long it then lives:
- * that is why nobody waits for a dead coordinator.
+ * The upper 62 bits hold the transaction number and the lower two the outcome. The process that
+ * starts the transaction opens the word. It is swapped exactly once from "none" to "committed" or
+ * "aborted", and is only read afterwards. The first swap is the decision, whichever process made it
+ * and whether or not that process survives. No participant therefore waits for a dead coordinator.
  *
- * open × decide  never concurrent on one transaction: the word is opened before PREPARE is sent.
- * decide × decide, decide × read  concurrent from any process, lock-free, may be killed anywhere.
- * A word that already serves a later transaction says ABORTED to the earlier one: it is reused only
- * after every participant acknowledged a commit, so whoever still asks did not commit.
+ *   I  open and decide never run concurrently for one transaction, because the word is opened
+ *      before PREPARE is sent
+ *   I  any process may decide or read concurrently. Both are lock-free and may be killed anywhere
+ *   I  a word that already serves a later transaction reports ABORTED for the earlier one. It is
+ *      reused only after every participant has acknowledged a commit, so a participant that still
+ *      asks did not commit
  */
 #ifndef DSM_PROTO_LOGGED_DECISION_H
 #define DSM_PROTO_LOGGED_DECISION_H

@@ -2,10 +2,11 @@
  *
  *   WORKING --PREPARE--> ASKED --yes--> PREPARED --COMMIT--> COMMITTED
  *      |                   |  \--read-only--> READ_ONLY   \--ABORT--> ABORTED
- *      \--time-out, ABORT--+--no, time-out, ABORT--> ABORTED
+ *      \--timeout, ABORT---+--no, timeout, ABORT--> ABORTED
  *
- * Until it votes yes a participant may abort alone; from then on it may not, and only asks: the
- * coordinator, or in the non-blocking mode the decision word, which it may also close with "abort".
+ * A participant may abort on its own until it votes yes. After that it can only ask the coordinator
+ * for the outcome. In non-blocking mode it reads the decision word instead, and may also set an
+ * undecided word to "abort".
  */
 #include "logged_commit.h"
 #include "../base/check.h"

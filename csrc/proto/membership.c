@@ -1,4 +1,5 @@
-/* The table of members: merging news, refuting, suspicion, and what each message carries. */
+/* The member table: merges updates, refutes, tracks suspicion, and selects each message's gossip.
+ */
 #include "membership.h"
 #include "../base/check.h"
 

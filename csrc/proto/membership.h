@@ -1,17 +1,17 @@
-/* Membership by gossip: who is in the cluster, in which incarnation, and is it alive?
+/* Gossip membership: tracks the cluster's members, their incarnations and their liveness.
  *
- * Source: Das, Gupta, Motivala, "SWIM" (2002): sections 3 (probing), 4.1 (piggybacked gossip),
- * 4.2 (suspicion and incarnations), 4.3 (round-robin probing); Dadgar et al., "Lifeguard" (2018):
- * suspicion that shrinks with independent confirmations, local health.
+ * Sources: Das, Gupta, Motivala, "SWIM" (2002), sections 3 (probing), 4.1 (piggybacked gossip), 4.2
+ * (suspicion and incarnations) and 4.3 (round-robin probing). Dadgar et al., "Lifeguard" (2018),
+ * for local health and for suspicion timeouts that shrink with independent confirmations.
  *
- * The law: what is known of a member is a pair (incarnation, state), and news are merged by taking
- * the greater pair (alive < suspect < dead < left), so every order and repetition of the same news
- * ends the same; only a member itself raises its incarnation, to refute; nobody is declared dead
- * without having been suspect for the suspicion time-out.
+ *   I  a member's status is a pair (incarnation, state). A merge takes the greater pair (alive <
+ *      suspect < dead < left), so the order and repetition of updates do not matter
+ *   I  only a member itself increments its incarnation, in order to refute a claim about it
+ *   I  a member is declared dead only after it has been suspect for the suspicion timeout
  *
- * Pure: the caller owns the struct and its table, passes `now_us`, and sends the messages. One
- * thread at a time per struct. Nothing waits for a disk: a restarted member that has forgotten its
- * last refutation hears of it from the others and refutes above it.
+ * The code is pure: the caller owns the struct and its table, passes `now_us` and sends the
+ * messages. One thread at a time per struct. Nothing is persisted. A restarted member learns its
+ * last refutation from the others, and refutes with a higher incarnation.
  */
 #ifndef DSM_PROTO_MEMBERSHIP_H
 #define DSM_PROTO_MEMBERSHIP_H

@@ -1,7 +1,7 @@
-/* Probing: one member per interval, directly, then through others, then suspicion.
+/* Probes one member per interval: directly, then through other members, before suspecting it.
  *
- *   idle --interval--> PING --time-out--> PING_REQ to k others --interval over--> suspect
- *                        \--ACK (from it or through one of them)--> idle
+ *   idle --interval--> PING --timeout--> PING_REQ to k others --interval over--> suspect
+ *                        \--ACK (direct or through one of the others)--> idle
  */
 #include "membership.h"
 

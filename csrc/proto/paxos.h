@@ -1,15 +1,16 @@
-/* Paxos: the acceptor, and the proposer's side of a round of two phases.
+/* Paxos: the acceptor, and the proposer's side of a two-phase round.
  *
- * Source: Lamport, "Paxos Made Simple" (2001), section 2.
+ * Source: Lamport, "Paxos Made Simple" (2001), section 2. Both phases use a majority quorum.
  *
- * The law: an acceptor answers only once what it answers is durable, and never takes a ballot below
- * its promise; a proposer offers the value of the highest ballot that its promises report; no two
- * rounds ever share a ballot, because a ballot names the proposer and its incarnation, and no
- * PREPARE leaves before the incarnation is durable. The quorum of both phases is a majority.
+ *   I  an acceptor replies only after its reply is durable, and never accepts a ballot below its
+ *      promise
+ *   I  a proposer proposes the value of the highest ballot that its promises report
+ *   I  no two rounds share a ballot. A ballot includes the proposer and its incarnation, and no
+ *      PREPARE is sent before the incarnation is durable
  *
- * Pure: the caller owns every struct and passes `now_us`. One thread at a time per struct.
- * `once_durable` messages leave when everything handed out to persist so far is durable. Nodes are
- * numbered 0 to 63; a message's `to` is a set of them, one bit each.
+ * The code is pure: the caller owns every struct and passes `now_us`. One thread at a time per
+ * struct. Send `once_durable` messages only after all state output for persisting so far is
+ * durable. Nodes are numbered 0 to 63, and a message's `to` is a bit set of nodes.
  */
 #ifndef DSM_PROTO_PAXOS_H
 #define DSM_PROTO_PAXOS_H

@@ -1,4 +1,4 @@
-/* Counting bits for votes; selecting an order statistic for the committed index. */
+/* Counts votes, and computes the committed index as an order statistic. */
 #include "quorum.h"
 
 static uint32_t count_of(uint64_t nodes) {

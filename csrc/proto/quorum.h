@@ -1,7 +1,7 @@
-/* Who must agree: a majority of a set of voters.
+/* Majority quorums over a set of voters.
  *
- * Voters are the bits of a word: node ids 0 to 63. There is at least one; whoever lets people
- * choose them checks that. Pure functions of their arguments.
+ * A voter set is a word with one bit for each of the node ids 0 to 63. It must not be empty, which
+ * the code that accepts user input checks. All functions are pure.
  */
 #ifndef DSM_PROTO_QUORUM_H
 #define DSM_PROTO_QUORUM_H

@@ -1,8 +1,8 @@
-/* Terms, dispatch of inputs to roles, and the collection of outputs.
+/* Handles terms, dispatches inputs to roles, and collects outputs.
  *
- * Law: an input begins by forgetting the last one's outputs, changes the state, and ends with the
- * outputs complete. A term only grows; a node votes once per term; both leave this file by
- * vote_changed, so no reply that relies on them can overtake them.
+ * Each input discards the previous outputs, updates the state, and leaves the new outputs complete.
+ * The term only increases, and a node votes once per term. Both changes are output through
+ * vote_changed, so no reply that depends on them can overtake them.
  */
 #include "raft_state.h"
 

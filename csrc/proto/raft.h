@@ -1,22 +1,27 @@
-/* Raft: the types and the calls. One dsm_raft is one node's state; it never calls out.
+/* The types and functions of Raft. A dsm_raft is one node's state, and makes no callbacks.
  *
  * Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (2014), and
- * Ongaro's dissertation (sections are named where a rule comes from them).
+ * Ongaro's dissertation. Comments cite the section that each rule comes from.
  *
- * Law: (state, input, now) -> (state, outputs). Every call marked INPUT forgets the outputs of the
- * call before it, so these are carried out, or copied, first. The seed in the configuration is the
- * only randomness. All memory comes from the caller, once; dsm_raft_bytes says how much.
+ * It is a pure state machine: (state, input, now) -> (state, outputs). Every call marked INPUT
+ * discards the previous outputs, so the caller must first perform or copy them. The seed in the
+ * configuration is the only source of randomness. The caller provides all memory once, in the size
+ * that dsm_raft_bytes returns.
  *
- * Outputs are carried out in this order: send_now at once; then made durable, in this order, with a
- * crash free to keep any prefix: term and vote, the cut of the log after persist_first - 1, a
- * snapshot, entries in ascending order; only then send_after_persist; then apply.
- * A message in send_after_persist may be addressed to the node itself: it is handed to
- * dsm_raft_step once everything before it is durable, and is how a node learns that it is.
+ * The caller performs the outputs in this order:
  *
- * The voters are the same for ever: whoever replaces a node takes over all that it had made
- * durable.
+ *   1  send send_now immediately
+ *   2  persist the term and vote, the truncation of the log after persist_first - 1, a snapshot,
+ *      and the entries in ascending order. A crash may keep any prefix of this sequence
+ *   3  send send_after_persist
+ *   4  apply
  *
- * Concurrency: none. One thread at a time may use a dsm_raft.
+ * A message in send_after_persist may be addressed to the node itself. Pass it to dsm_raft_step
+ * once everything before it is durable; this is how the node learns of durability.
+ *
+ * The set of voters never changes. A node's replacement inherits all its durable state.
+ *
+ * Only one thread at a time may use a dsm_raft.
  */
 #ifndef DSM_PROTO_RAFT_H
 #define DSM_PROTO_RAFT_H

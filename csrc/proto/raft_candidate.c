@@ -1,8 +1,8 @@
-/* What a candidate does: asks for votes and counts them (sections 5.2, 9.6 of the dissertation).
+/* The candidate role: requests and counts votes (section 5.2; dissertation 9.6).
  *
- * Law: a vote request leaves only when the candidate's own vote is durable. Were it to leave
- * earlier, a crash could bring the same node back into the same term with a shorter log, and
- * answers to the first request would elect it.
+ * A vote request is sent only after the candidate's own vote is durable. Otherwise a crash could
+ * return the node to the same term with a shorter log, and replies to the first request would elect
+ * it.
  */
 #include "raft_state.h"
 

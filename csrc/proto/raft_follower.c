@@ -1,7 +1,7 @@
-/* What a follower does: answers the leader and votes (sections 5.2 to 5.4).
+/* The follower role: answers the leader and votes (sections 5.2 to 5.4).
  *
- * Law: an acknowledgement leaves only after what it acknowledges is durable; entries that are
- * committed are never cut.
+ * An acknowledgment is sent only after the acknowledged state is durable. Committed entries are
+ * never truncated.
  */
 #include "raft_state.h"
 

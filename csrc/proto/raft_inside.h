@@ -1,6 +1,6 @@
-/* What tests do inside a Raft node, and no product does: look whether every relation holds that
- * must hold between two inputs; begin an election, or know of a commit, at a moment of their
- * choice. */
+/* Test-only access to a Raft node: check the invariants that must hold between two inputs, and
+ * force an election or the knowledge of a commit at a chosen moment.
+ */
 #ifndef DSM_PROTO_RAFT_INSIDE_H
 #define DSM_PROTO_RAFT_INSIDE_H
 

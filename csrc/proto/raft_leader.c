@@ -1,7 +1,9 @@
-/* What a leader does: replicates, commits, hands over (sections 5.3, 5.4; dissertation 3.10, 6.2).
+/* The leader role: replicates, commits and transfers leadership (sections 5.3, 5.4; dissertation
+ * 3.10, 6.2).
  *
- * Law: a leader appends, and never cuts, its log; it commits by counting only entries of its own
- * term; it counts itself like a follower, by its own acknowledgement after its disk's.
+ * A leader only appends to its log and never truncates it. It commits by counting replicas only for
+ * entries of its own term. It counts itself like a follower, by acknowledging entries once they are
+ * durable.
  */
 #include "raft_state.h"
 

@@ -1,7 +1,7 @@
-/* The two rings of the log; raft_log.h says what they promise.
+/* The two rings of the log. raft_log.h states their guarantees.
  *
- * Law: places in both rings grow without end and are taken modulo the capacity, so full and empty
- * are told apart by subtraction; nothing outside first .. last is ever read.
+ * Positions in both rings grow without bound and are taken modulo the capacity, so subtraction
+ * distinguishes a full ring from an empty one. Nothing outside first .. last is ever read.
  */
 #include "raft_log.h"
 

@@ -1,8 +1,9 @@
-/* The log of one node: entries first .. last, with what is known of the entry before the first.
+/* One node's Raft log: entries first .. last, and what is known about the entry before first.
  *
- * Entries sit in a ring of slots by index; their payloads sit in a ring of bytes, each in one
- * piece. Appending, cutting the tail (a conflict) and dropping the head (compaction) are the only
- * changes. It knows nothing of commits: its owner never cuts what is committed.
+ * Entries are stored by index in a ring of slots. Their payloads are stored in a ring of bytes,
+ * each contiguously. The only changes are appending, truncating the tail after a conflict, and
+ * dropping the head for compaction. The log does not track commits, so its owner must never
+ * truncate committed entries.
  */
 #ifndef DSM_PROTO_RAFT_LOG_H
 #define DSM_PROTO_RAFT_LOG_H

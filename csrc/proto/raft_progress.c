@@ -1,6 +1,6 @@
-/* How a follower's mode changes; raft_progress.h says what the modes mean.
+/* Transitions between the follower modes that raft_progress.h describes.
  *
- * Law: match never falls while a leader leads; an old message never moves next backwards.
+ * `match` never decreases during a leader's term, and a stale message never moves `next` backward.
  */
 #include "raft_progress.h"
 

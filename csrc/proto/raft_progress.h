@@ -1,11 +1,12 @@
-/* What a leader knows of one follower: how far it matches, and how fast it may be sent to.
+/* A leader's view of one follower: how far its log matches, and how fast to send to it.
  *
- * Three modes (named by etcd's implementation, the idea is flow control on top of section 5.3):
- *   PROBE      where the logs agree is not known: one APPEND per heartbeat interval
- *   REPLICATE  they agree up to match: pipelined, at most inflight_max APPENDs unanswered
- *   SNAPSHOT   the follower needs what is compacted: nothing is sent until the snapshot is answered
+ * The three modes add flow control to section 5.3. Their names come from etcd's implementation.
  *
- * Invariant: match < next; in SNAPSHOT mode next is one past the snapshot.
+ *   PROBE      the match point is unknown; one APPEND is sent per heartbeat interval
+ *   REPLICATE  the logs agree up to match; at most inflight_max APPENDs are unanswered
+ *   SNAPSHOT   the follower needs compacted entries; nothing is sent until it answers the snapshot
+ *
+ *   I  match < next. In SNAPSHOT mode, next is one past the snapshot
  */
 #ifndef DSM_PROTO_RAFT_PROGRESS_H
 #define DSM_PROTO_RAFT_PROGRESS_H

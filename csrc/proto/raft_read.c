@@ -1,8 +1,8 @@
-/* Reads that append nothing: ReadIndex (dissertation, section 6.4).
+/* ReadIndex: reads that append nothing to the log (dissertation, section 6.4).
  *
- * A read at index i is right if, at some moment after it was asked for, this node led and knew
- * every committed entry up to i. That is proved by a heartbeat round that began after the request
- * and that a majority answered.
+ * A read at index i is correct if, at some moment after the request, this node was the leader and
+ * knew every committed entry up to i. A heartbeat round proves this if it started after the request
+ * and a majority answered it.
  */
 #include "raft_state.h"
 

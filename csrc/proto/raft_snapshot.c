@@ -1,10 +1,10 @@
-/* Snapshots: taking one, compacting the log behind it, sending and receiving it (section 7).
+/* Takes, sends and receives snapshots, and compacts the log behind them (section 7).
  *
- * A snapshot here is what the core owns of it: index and term. The application's state at the same
- * index belongs to the driver, who sends it along and stores it with it.
+ * Here a snapshot is only an index and a term. The driver owns the application state at that index,
+ * and sends and stores it with the snapshot.
  *
- * Law: snapshot.index <= commit, and log.first - 1 <= snapshot.index, so that whatever is compacted
- * can be had from the snapshot.
+ *   I  snapshot.index <= commit and log.first - 1 <= snapshot.index, so the snapshot covers every
+ *      compacted entry
  */
 #include "raft_state.h"
 

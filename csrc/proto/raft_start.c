@@ -1,8 +1,8 @@
-/* The memory of a node, and its way back from what an earlier run made durable.
+/* Lays out a node's memory, and restores the durable state of an earlier run.
  *
- * Law: what is loaded may be any prefix of what was written in the order of dsm_raft_outputs. So
- * entries may be missing at the end, and may lie below the snapshot; that is harmless. A hole in
- * the entries is not. What is committed after the snapshot is learnt anew.
+ * The loaded state may be any prefix of the writes, in the order of dsm_raft_outputs. Entries may
+ * therefore be missing at the end or precede the snapshot, and both cases are harmless. A gap
+ * between entries is an error. The node relearns which entries after the snapshot are committed.
  */
 #include "raft_state.h"
 

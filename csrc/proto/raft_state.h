@@ -1,11 +1,12 @@
-/* The inside of a dsm_raft, and what its role files call in each other. Not for users of Raft.
+/* The internals of a dsm_raft, and the functions that its source files share. Not for Raft's users.
  *
- * raft.c owns terms, votes, dispatch and outputs; raft_follower.c, raft_candidate.c and
- * raft_leader.c own what a node does in that role; raft_read.c reads; raft_snapshot.c snapshots and
- * compaction; raft_start.c memory and loading.
+ * raft.c handles terms, votes, dispatch and outputs. raft_follower.c, raft_candidate.c and
+ * raft_leader.c implement the roles. raft_read.c handles reads, raft_snapshot.c snapshots and
+ * compaction, and raft_start.c memory and loading.
  *
- * Invariants: base <= commit <= last; a leader's term is that of the last entry it appended; only a
- * leader has pending reads or a transfer target.
+ *   I  base <= commit <= last
+ *   I  a leader's term is that of the last entry that it appended
+ *   I  only a leader has pending reads or a transfer target
  */
 #ifndef DSM_PROTO_RAFT_STATE_H
 #define DSM_PROTO_RAFT_STATE_H

@@ -1,4 +1,4 @@
-/* A merge of sorted lists, key by key. */
+/* Merges the replicas' sorted lists key by key. */
 #include "repair_set.h"
 
 static int compare_keys(const dsm_repair_item *left, const dsm_repair_item *right) {

@@ -1,12 +1,12 @@
-/* What to send where so that replicas agree, and nothing more: for every key on which they differ,
- * the winning version goes from one replica that has it to exactly those that do not.
+/* Computes the minimal set of transfers that makes replicas agree. For each key that differs, one
+ * replica with the winning version sends it to exactly the replicas that lack it.
  *
- * Each replica's items come as a list that ascends by (key_hash, key_check), each key once; the
- * second hash tells two keys apart whose first ones coincide. A deletion is a version like others
- * (the caller's tombstone), since a missing item means "never heard of". The winner follows
- * conflict.h's total order, so every replica that computes the set computes the same one.
+ * Each replica's items are a list sorted by (key_hash, key_check), with each key once. The second
+ * hash distinguishes keys whose first hashes collide. A deletion is an ordinary version (the
+ * caller's tombstone), because a missing item means "never seen". The winner follows the total
+ * order of conflict.h, so every replica computes the same set.
  *
- * An iterator over at most DSM_REPAIR_REPLICAS_MAX lists; pure.
+ * The interface is a pure iterator over at most DSM_REPAIR_REPLICAS_MAX lists.
  */
 #ifndef DSM_PROTO_REPAIR_SET_H
 #define DSM_PROTO_REPAIR_SET_H

@@ -1,4 +1,4 @@
-/* Both sides; two_phase_commit.h draws their states. */
+/* The coordinator and the participant. two_phase_commit.h shows their state machines. */
 #include "two_phase_commit.h"
 
 #include <string.h>

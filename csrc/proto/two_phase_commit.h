@@ -1,20 +1,21 @@
 /* Two-phase commit: the coordinator and the participant of one transaction.
  *
  *   coordinator   IDLE --begin--> PREPARING --all say yes--> DECIDING --> DONE
- *                                     \--no, time-out, abort--------------/
+ *                                     \--no, timeout, abort---------------/
  *   participant   WORKING --PREPARE--> ASKED --yes--> PREPARED --COMMIT--> COMMITTED
  *                     \--ABORT-----------+--no, ABORT-----+--ABORT--> ABORTED
  *
  * Source: Mohan, Lindsay, Obermarck, "Transaction Management in the R* Distributed Database
- * Management System" (1986), section 3. That one write decides, so that nobody waits for a
- * coordinator that has died, is the idea of Guo et al., "Cornus" (2022).
+ * Management System" (1986), section 3. A single write decides, so that no participant waits for a
+ * dead coordinator. That idea is from Guo et al., "Cornus" (2022).
  *
- * The law: a commit is spoken of only once its write has decided (`decide`, then
- * dsm_coordinator_decided); what nobody has written is aborted; a participant that has prepared
- * never decides alone.
+ *   I  a commit is announced only after its write has decided (`decide`, then
+ *      dsm_coordinator_decided)
+ *   I  a transaction without a written decision is aborted
+ *   I  a prepared participant never decides on its own
  *
- * Pure: the caller owns every struct, passes `now_us`, and carries the outputs out. One thread at a
- * time per struct. Node numbers are 0 to 63, so that a set of nodes is one word.
+ * The code is pure: the caller owns every struct, passes `now_us` and performs the outputs. One
+ * thread at a time per struct. Nodes are numbered 0 to 63, so a set of nodes fits in one word.
  */
 #ifndef DSM_PROTO_TWO_PHASE_COMMIT_H
 #define DSM_PROTO_TWO_PHASE_COMMIT_H

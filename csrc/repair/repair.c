@@ -1,4 +1,4 @@
-/* Examining and repairing one stripe, by whoever holds its lock. */
+/* Verifies and repairs one stripe. The caller holds its lock. */
 #include "repair.h"
 
 #include <stdlib.h>

@@ -1,16 +1,16 @@
-/* Repairing one stripe from its replicas, by whoever meets the damage.
+/* Repairs one stripe from its replicas. The process that finds the corruption runs the repair.
  *
- * With the stripe's lock held, everything of the stripe at all its nodes is verified (verify.h),
- * and what does not hold is repaired (repair_stripe.c): a damaged object is taken from the replica
- * with the highest version whose checksum holds, counts and lists are made anew, objects that lost
- * their slot are found in the stripe's memory. Of an object that no replica tells, the key stays,
- * with no value (DSM_CODEC_LOST): reading it is DSM_NO_REPLICAS, putting it makes it whole. If not
- * even the key is known, PENDING_LOST says so of the whole stripe until the loss is accepted.
+ * With the stripe's lock held, the stripe is verified at all its nodes (verify.h) and then repaired
+ * (repair_stripe.c). A corrupt object is restored from the replica with the highest version and a
+ * valid checksum. Counts and lists are rebuilt. Objects that lost their slot are found in the
+ * stripe's memory. If no replica has a valid value, the key remains without one (DSM_CODEC_LOST): a
+ * read returns DSM_NO_REPLICAS, and a put restores it. If the key is lost too, PENDING_LOST marks
+ * the whole stripe until the loss is accepted.
  *
- *   I  while a stripe is repaired PENDING_DAMAGE is set, so that no miss is believed that comes
- *      from a half-repaired table, and so that whoever finds the repairer dead begins anew:
- *      repairing is idempotent
- *   I  no valid object is overwritten or freed before another copy of it is in its place
+ *   I  PENDING_DAMAGE is set throughout a repair. Readers therefore distrust a miss in a
+ *      half-repaired table, and the next lock holder restarts the repair of a dead process. Repair
+ *      is idempotent
+ *   I  a valid object is never overwritten or freed before another copy has taken its place
  */
 #ifndef DSM_REPAIR_REPAIR_H
 #define DSM_REPAIR_REPAIR_H

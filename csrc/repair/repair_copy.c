@@ -1,5 +1,4 @@
-/* Making one copy whole: its words, its slots, its slabs. See repair_stripe.c for the order of
- * things. */
+/* Repairs the words, slots and slabs of one stripe copy. repair_stripe.c orders the steps. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,9 +1,9 @@
-/* Objects that lost their slot: found in the stripe's memory by their checksums.
+/* Finds objects that lost their slot, by searching the stripe's memory for valid checksums.
  *
- * A live object has a version and a checksum that covers its key, whose hash is salted with the
- * cluster's seed; what was freed has no version. So what validates and lies in a run of the stripe
- * was put and not deleted, and at most one such object of a key exists: a change that meets a
- * damaged slot repairs the stripe first.
+ * A live object has a version, and a checksum that covers its key, whose hash is salted with the
+ * cluster's seed. A freed object has no version. A valid object in one of the stripe's runs was
+ * therefore put and not deleted. At most one such object exists per key, because a change that
+ * finds a corrupt slot repairs the stripe first.
  */
 #include <stdlib.h>
 

@@ -1,9 +1,9 @@
-/* Repairs of what an verification found, under the stripe's lock: the order of the steps.
+/* Orders the steps that repair a stripe after verification, under the stripe's lock.
  *
- * What is trusted: an object whose checksum holds, at whichever replica. Each copy is first made
- * whole around the objects that it still has (repair_copy.c); then every replica takes from the
- * others what it lacks; then those keys of which nobody has a value are marked as lost. A kill
- * leaves PENDING_DAMAGE set, and the next who takes the stripe begins anew.
+ * An object with a valid checksum is trusted, at any replica. First each copy is rebuilt around the
+ * objects that it still has (repair_copy.c). Then each replica takes its missing objects from the
+ * others. Finally, keys with no value at any replica are marked as lost. A kill leaves
+ * PENDING_DAMAGE set, and the next lock holder restarts the repair.
  */
 #include "repair_stripe.h"
 

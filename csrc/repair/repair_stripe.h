@@ -1,5 +1,5 @@
-/* What one repairing of a stripe carries from step to step; for repair_stripe.c, repair_copy.c and
- * repair_orphans.c.
+/* The state that the steps of one stripe repair share. Internal to repair_stripe.c, repair_copy.c
+ * and repair_orphans.c.
  */
 #ifndef DSM_REPAIR_REPAIR_STRIPE_H
 #define DSM_REPAIR_REPAIR_STRIPE_H

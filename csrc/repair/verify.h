@@ -1,6 +1,5 @@
-/* The state of one check, shared by its parts: check.c (the walk), verify_copy.c (one stripe at one
- * node), verify_replicas.c (replicas against each other), repair_stripe.c (repairs). Not for other
- * callers.
+/* The state of one check. Internal to check.c (the traversal), verify_copy.c (one stripe at one
+ * node), verify_replicas.c (comparing replicas) and repair_stripe.c (repairs).
  */
 #ifndef DSM_REPAIR_VERIFY_H
 #define DSM_REPAIR_VERIFY_H

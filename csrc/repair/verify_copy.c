@@ -1,4 +1,4 @@
-/* Examining one stripe at one node. */
+/* Verifies one stripe at one node. */
 #include <stdlib.h>
 
 #include "../stripe/fill_checksum.h"

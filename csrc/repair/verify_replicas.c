@@ -1,4 +1,4 @@
-/* Comparing replicas with the primary, and region counters with what the primary holds. */
+/* Compares replicas and region counters with the contents of the primary. */
 #include "../stripe/route.h"
 #include "verify.h"
 

@@ -1,4 +1,4 @@
-/* Room, and the checks before a record is written. */
+/* Checks for log space and validates a record before it is written. */
 #include "append.h"
 
 #include "../base/crash.h"

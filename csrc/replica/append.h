@@ -1,8 +1,7 @@
-/* Appending a record to a log: what is looked at before, so that whatever is in a log can be
- * applied by every copy.
+/* Appends a record to a log, after checking that every replica will be able to apply it.
  *
- * The log's lock is held, but for dsm_oplog_slowest. Killed anywhere: the record is there or not; a
- * payload without a record is found by whoever fills the slot next (oplog.h).
+ * All functions except dsm_oplog_slowest need the log's lock. A kill leaves the complete record or
+ * none. A payload without a record is found by the next writer of the slot (oplog.h).
  */
 #ifndef DSM_REPLICA_APPEND_H
 #define DSM_REPLICA_APPEND_H

@@ -1,12 +1,12 @@
-/* The cluster's clock: one word of the control segment, by which all its processes stamp.
+/* The cluster's clock: one word in the control segment, from which all processes draw timestamps.
  *
- * A stamp is a hybrid logical clock's (Kulkarni et al. 2014) in one word: 52 bits of microseconds
- * since 1970, good until 2112, above a count. A count that is used up carries into the
- * microseconds, so the clock borrows from the near future instead of overflowing. It never goes
- * back, whatever the machine's clock does, and no stamp is drawn twice. The low three bits are free
- * for who draws it: replicated regions put the number of the log there.
+ * A timestamp is a hybrid logical clock value (Kulkarni et al. 2014) in one word. The upper 52 bits
+ * are microseconds since 1970, which last until 2112, and the rest is a counter. The counter
+ * carries into the microseconds, so the clock runs slightly ahead instead of overflowing. It never
+ * goes backward, whatever the system clock does, and never issues a timestamp twice. The caller may
+ * use the low three bits; replicated regions store the log number there.
  *
- *   I  the word only grows, by compare-and-swap; it is a multiple of DSM_CLOCK_STEP
+ *   I  the word only increases, by compare-and-swap, and is a multiple of DSM_CLOCK_STEP
  */
 #ifndef DSM_REPLICA_CLOCK_H
 #define DSM_REPLICA_CLOCK_H

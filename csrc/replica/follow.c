@@ -1,4 +1,4 @@
-/* Seats under their locks. */
+/* Locks seats and brings their replicas up to date with the logs. */
 #include "follow.h"
 
 #include "../mem/lock.h"

@@ -1,4 +1,4 @@
-/* Opening groups, and where seats are. */
+/* Opens groups and locates their seats. */
 #include "group.h"
 
 #include "../mem/nodes.h"

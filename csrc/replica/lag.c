@@ -1,4 +1,4 @@
-/* Tails against positions. */
+/* Computes lag by comparing log tails with a replica's positions. */
 #include "lag.h"
 
 #include "seat.h"

@@ -1,4 +1,4 @@
-/* How far a seat's copy is behind: for people, and for the messages of errors. Takes no lock. */
+/* Measures how far a seat's replica lags, for status reports and error messages. Takes no lock. */
 #ifndef DSM_REPLICA_LAG_H
 #define DSM_REPLICA_LAG_H
 

@@ -1,4 +1,6 @@
-/* Links: two words of settings, and until when a narrow one is busy. */
+/* Stores each link as two words of settings and the time until which a bandwidth limit keeps it
+ * busy.
+ */
 #include "link.h"
 
 #include "../base/hash.h"

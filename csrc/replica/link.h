@@ -1,12 +1,13 @@
-/* Emulated links between nodes: what a program would meet in a cluster of machines.
+/* Emulated links between nodes, which reproduce the network conditions of a multi-machine cluster.
  *
- * All memory is one, so a link does nothing by itself: who applies a record to a copy, or hands
- * over a message, asks whether the link from its origin has let it pass by now. For a log a link is
- * a stream: records come late, in their order, or not before the link is whole again. For messages
- * of protocols it may also lose and repeat them.
+ * All memory is shared, so a link is passive. Code that applies a record to a replica, or delivers
+ * a message, asks whether the link from the origin has let it through yet. For a log, a link is a
+ * stream: records arrive in order, but may be delayed or held until the link is restored. Protocol
+ * messages may also be lost or duplicated.
  *
- *   I  clean links cost one load: `linked` is 0 until somebody has set one
- *   I  a word is stored whole, by whoever sets the link; nothing depends on who is alive
+ *   I  unconfigured links cost one load, because `linked` is 0 until a link is set
+ *   I  each word is stored atomically by the process that sets the link. Nothing depends on which
+ *      processes are alive
  */
 #ifndef DSM_REPLICA_LINK_H
 #define DSM_REPLICA_LINK_H

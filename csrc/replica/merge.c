@@ -1,4 +1,4 @@
-/* Records and objects meet: the rules of merge.h. */
+/* Applies records to objects by the rules in merge.h. */
 #include "merge.h"
 
 #include <stdlib.h>

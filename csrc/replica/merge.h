@@ -1,19 +1,20 @@
-/* What a record does to an object of a copy, and how objects of two copies are joined.
+/* The rules for applying a record to a replica's object, and for merging objects of two replicas.
  *
- * The value of an object in a copy ends with the stamp of the latest record that changed it. Before
- * that come, if the key was ever added to, its sums (dsm_sums_shm): the codec is then COUNTED, and
- * the value's own codec is among them. A key that was deleted is an object with the codec ABSENT,
- * which reads as absent; so an older record that comes late does not bring it back. Likewise a
- * value that was lost with its payload is one with the codec LOST, and the stamp of its record.
+ * A value in a replica ends with the timestamp of the latest record that changed it. If the key was
+ * ever added to, its sums (dsm_sums_shm) precede the timestamp. The codec is then COUNTED, and the
+ * sums hold the value's own codec. A deleted key is a tombstone with the codec ABSENT, which reads
+ * as absent and stops a late, older record from restoring the key. Similarly, a value whose payload
+ * was lost has the codec LOST and the timestamp of its record.
  *
- *   sequential         a record is judged as it is applied, in one order, the same at every copy
- *   last write wins    the greatest stamp; an addition counts for its seat, and a put or delete
- *                      replaces the additions that it has seen, and no others
- *   siblings           every write that none supersedes; who reads chooses (conflict=)
+ *   sequential       each record is evaluated as it is applied, in the same order at every replica
+ *   last write wins  the greatest timestamp wins. Additions are counted per seat, and a put or
+ *                    delete replaces only the additions that it has seen
+ *   siblings         every write that is not superseded is kept, and the reader chooses (conflict=)
  *
- *   I  a record whose effect the object has already changes nothing, so all may be applied again
- *   I  pure: what the key has goes in, what it is to have comes out; no memory is shared, no lock
- *      taken. In any order that the level allows, the same records leave the same object
+ *   I  a record whose effect the object already has changes nothing, so any record may be reapplied
+ *   I  the functions are pure: they map a key's current state to its new state, without shared
+ *      memory or locks. The same records produce the same object in every order that the
+ *      consistency level allows
  */
 #ifndef DSM_REPLICA_MERGE_H
 #define DSM_REPLICA_MERGE_H

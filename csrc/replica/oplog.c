@@ -1,4 +1,4 @@
-/* Writing and reading the records of a log. */
+/* Writes and reads the records of a log. */
 #include "oplog.h"
 
 #include "../base/crash.h"

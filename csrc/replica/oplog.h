@@ -1,15 +1,16 @@
-/* A log of a replicated region: a ring of records, each true by the one store of the tail.
+/* The log of a replicated region: a ring of records, each committed by one store to the tail.
  *
- *   I  a record never changes but for its outcome; its slot is used again when every seat that has
- *      not lost its place has applied it (submit.h)
- *   I  a record carries a checksum salted with its position, so one that is being replaced, damaged
- *      or another log's is told, and never applied
- *   I  what does not fit a slot is a payload, an object of a hidden region. The slot names it
- *      before it is there, and until it is filled again, so that a kill leaves none unfound
+ *   I  only a record's outcome ever changes. Its slot is reused once every seat that has not lost
+ *      its place has applied it (submit.h)
+ *   I  a record's checksum is salted with its position. A record that is being replaced, is corrupt
+ *      or belongs to another log is thus detected and never applied
+ *   I  data that does not fit in a slot is a payload, stored as an object of a hidden region. The
+ *      slot names the payload from before its creation until the slot is reused, so a kill cannot
+ *      leak it
  *
- * operation         needs                  killed
- * dsm_oplog_write   the log's lock         the record is there or not
- * dsm_oplog_read    nothing                leaves nothing
+ *   operation        needs           if killed
+ *   dsm_oplog_write  the log's lock  the record is complete or absent
+ *   dsm_oplog_read   nothing         leaves nothing
  */
 #ifndef DSM_REPLICA_OPLOG_H
 #define DSM_REPLICA_OPLOG_H

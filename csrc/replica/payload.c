@@ -1,4 +1,4 @@
-/* Putting, finding and removing payloads. */
+/* Stores, finds and removes payloads. */
 #include "payload.h"
 
 #include <stdlib.h>

@@ -1,7 +1,8 @@
-/* Payloads: sums, key and value of a record that are too long for its slot (oplog.h).
+/* Payloads: the sums, key and value of a record, when they are too long for its slot (oplog.h).
  *
- * An object of the group's hidden region, under a number that the slot names before it is put, and
- * until it is filled again. It goes when every copy has applied the record.
+ * A payload is a numbered object in the group's hidden region. The slot holds that number from
+ * before the payload is stored until the slot is reused. The payload is removed once every replica
+ * has applied the record.
  */
 #ifndef DSM_REPLICA_PAYLOAD_H
 #define DSM_REPLICA_PAYLOAD_H

@@ -1,4 +1,4 @@
-/* Applying records. */
+/* Applies log records to a seat's replica. */
 #include "seat.h"
 
 #include <stdlib.h>

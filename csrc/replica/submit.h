@@ -1,14 +1,17 @@
-/* A change of a replicated region: into the log, and into the copy of its home.
+/* Submits a change of a replicated region to the log and to the home replica.
  *
- *   1 take the home's lock    2 look at what the record must know (what the home has seen, sums)
- *   3 append it               4 apply it to the home's copy    5 drop the lock, wake who follows
+ *   1 take the home replica's lock
+ *   2 read what the record depends on (the records that the home has seen, and sums)
+ *   3 append the record
+ *   4 apply it to the home replica
+ *   5 release the lock and wake the followers
  *
- * A kill before the end of step 3 leaves nothing, after it the whole change: whoever applies next
- * goes on. At level sequential the log lies at the group's first seat: step 3 waits for the link
- * there; if the link back is slow, step 4 is left to whoever applies once the record has come,
- * and dsm_submit_done tells.
+ * A kill before step 3 completes leaves nothing. After that the change is committed, and the next
+ * process that applies records finishes it. At the sequential level the log is at the group's first
+ * seat, so step 3 waits for the link to that seat. If the return link is slow, step 4 is left to
+ * the process that applies the record when it arrives, and dsm_submit_done reports completion.
  *
- * Blocks for the home's lock, at most call->wait_ms, and for room in the log.
+ * Waits at most call->wait_ms for the home replica's lock, and also waits for space in the log.
  */
 #ifndef DSM_REPLICA_SUBMIT_H
 #define DSM_REPLICA_SUBMIT_H

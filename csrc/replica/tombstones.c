@@ -1,4 +1,4 @@
-/* A horizon, and what lies behind it. */
+/* Computes the horizon and removes the tombstones that are older than it. */
 #include "tombstones.h"
 
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-/* Finding the key at every replica; what every change verifies and lists. */
+/* Finds a key at every replica, and performs the checks and stores that all changes share. */
 #include "change.h"
 
 #include "losses.h"

@@ -1,8 +1,8 @@
-/* One change of one key with its stripe's lock held: what put.c and delete.c have in common.
+/* One change to one key under its stripe's lock: the code that put.c and delete.c share.
  *
- * The key is found at every replica of its region; then the change lists its stores in the stripe's
- * intent. Nothing here stores anything that a reader could see. Who takes and drops the lock:
- * object/write.c.
+ * The key is looked up at every replica of its region, and the change then lists its stores in the
+ * stripe's intent. Nothing that these functions store is visible to readers. object/write.c takes
+ * and releases the lock.
  */
 #ifndef DSM_STRIPE_CHANGE_H
 #define DSM_STRIPE_CHANGE_H

@@ -1,4 +1,4 @@
-/* Marking a wait, notifying, waiting. */
+/* Sets the waiter flag, notifies waiters, and waits for a change. */
 #include "change_notify.h"
 
 #include "../base/crash.h"

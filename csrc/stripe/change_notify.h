@@ -1,18 +1,18 @@
-/* Change notification: waiting for a change of a stripe without polling.
+/* Change notification: waits for a stripe to change without polling.
  *
- * Who waits notes the stripe's notification word, says in the lock's `pending` that somebody waits,
- * looks at the object, and sleeps while the word stays the same. Who drops the stripe's lock, after
- * a change or a repair, sees the mark in the line that it touches anyway, and only then notifies.
- * That tells when to look, never what happened (I-4).
+ * A waiter reads the stripe's notification word, sets a waiter flag in the lock's `pending`, checks
+ * the object, and sleeps while the word is unchanged. A thread that unlocks the stripe after a
+ * change or repair notifies only if the flag is set. The flag is in a cache line that it touches
+ * anyway. A notification only means "check again", and says nothing about what changed (I-4).
  *
- *   I  the mark is taken back before the word moves: whoever marks later is notified by the next
- *      change, whoever marked earlier sees the word move
- *   I  who marks at the very moment of a drop can be missed, so sleeps are sliced
+ *   I  the flag is cleared before the word changes. An earlier waiter sees the word change, and a
+ *      later one is notified by the next change
+ *   I  a waiter that sets the flag during an unlock can be missed, so sleeps are time-sliced
  *
- * operation               by          blocks           killed
- * dsm_change_notify_arm   any thread  no               leaves a mark: one notification too many
- * dsm_change_notify_wait  any thread  at most wait_us  leaves nothing
- * dsm_change_notify       any thread  no               waiters look by themselves after a slice
+ *   operation               caller      blocks           if killed
+ *   dsm_change_notify_arm   any thread  no               leaves the flag: one spurious notification
+ *   dsm_change_notify_wait  any thread  at most wait_us  leaves nothing
+ *   dsm_change_notify       any thread  no               waiters check again after a time slice
  */
 #ifndef DSM_STRIPE_CHANGE_NOTIFY_H
 #define DSM_STRIPE_CHANGE_NOTIFY_H

@@ -1,4 +1,4 @@
-/* Deleting an object with the stripe's lock held. */
+/* Deletes an object. The caller holds the stripe's lock. */
 #include "put.h"
 #include "stripe.h"
 

@@ -1,4 +1,4 @@
-/* Hashing large values after the fact. */
+/* Hashes large values after they have been stored. */
 #include "fill_checksum.h"
 
 #include "../mem/pin.h"

@@ -1,9 +1,10 @@
-/* Filling in the checksums of values over one page.
+/* Computes the deferred checksums of values larger than one page.
  *
- * A put of a large value leaves its hash word 0 and marks the stripe; the node's background worker
- * that holds the value hashes it later, pinned and without a lock, and stores the word. Until then
- * (normally within one service slice and the time to read the value) damage to the value's bytes is
- * not noticed by get; header and key are always covered. check() fills in whatever it meets.
+ * A put of a large value leaves its hash word 0 and marks the stripe. The background worker of the
+ * node that holds the value later pins it, hashes it without a lock, and stores the word. This
+ * normally takes one service time slice plus the time to read the value. Until then, a get does not
+ * detect corruption of the value's bytes. The header and key are always covered. check() fills in
+ * any missing checksum that it finds.
  */
 #ifndef DSM_STRIPE_FILL_CHECKSUM_H
 #define DSM_STRIPE_FILL_CHECKSUM_H

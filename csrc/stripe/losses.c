@@ -1,4 +1,4 @@
-/* Asking for repairs; counting losses. */
+/* Requests repairs and counts losses. */
 #include "losses.h"
 
 #include "../base/crash.h"

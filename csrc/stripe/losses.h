@@ -1,6 +1,6 @@
-/* What a stripe's lock word says of damage: that it is to be repaired, and what it has lost.
+/* The corruption state in a stripe's lock word: whether it needs repair, and what it has lost.
  *
- * Without the lock but where it is said; a mark too many costs a look, never an object.
+ * These functions need no lock unless noted. A spurious flag costs one check, never an object.
  */
 #ifndef DSM_STRIPE_LOSSES_H
 #define DSM_STRIPE_LOSSES_H

@@ -1,4 +1,4 @@
-/* Making and writing new objects. */
+/* Prepares and writes new objects. */
 #include "new_object.h"
 
 #include "../base/crash.h"

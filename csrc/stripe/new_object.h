@@ -1,7 +1,7 @@
-/* New objects: an object as it will be, the same at every replica, before it has a place.
+/* New objects: an object's contents, identical for all replicas, before it is allocated.
  *
- * A new object is made outside any lock; it is written into an extent that nothing refers to, once
- * its version is known. The version word stays 0 until a change publishes it.
+ * A new object is prepared outside any lock. Once its version is known, it is written into an
+ * unreferenced extent. The version word stays 0 until a change publishes the object.
  */
 #ifndef DSM_STRIPE_NEW_OBJECT_H
 #define DSM_STRIPE_NEW_OBJECT_H

@@ -1,15 +1,15 @@
-/* Objects: header, key and value in one extent. The format; read.c and put.c do the work.
+/* The object format: header, key and value in one extent. read.c and put.c read and write it.
  *
  *   word 0  version; 0 means "not live": the extent is free, or filled but not yet published
  *   word 1  value bytes (40) | codec (8) | flags (8) | key kind (8)
  *   word 2  checksum (32) | region (16) | key bytes (16)
  *   word 3  only with LAZY: hash of the value, 0 until its node or check() has filled it in
- *   3 words only with EXTENDED: timestamp, dot, expiry (reserved: nothing writes them)
- *   key, then the value; with ALIGNED the value begins at the next multiple of 64 bytes
+ *   3 words only with EXTENDED: timestamp, dot, expiry (reserved; never written)
+ *   key, then the value; with ALIGNED the value starts at the next multiple of 64 bytes
  *
- *   I  the checksum covers header and key always, and the value unless LAZY; the version is part of
- *      it, so an older copy of the same key never passes for the newer one
- *   I  a published extent is never written again, but for word 3 (filled in) and word 0 (freed)
+ *   I  the checksum always covers the header and key, and covers the value unless LAZY is set. It
+ *      includes the version, so an older copy of a key cannot pass for a newer one
+ *   I  a published extent is immutable, except for filling in word 3 and clearing word 0 to free it
  */
 #ifndef DSM_STRIPE_OBJECT_H
 #define DSM_STRIPE_OBJECT_H

@@ -1,4 +1,4 @@
-/* Taking pending extents and giving them back. */
+/* Allocates and frees pending extents. */
 #include "pending_extent.h"
 
 #include "../base/crash.h"

@@ -1,16 +1,16 @@
-/* Pending extents: memory between two changes, so that a transaction's memory is never lost.
+/* Pending extents: track a transaction's memory between changes, so that it is never leaked.
  *
- * A transaction takes the extent of each new object by a change of its own, which puts it into a
- * hold of the decision record. The change that publishes the object swaps the pending extent's
- * content for the old object's extent, which goes back by a third. So the decisive change touches
- * no slab, page run or list, however many objects of a stripe it replaces.
+ * A transaction allocates each new object's extent in a separate change, which records it as a
+ * pending extent of the decision record. The change that publishes the object swaps in the old
+ * object's extent, and a third change frees that. The committing change thus touches no slab, page
+ * run or list, however many objects of a stripe it replaces.
  *
- *   I  a pending extent that names a stripe is protected by that stripe's lock. One that is met
- *      with the lock in hand is a dead process's, or could not be given back in time, and goes back
- *   I  the extent in a pending extent has version 0: no damaged slot finds an object in it
- *   I  a pending extent is filled and emptied within the intent that takes or gives the extent
+ *   I  a pending extent that names a stripe is protected by that stripe's lock. One that a new lock
+ *      holder finds was left by a dead process or could not be freed in time, and is freed
+ *   I  the extent in a pending extent has version 0, so a corrupt slot cannot find an object in it
+ *   I  a pending extent is set and cleared in the same intent that allocates or frees the extent
  *
- * All functions need the stripe's lock, with no intent of it armed. May be killed anywhere.
+ * All functions need the stripe's lock, with its intent unarmed. They may be killed anywhere.
  */
 #ifndef DSM_STRIPE_PENDING_EXTENT_H
 #define DSM_STRIPE_PENDING_EXTENT_H

@@ -1,5 +1,4 @@
-/* What a change keeps for the snapshot: the stripe's generation, and the object that it
- * replaces. */
+/* Saves the stripe's generation and the replaced object for a snapshot. */
 #include "preimage.h"
 
 #include "../base/crash.h"

@@ -1,12 +1,13 @@
-/* Pre-images: what a change saves of the object that it replaces, for a checkpoint that is being
- * taken (checkpoint/snapshot_point.h), until that has scanned the stripe.
+/* Pre-images: the replaced objects that changes save for a running checkpoint
+ * (checkpoint/snapshot_point.h), until it has scanned the stripe.
  *
- *   I  saved before the change is armed: a killed writer leaves a saved object too many, never one
- *      too few; the same object twice is harmless
- *   I  who cannot save goes on and invalidates the checkpoint: writers never wait for it, nor fail
+ *   I  an object is saved before the change is armed. A killed writer may leave an extra saved
+ *      object but never omits one, and duplicates are harmless
+ *   I  a writer that cannot save invalidates the checkpoint and continues. A checkpoint never makes
+ *      a writer wait or fail
  *
- * All but dsm_snapshot_word and dsm_preimage_reserve with the stripe's lock held. May be killed
- * anywhere.
+ * All functions except dsm_snapshot_word and dsm_preimage_reserve need the stripe's lock. They may
+ * be killed anywhere.
  */
 #ifndef DSM_STRIPE_PREIMAGE_H
 #define DSM_STRIPE_PREIMAGE_H

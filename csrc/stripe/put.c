@@ -1,4 +1,4 @@
-/* Putting an object with the stripe's lock held. */
+/* Puts an object. The caller holds the stripe's lock. */
 #include "put.h"
 
 #include "../base/crash.h"

@@ -1,11 +1,12 @@
-/* Putting and deleting one object with the stripe's lock held: one intent over all replicas,
- * backups first (I-3).
+/* Puts or deletes one object under the stripe's lock, as one intent over all replicas, backups
+ * first (I-3).
  *
- *   1 reserve slot and extent at every replica (can fail, changes nothing that is seen)
- *   2 fill the extents       3 list, arm, store, clear
+ *   1 reserve a slot and an extent at every replica (may fail; has no visible effect)
+ *   2 fill the extents
+ *   3 list the stores, arm the intent, apply it, clear it
  *
- * A kill before the arming leaves the old value, after it the new one; what fails leaves everything
- * as it was. What was reserved is released as the lock is dropped, or by who calls.
+ * A kill leaves the old value before the intent is armed, and the new value afterwards. A failed
+ * change has no effect. Reserved space is released on unlock, or by the caller.
  */
 #ifndef DSM_STRIPE_PUT_H
 #define DSM_STRIPE_PUT_H

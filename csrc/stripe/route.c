@@ -1,4 +1,4 @@
-/* Publishing and restoring routes, and the nodes at which moves have been at work. */
+/* Publishes and restores routes, and tracks the nodes that moves have touched. */
 #include "route.h"
 
 #include "../base/crash.h"

@@ -1,21 +1,22 @@
-/* Reading and changing the route of a stripe, and remembering where a move may have left something.
+/* Reads and changes a stripe's route, and tracks the nodes where a move may have left data.
  *
- * A route changes by one store, under its stripe's lock, once everything that it will name is
- * there. Node headers hold copies, so that the control segment is no single point (I-7); a kill
- * between the store and the copies is made good by the next taker of the lock.
+ * A route changes by one store under its stripe's lock, after all the data that it will name is in
+ * place. Node headers hold copies, so the control segment is not a single point of failure (I-7).
+ * If a kill separates the store from the update of the copies, the next lock holder updates them.
  *
- * The route in the control segment is the one that counts. Where it does not verify, the copy that
- * most nodes agree on takes its place, by one compare-and-swap with the damaged word: whoever
- * publishes a new route meanwhile wins, and a route that verifies is never replaced, whatever it
- * names. Any process may do so at any time, with or without the stripe's lock.
+ * The route in the control segment is authoritative. If it is corrupt, the copy that most nodes
+ * agree on replaces it, by a compare-and-swap against the corrupt word. A concurrently published
+ * route therefore wins, and a valid route is never replaced, whatever it names. Any process may do
+ * this at any time, with or without the stripe's lock.
  *
- * Leftovers: a bit per node whose copy of this stripe may hold more than the route says,
- * or something without being named at all. A bit is set before a move first touches such a copy and
- * taken back once the copy is exact; so whoever resumes knows where to look. Bit 63 is the parity
- * of the others: a damaged word means every node, which costs a look and loses nothing.
+ * The leftovers word has a bit for each node whose copy of the stripe may hold more than the route
+ * assigns to it, including nodes that the route does not name. A move sets the bit before it first
+ * touches such a copy, and clears it once the copy is exact, so a resumed move knows where to
+ * check. Bit 63 is the parity of the others. A corrupt word stands for all nodes, which costs a
+ * check and loses nothing.
  *
- *   I  only the holder of the stripe's lock changes a bit of a node that is up or drains: one that
- *      outlives a replaced segment is taken back by the next move. A node that has left has none
+ *   I  only the holder of the stripe's lock changes the bit of a node that is up or draining. The
+ *      next move clears a bit that outlives a replaced segment. A node that has left has no bits
  */
 #ifndef DSM_STRIPE_ROUTE_H
 #define DSM_STRIPE_ROUTE_H

@@ -1,4 +1,4 @@
-/* Reserving for a stripe, and releasing. */
+/* Reserves and releases a stripe's memory. */
 #include "stripe.h"
 
 #include "../base/crash.h"

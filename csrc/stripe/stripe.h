@@ -1,9 +1,8 @@
-/* A stripe's memory, with its lock held (object/stripe_lock.h): reserving ahead of a change.
+/* Reserves a stripe's memory ahead of a change, under the stripe's lock (object/stripe_lock.h).
  *
- * Space that a change will need is reserved first, each reservation being an intent of its own, so
- * that the change itself cannot run out of memory half-way. Runs that were reserved and not used,
- * or retired by the change, go back to the arena when the stripe is dropped; `pending` in the lock
- * says that this is owed.
+ * A change first reserves all the space that it needs, with one intent per reservation, so it
+ * cannot run out of memory halfway. Unused reservations and runs that the change retired return to
+ * the arena on unlock. The lock's `pending` word records that this release is due.
  */
 #ifndef DSM_STRIPE_STRIPE_H
 #define DSM_STRIPE_STRIPE_H

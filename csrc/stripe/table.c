@@ -1,4 +1,4 @@
-/* Finding keys and growing tables, under the stripe's lock. */
+/* Finds keys and grows tables, under the stripe's lock. */
 #include "table.h"
 
 #include "../base/crash.h"

@@ -1,13 +1,17 @@
-/* Tables: the slots of one stripe at one node. Open addressing, linear probing.
+/* The hash table of one stripe at one node, with open addressing and linear probing.
  *
- * A slot is one word: 36 bits of unit offset under 28 bits of the key's hash; two small constants
- * say empty and tombstone. The table's place and capacity are one sealed word of the copy, so that
- * a reader takes both in one load. The first word of a table's extent marks it live; the slots
- * follow. The smallest table lies in the copy itself, behind the table word, which is its mark.
+ * A slot is one word, with 28 bits of the key's hash (the tag) above a 36-bit unit offset. Two
+ * small constants mean empty and tombstone. The table's location and capacity share one sealed word
+ * of the stripe copy, so a reader gets both in one load. The first word of a table's extent marks
+ * it as live, and the slots follow. The smallest table is stored in the copy itself, after the
+ * table word, which serves as its mark.
  *
- *   I  slots do not move within a table; a table grows by copy and publish (one word)
- *   I  a live slot names a live object whose hash has the slot's tag: anything else is damage
- * Readers (read.c) probe without the lock and validate afterwards; all functions here need it.
+ *   I  slots do not move within a table. A table grows by copying it and publishing one word
+ *   I  a live slot names a live object whose hash matches the slot's tag. Anything else is
+ *      corruption
+ *
+ * Readers (read.c) probe without the lock and validate afterwards. All functions here need the
+ * lock.
  */
 #ifndef DSM_STRIPE_TABLE_H
 #define DSM_STRIPE_TABLE_H

@@ -1,4 +1,4 @@
-/* Taking and repairing records; sleeping and waking. */
+/* Locks and repairs records, and implements sleeping and waking. */
 #include "sync.h"
 
 #include "../base/crash.h"

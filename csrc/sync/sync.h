@@ -1,20 +1,20 @@
-/* Objects of synchronisation: records of the control segment, found by kind and name.
+/* Synchronization objects: records in the control segment, identified by kind and name.
  *
- *   I  a record exists once the count of records says so, and is never removed; its name and
- *      settings never change while anybody has it open (sync_names.h).
- *   I  every change of state becomes true by ONE store (the commit); what else a change stores is
- *      derived and is computed anew by whoever inherits the record's lock from a dead owner. So a
- *      kill anywhere leaves the old state or the new one, and no log is needed.
- *   I  what is held is recorded with its holder (participant, incarnation), so that dsm_sync_reap
- *      can take it from the dead.
- *   I  waiting is sleeping on a word until it changes: prepare, try, sleep. A wake may be lost with
- *      a killed waker, so sleeps are sliced (I-4), and reaping wakes all sleepers.
+ *   I  a record exists once the record count includes it, and is never removed. Its name and
+ *      settings do not change while any process has it open (sync_names.h)
+ *   I  a single store commits each state change. All other stored words are derived, and the
+ *      process that inherits the record's lock from a dead owner recomputes them. A kill thus
+ *      leaves the old or the new state, without a log
+ *   I  every held resource is recorded with its holder (participant, incarnation), so that
+ *      dsm_sync_reap can reclaim it from a dead process
+ *   I  a waiter prepares, tries, and then sleeps until a word changes. A killed waker can lose a
+ *      wakeup, so sleeps are time-sliced (I-4) and reaping wakes all sleepers
  *
- * operation      blocks         may be killed
- * dsm_sync_open  registry lock  anywhere; the record is there or not
- * dsm_sync_take  record's lock  anywhere; the next taker repairs
- * dsm_sync_wake  no             anywhere; sleepers look again after their slice
- * dsm_sync_reap  record's lock  anywhere; doing it again is harmless
+ *   operation      blocks         may be killed
+ *   dsm_sync_open  registry lock  anywhere; the record is complete or absent
+ *   dsm_sync_take  record's lock  anywhere; the next holder repairs
+ *   dsm_sync_wake  no             anywhere; sleepers check again after their time slice
+ *   dsm_sync_reap  record's lock  anywhere; it is idempotent
  */
 #ifndef DSM_SYNC_SYNC_H
 #define DSM_SYNC_SYNC_H

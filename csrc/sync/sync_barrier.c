@@ -1,4 +1,4 @@
-/* Barrier: one word for all, a cell per participant. */
+/* Implements the barrier with one shared word and a cell per participant. */
 #include "sync_barrier.h"
 
 #include "../base/crash.h"

@@ -1,12 +1,13 @@
 /* A barrier that breaks when one of its parties dies.
  *
- *   I  one word is the barrier: generation (22), broken (1), of the last 16 generations whether
- *      they were broken or reset (1) or passed (0), and acting (1): the last to arrive, or its
- *      death, says whether the generation passes, and nobody else. A change stores it once.
- *   I  a participant's cell says in which generation it arrived last, with how many threads; the
- *      number of those waiting is derived from the cells.
- *   I  a party is a participant that arrived in this generation or the one before. Its death breaks
- *      the barrier, since the others would wait for it for ever.
+ *   I  one word holds the state, and each change stores it once. It has the generation (22 bits), a
+ *      broken flag, an acting flag, and a bit for each of the last 16 generations (1 if broken or
+ *      reset, 0 if passed). While acting is set, only the last arriver, or its death, decides
+ *      whether the generation passes
+ *   I  a participant's cell holds the generation of its latest arrival and its number of threads.
+ *      The number of waiters is derived from the cells
+ *   I  a party is a participant that arrived in this generation or the previous one. Its death
+ *      breaks the barrier, because the others would otherwise wait forever
  */
 #ifndef DSM_SYNC_SYNC_BARRIER_H
 #define DSM_SYNC_SYNC_BARRIER_H

@@ -1,4 +1,4 @@
-/* Taking blocks and giving them back: one word each. */
+/* Allocates and frees queue blocks, each by changing one word. */
 #include "sync_block.h"
 
 #include "../base/crash.h"

@@ -1,14 +1,13 @@
-/* Blocks of memory that queues are made of: taken as items come, given back as they go.
+/* The memory blocks of queues, allocated as items arrive and freed as they leave.
  *
- * A word per block says whose it is, and which one follows it in a chain of that queue. The words
- * are all there is to know: no list of free blocks that a kill could tear.
+ * One word per block holds its owning queue and the next block of its chain. These words are the
+ * only state, so there is no free list that a kill could corrupt.
  *
- *   I  a queue notes the blocks that it is about to take, or the one that it is about to leave, in
- *      a word of its own before it does. So whoever inherits its lock finds all that may be in no
- *      chain, and gives them back.
- *   I  a block loses its memory before it counts as free, and has memory before it is in a chain.
+ *   I  before a queue takes blocks or leaves one, it records them in a word of its own. The process
+ *      that inherits its lock can thus find and free all blocks that may be outside a chain
+ *   I  a block's memory is released before it counts as free, and is backed before it joins a chain
  *
- * All are called with the lock of the queue's record held, and may be killed anywhere.
+ * All functions need the lock of the queue's record, and may be killed anywhere.
  */
 #ifndef DSM_SYNC_SYNC_BLOCK_H
 #define DSM_SYNC_SYNC_BLOCK_H

@@ -1,4 +1,4 @@
-/* Condition: a table of entries under the record's lock. */
+/* Implements the condition variable as a table of waiters under the record's lock. */
 #include "sync_condition.h"
 
 #include "../base/crash.h"

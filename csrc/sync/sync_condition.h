@@ -1,12 +1,11 @@
-/* Who waits for a condition, in which order, and who has been notified.
+/* A condition variable: its waiters, their order, and which of them have been notified.
  *
- *   I  each waiting thread has an entry: state (2), ticket (20), participant + 1 (9), incarnation
- *      (13). Enlisting, notifying and leaving store one entry once.
- *   I  a notification goes to the one who has waited longest; that of a process that dies before it
- *      has left goes to the next.
+ *   I  each waiting thread has an entry: state (2), ticket (20), participant + 1 (9),
+ *      incarnation (13). Enlisting, notifying and leaving each store one entry once
+ *   I  a notification goes to the longest waiter. If that process dies before it leaves the wait,
+ *      the notification passes to the next waiter
  *
- * The lock that goes with the condition is another record, and the callers': they hold it when they
- * enlist or notify.
+ * The condition's associated lock is a separate record. Callers hold it when they enlist or notify.
  */
 #ifndef DSM_SYNC_SYNC_CONDITION_H
 #define DSM_SYNC_SYNC_CONDITION_H

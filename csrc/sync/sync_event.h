@@ -1,8 +1,8 @@
-/* A flag, a 64-bit counter: objects of one word, changed by one atomic operation each.
+/* Events and 64-bit counters. Each is one word, and each change is one atomic operation.
  *
- * An event's word holds how often it was set (43 bits) and the flag, so that who waits learns that
- * it was set even if it was cleared at once. A counter's word is the user's own 64 bits: it carries
- * no check, and damage to it is not noticed.
+ * An event's word holds the flag and the number of times it was set (43 bits), so a waiter notices
+ * a set even if it was cleared immediately. A counter uses all 64 bits for the user's value. It has
+ * no checksum, so its corruption is not detected.
  */
 #ifndef DSM_SYNC_SYNC_EVENT_H
 #define DSM_SYNC_SYNC_EVENT_H

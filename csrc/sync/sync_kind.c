@@ -1,5 +1,6 @@
-/* The table of kinds. A kind without a row of its own keeps nothing that could be half done or held
- * by the dead. */
+/* The table of record kinds. A kind without its own row has no state that a kill could leave
+ * incomplete or held by a dead process.
+ */
 #include "sync_kind.h"
 
 static const struct {

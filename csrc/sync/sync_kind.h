@@ -1,8 +1,9 @@
-/* What differs from kind to kind: first contents, repair, reaping. One row per kind in sync_kind.c.
+/* The operations that differ between record kinds. sync_kind.c has one row per kind.
  *
- *   init     words and heap of a new record, before anybody can see it
- *   repair   under the record's lock, inherited from a dead owner: derived words are computed anew
- *   reap     takes from a participant what it holds; *changed if anything was. Locks by itself
+ *   init    initializes the words and heap of a new record before it is visible
+ *   repair  recomputes derived words, under the record's lock inherited from a dead owner
+ *   reap    reclaims what a participant holds, and sets *changed if it held anything. It takes the
+ *           lock itself
  */
 #ifndef DSM_SYNC_SYNC_KIND_H
 #define DSM_SYNC_SYNC_KIND_H

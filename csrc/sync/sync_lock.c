@@ -1,4 +1,4 @@
-/* Taking, giving back and reaping a lock: one word. */
+/* Acquires, releases and reaps a one-word lock. */
 #include "sync_lock.h"
 
 #include "../base/atomic_ordered.h"

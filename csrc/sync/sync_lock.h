@@ -1,15 +1,15 @@
-/* A lock that says when its previous owner died.
+/* A lock that reports the death of its previous owner.
  *
- * One word: thread (32) | abandoned (1) | party (29). 0 is free; a word with the abandoned bit is
- * free too, and tells who it was. Taking and giving back are one exchange each; the record's own
- * mutex is not used. The depth of a re-entrant lock is the owner's alone.
+ * The lock is one word: thread (32) | abandoned (1) | party (29). It is free if the word is 0, or
+ * if the abandoned bit is set, in which case the word identifies the dead owner. Acquiring and
+ * releasing are one exchange each, and do not use the record's mutex. Only the owner accesses the
+ * depth of a reentrant lock. Concurrent operations are resolved as follows:
  *
- *             take   release  reap
- *   take      one wins the word, by compare-exchange
- *   release   -      only the owner's word is exchanged
- *   reap      marks the word that it saw, or nothing
+ *   take     one contender wins the compare-exchange
+ *   release  exchanges only the owner's word
+ *   reap     marks the word only if it is unchanged since it was read
  *
- * A thread that ends while it holds the lock, in a process that lives on, leaves it taken, as with
+ * If a thread exits while it holds the lock and its process lives on, the lock stays held, as with
  * threading.Lock.
  */
 #ifndef DSM_SYNC_SYNC_LOCK_H

@@ -1,4 +1,4 @@
-/* Finding and giving names. */
+/* Looks up and assigns the names of records. */
 #include "sync_names.h"
 
 #include <string.h>

@@ -1,19 +1,19 @@
-/* Which record has which name, and who has it open.
+/* The names of synchronization records, and the participants that have each record open.
  *
- *   I  a name is found in a chain of records, one chain for each of 4,096 hashes.
- *   I  a record whose name was given back, or that nobody has open and that holds nothing that
- *      others will look for (dsm__sync_keeps), gets the next new name of its kind. So there are
- *      about as many records as names in use.
- *   I  its kind, its lock and its share of the heap stay with a record for ever: who comes late to
- *      a record with another name by now (reaping the dead) does no harm there.
- *   I  the record that is being named is noted first. Whoever finds the note makes the record a
- *      nameless one, unless it is whole, and all chains anew.
+ *   I  names are looked up in a hash table with 4,096 chains of records
+ *   I  a record is reused for the next new name of its kind if its name was released, or if no
+ *      process has it open and it holds no state that others need (dsm__sync_keeps). The number of
+ *      records thus stays close to the number of names in use
+ *   I  a record keeps its kind, lock and share of the heap forever. A late access to a renamed
+ *      record, such as reaping a dead process, is therefore harmless
+ *   I  a record is noted before it is named. A process that finds the note makes the record
+ *      nameless unless it is complete, and rebuilds all chains
  *
- * operation           blocks         may be killed
- * dsm_sync_open       registry lock  anywhere; the name is there or not
- * dsm_sync_delete     registry lock  anywhere; as above
- * dsm_sync_close      no             anywhere; the death of who has it open closes it
- * dsm_sync_close_all  no             anywhere; doing it again is harmless
+ *   operation           blocks         may be killed
+ *   dsm_sync_open       registry lock  anywhere; the name exists or does not
+ *   dsm_sync_delete     registry lock  anywhere; as above
+ *   dsm_sync_close      no             anywhere; a process's death closes its records
+ *   dsm_sync_close_all  no             anywhere; it is idempotent
  */
 #ifndef DSM_SYNC_SYNC_NAMES_H
 #define DSM_SYNC_SYNC_NAMES_H

@@ -1,4 +1,4 @@
-/* Queue: putting and taking. What was taken and is to be acknowledged: sync_queue_taken.c. */
+/* Puts and takes queue items. sync_queue_taken.c handles items that await acknowledgment. */
 #include "sync_queue.h"
 
 #include <string.h>

@@ -1,6 +1,9 @@
-/* Items to be delivered again, in the order in which they were put: a pairing heap of their places
- * (Fredman, Sedgewick, Sleator and Tarjan, 1986). Adding one costs a comparison, taking the first
- * some log n. It is derived, as their number is: dsm__queue_count_places makes it anew. */
+/* Items that await redelivery, in their original order.
+ *
+ * Their places form a pairing heap (Fredman, Sedgewick, Sleator and Tarjan, 1986). An insertion
+ * costs one comparison, and removing the first item costs about log n. The heap and its size are
+ * derived state, which dsm__queue_count_places rebuilds.
+ */
 #include "sync_queue_chain.h"
 
 static dsm_status at(dsm_call *call, const dsm_sync *sync, uint32_t place,

@@ -1,4 +1,4 @@
-/* The chain of blocks: going on at both ends. */
+/* Advances both ends of a queue's chain of blocks. */
 #include "sync_queue_chain.h"
 
 #include "../base/crash.h"

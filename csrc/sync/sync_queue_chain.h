@@ -1,15 +1,15 @@
-/* The parts of a queue in memory: its words, its chain of blocks with items, and the places of what
- * was taken. For sync_queue*.c.
+/* A queue's memory: its words, its chain of item blocks, and the places that hold taken items.
+ * Internal to sync_queue*.c.
  *
- *   I  the first block has the item at the head, or is the one before it; the last has the latest
- *      item. `first` and `last` say with each block which 64 positions it is for.
- *   I  an item may end in the block after `last`. Then `last` moves on right after the commit, or
- *      in the repair.
- *   I  what follows the last block is spare, for the next items: as many blocks as the queue has
- *      items for, and 8 if it is short, so that one that goes up and down seldom asks for memory.
- *   I  blocks with places, 55 in each, are a chain of their own. It has one before there is an
- *      item, so what is put can be taken when no memory is left; the others go once no place is
- *      in use.
+ *   I  the first block holds the head item or directly precedes it. The last block holds the newest
+ *      item. `first` and `last` each give a block and the 64 positions that it covers
+ *   I  an item may end in the block after `last`. `last` then advances right after the commit, or
+ *      during repair
+ *   I  blocks after the last are spares for future items. A queue keeps as many as its items fill,
+ *      or 8 if it is short, so that a fluctuating queue rarely allocates memory
+ *   I  blocks of places, with 55 each, form a separate chain. Its first block exists before any
+ *      item does, so items can be taken even when memory is exhausted. The others are freed once no
+ *      place is in use
  */
 #ifndef DSM_SYNC_SYNC_QUEUE_CHAIN_H
 #define DSM_SYNC_SYNC_QUEUE_CHAIN_H

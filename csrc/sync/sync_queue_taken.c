@@ -1,4 +1,4 @@
-/* Queue with acknowledgement: the places of items that were taken. */
+/* The places that hold taken items of a queue until they are acknowledged. */
 #include <string.h>
 
 #include "../base/crash.h"

@@ -1,4 +1,4 @@
-/* Taking from the dead what they held by name. */
+/* Reclaims the named resources that dead processes held. */
 #include "../base/crash.h"
 #include "sync.h"
 #include "sync_kind.h"

@@ -1,4 +1,4 @@
-/* Records: whether they hold, how many there are, who has them open. */
+/* Validates and counts records, and tracks the participants that have them open. */
 #include "sync_record.h"
 
 #include <string.h>

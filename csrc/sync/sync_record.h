@@ -1,4 +1,4 @@
-/* Records of synchronisation as such; for sync_names.c, which gives them names. */
+/* Synchronization records without their names. Internal to sync_names.c, which names them. */
 #ifndef DSM_SYNC_SYNC_RECORD_H
 #define DSM_SYNC_SYNC_RECORD_H
 

@@ -1,4 +1,4 @@
-/* A new seat has applied nothing, and its log is empty. */
+/* Initializes a seat with no applied records and an empty log. */
 #include "sync_seat.h"
 
 #include <string.h>

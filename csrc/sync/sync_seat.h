@@ -1,8 +1,8 @@
-/* A seat of a replicated region (replica/group.h): how much of each log its copy has applied; and a
- * log, if it has one.
+/* A seat of a replicated region (replica/group.h): its replica's position in each log, and its own
+ * log if it has one.
  *
- * The heap begins with the seat; the ring of records follows. The log's tail is the first far word.
- * Nothing is derived and nobody holds anything but the lock, so there is nothing to repair.
+ * The heap holds the seat, followed by the ring of records. The log's tail is the first far word.
+ * No state is derived and only the lock can be held, so there is nothing to repair.
  */
 #ifndef DSM_SYNC_SYNC_SEAT_H
 #define DSM_SYNC_SYNC_SEAT_H

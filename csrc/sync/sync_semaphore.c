@@ -1,4 +1,4 @@
-/* Semaphore: a total, and a cell per participant. */
+/* Implements the semaphore with a total and a cell per participant. */
 #include "sync_semaphore.h"
 
 #include "../base/crash.h"

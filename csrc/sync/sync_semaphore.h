@@ -1,8 +1,9 @@
-/* Permits that return when the process that holds them dies.
+/* A semaphore whose permits are returned when the process that holds them dies.
  *
- *   I  available = total - the sum of what participants hold; `available` is derived, the two
- *      others are what counts. Taking and returning change one holding, adding changes the total.
- *   I  a release returns the process's own permits first; what it releases beyond these is added.
+ *   I  available = total - the sum of all holdings. `available` is derived, and the other two are
+ *      authoritative. Acquiring or returning permits changes one holding, and adding permits
+ *      changes the total
+ *   I  a release first returns the process's own permits. Any excess is added to the total
  */
 #ifndef DSM_SYNC_SYNC_SEMAPHORE_H
 #define DSM_SYNC_SYNC_SEMAPHORE_H

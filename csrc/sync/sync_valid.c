@@ -1,4 +1,4 @@
-/* Verifying a record, kind by kind. */
+/* Validates a record according to its kind. */
 #include "sync_valid.h"
 
 #include "sync_condition.h"

@@ -1,12 +1,12 @@
-/* Whether what lies in a record of synchronisation, and in its share of the heap, holds.
+/* Validates a synchronization record and its share of the heap.
  *
- * Under the record's lock: every sealed word verifies, the permits of a semaphore add up, the items
- * of a queue between its head and its tail are whole. A counter and an atomic array are bare
- * numbers, the owner of a lock a bare word: of these nothing can be told.
+ * Under the record's lock, it checks that every sealed word verifies, that a semaphore's permits
+ * add up, and that a queue's items from head to tail are intact. Counters, atomic arrays and a
+ * lock's owner word have no checksum and cannot be validated.
  *
- * operation            blocks         may be killed
- * dsm_sync_valid       record's lock  anywhere; it stores nothing
- * dsm_sync_make_whole  record's lock  anywhere; derived words are computed anew, as after a death
+ *   operation            blocks         may be killed
+ *   dsm_sync_valid       record's lock  anywhere; it stores nothing
+ *   dsm_sync_make_whole  record's lock  anywhere; derived words are recomputed, as after a death
  */
 #ifndef DSM_SYNC_SYNC_VALID_H
 #define DSM_SYNC_SYNC_VALID_H

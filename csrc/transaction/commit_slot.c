@@ -1,4 +1,4 @@
-/* Claiming decision records. */
+/* Claims and releases decision records. */
 #include "commit_slot.h"
 
 #include "../base/crash.h"

@@ -1,17 +1,16 @@
-/* Commit slots: having a decision record for the time of one commit.
+/* Commit slots: claim a decision record for the duration of one commit.
  *
- * Any free record will do. Its lock is robust, so the next to take it learns of the death of who
- * had it, and first visits every stripe that the dead transaction may have armed or taken extents
- * for: taking a stripe's lock repairs it. A stripe that cannot be visited now leaves the record
- * unclaimed, and another one is tried.
+ * Any free record can be used. Its lock is robust, so the next claimant learns if the previous
+ * holder died. That claimant first locks, and thereby repairs, every stripe that the dead
+ * transaction may have armed or allocated extents in. If a stripe is unavailable, it leaves the
+ * record unclaimed and tries another.
  *
- *   I  a record is claimed before the first stripe's lock and dropped after the last
- *   I  a record that is dropped has no armed intent and no filled pending extent, or is marked for
- *      a repair
+ *   I  a record is claimed before the first stripe lock is taken, and released after the last
+ *   I  a released record has no armed intent and no filled pending extent, or is marked for repair
  *
- * operation            blocks                            may be killed
- * dsm_commit_slot      stripes of a dead one, ≤ wait_ms  anywhere; the next one repairs
- * dsm_commit_slot_end  no                                anywhere
+ *   operation            blocks                              may be killed
+ *   dsm_commit_slot      a dead holder's stripes, ≤ wait_ms  anywhere; the next claimant repairs
+ *   dsm_commit_slot_end  no                                  anywhere
  */
 #ifndef DSM_TRANSACTION_COMMIT_SLOT_H
 #define DSM_TRANSACTION_COMMIT_SLOT_H

@@ -1,4 +1,4 @@
-/* Reading for transactions. */
+/* Performs and validates the reads of a transaction. */
 #include "read_set.h"
 
 #include "../mem/decision.h"

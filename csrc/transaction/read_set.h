@@ -1,15 +1,16 @@
-/* Read sets: what a transaction has read so far was there at one instant.
+/* Read sets: ensure that all of a transaction's reads so far form a consistent snapshot.
  *
- * Each read remembers the generation of its stripe. When another one is added, the earlier ones are
- * looked at again: a stripe whose generation is the same has not changed, for the others the key's
- * version is compared. So code between two reads never computes on values that were not there
- * together, even if its transaction will fail.
+ * Each read records its stripe's generation, and each new read revalidates the earlier ones. A
+ * stripe with the same generation is unchanged. For other stripes, the key's version is compared.
+ * Code between two reads thus never sees values that did not coexist, even in a transaction that
+ * will fail.
  *
- * A commit changes its stripes one after another, each armed from before the first change until its
- * own is done. Who saw one new value and looks at another stripe afterwards finds it armed, or
- * changed; so a stripe that is armed is waited for, and looked at armed first, then generation.
+ * A commit changes its stripes one at a time. Each stays armed from before the commit's first
+ * change until its own change is done. A reader that has seen one new value therefore finds every
+ * other stripe armed or changed. So validation checks for an armed stripe before it checks the
+ * generation, and waits for a stripe that is armed.
  *
- * No function takes a lock but dsm_read_set_wait. All leave nothing when killed.
+ * Only dsm_read_set_wait takes a lock. A kill leaves no state behind.
  */
 #ifndef DSM_TRANSACTION_READ_SET_H
 #define DSM_TRANSACTION_READ_SET_H

@@ -1,4 +1,4 @@
-/* The commit: order of the steps, locks, validation. */
+/* Runs a commit: the order of its steps, its locking and its validation. */
 #include "transaction.h"
 
 #include <stdlib.h>

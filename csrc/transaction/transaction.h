@@ -1,20 +1,24 @@
-/* Transactions: many keys of many stripes, read and written as one.
+/* Transactions: atomic reads and writes of many keys across stripes.
  *
- * The caller reads without locks, remembers the version of what it saw (0: absent), and collects
- * what it will write. The commit then
+ * The caller reads without locks, records the versions that it saw (0 for absent), and buffers its
+ * writes. The commit then runs these steps:
  *
- *   1 takes a decision record            2 takes the locks of all stripes, in ascending order
- *   3 compares the versions read         4 takes an extent for every copy of every new object
- *   5 writes the objects                 6 lists, arms every stripe, DECIDES, carries out
- *   7 gives the old extents back         8 drops stripes and record
+ *   1 claim a decision record
+ *   2 lock all stripes in ascending order
+ *   3 validate the versions that were read
+ *   4 allocate an extent for every copy of every new object
+ *   5 write the objects
+ *   6 list the stores, arm every stripe, decide (the commit point), apply
+ *   7 free the old extents
+ *   8 release the stripes and the record
  *
- * Steps 1 to 5 can fail and change nothing that is seen. A kill before the decision leaves nothing
- * changed, a kill after it leaves everything changed, whoever repairs whichever stripe first.
- * Since all locks are held at step 3, the transaction happens at that instant: transactions are
- * strictly serialisable among each other and with single puts, deletes and additions. Who reads
- * without a transaction may see one key of a commit before another.
+ * Steps 1 to 5 may fail, and have no visible effect. A kill before the decision changes nothing.
+ * After the decision all changes take effect, in whatever order the stripes are repaired. All locks
+ * are held at step 3, which is the serialization point. Transactions are strictly serializable with
+ * each other and with single puts, deletes and additions. A reader outside a transaction may see
+ * one key of a commit before another.
  *
- * A transaction that writes nothing takes no record, and only steps 2, 3 and 8.
+ * A read-only transaction claims no record, and runs only steps 2, 3 and 8.
  */
 #ifndef DSM_TRANSACTION_TRANSACTION_H
 #define DSM_TRANSACTION_TRANSACTION_H

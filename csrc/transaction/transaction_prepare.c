@@ -1,5 +1,5 @@
-/* Before the decision: finding slots, making room, taking extents, writing objects; and giving back
- * what the pending extents contain, before or after it.
+/* The steps before the decision: finding slots, reserving space, allocating extents and writing
+ * objects. Also frees pending extents, before or after the decision.
  */
 #include "../base/crash.h"
 #include "transaction_steps.h"

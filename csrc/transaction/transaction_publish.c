@@ -1,4 +1,4 @@
-/* The decision and what follows from it: listing, arming, deciding, carrying out. */
+/* The deciding steps of a commit: listing the stores, arming, deciding and applying. */
 #include "../base/crash.h"
 #include "transaction_steps.h"
 

@@ -1,4 +1,5 @@
-/* The steps of a commit, for transaction.c alone. Each needs the locks of all stripes. */
+/* The steps of a commit. Internal to transaction.c. Each step needs the locks of all its stripes.
+ */
 #ifndef DSM_TRANSACTION_TRANSACTION_STEPS_H
 #define DSM_TRANSACTION_TRANSACTION_STEPS_H
 

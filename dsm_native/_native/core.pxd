@@ -1,4 +1,4 @@
-# Mirrors of the C headers, as far as the handles need them. csrc/ is the reference.
+# Declarations from the C headers that the handles need. The headers in csrc/ are authoritative.
 from libc.stdint cimport int32_t, int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 

@@ -1,10 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False
-"""Failure detection and membership for tests and for users' own protocols.
+"""Failure detection and membership for tests and user-defined protocols.
 
-`LocalHealth`, `Observer`, `PhiWindow` and `Detector` are handles of one C struct each.
-`MembershipNode` is a whole SWIM node that speaks the protocol interface of
-`dsm_native.testing.protocol`; every change of its table is shown in `apply`. Not thread-safe. Times
-are microseconds.
+`LocalHealth`, `Observer`, `PhiWindow` and `Detector` each wrap one C struct. `MembershipNode` is
+a complete SWIM node that implements the interface of `dsm_native.testing.protocol`. It reports
+every change of its table in `apply`. The classes are not thread-safe. Times are in microseconds.
 """
 
 from collections import namedtuple

@@ -1,4 +1,4 @@
-# Mirror of csrc/checkpoint/frame.h, and the buffer that the walk of a checkpoint fills.
+# Declarations from csrc/checkpoint/frame.h, and the buffer that a checkpoint scan fills.
 from dsm_native._native.core cimport dsm_status, uint8_t, uint16_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 

@@ -1,4 +1,4 @@
-# Mirrors of csrc/replica/, which is the reference.
+# Declarations from the headers in csrc/replica/, which are authoritative.
 from dsm_native._native.core cimport (
     dsm_call, dsm_key, dsm_part, dsm_space, dsm_status, dsm_value, uint8_t, uint16_t, uint32_t,
     uint64_t,

@@ -1,4 +1,4 @@
-# Mirrors of csrc/node/event.h, report.h and spawner.h.
+# Declarations from csrc/node/event.h, report.h and spawner.h.
 from libc.stdint cimport int32_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from dsm_native._native.core cimport dsm_call, dsm_cluster, dsm_os_process, dsm_space, dsm_status

@@ -1,4 +1,4 @@
-# Mirrors of csrc/mem/nodes.h, csrc/node/node_lifecycle.h and csrc/node/balance.h.
+# Declarations from csrc/mem/nodes.h, csrc/node/node_lifecycle.h and csrc/node/balance.h.
 from libc.stdint cimport uint32_t, uint64_t
 from libcpp cimport bool as cbool
 from dsm_native._native.core cimport dsm_call, dsm_os_process, dsm_space, dsm_status

@@ -1,13 +1,15 @@
 # cython: language_level=3
-"""Paxos for simulations: the C cores of acceptors and registers behind `receive` and `tick`.
+"""Paxos for simulations: the C acceptors and registers, driven by `receive` and `tick`.
 
-`Acceptor`, `Register` and `Identity` are handles of one C struct each; a method that drives one
-returns (messages to send now, messages to send once durable) and leaves what else it asked for in
-the handle's attributes. The core has no keys: a message here names the register that it is for.
-Whole nodes are in `dsm_native.testing.paxos_node`.
-A value is `bytes` of at most 120, or None for the empty one. Not
-thread-safe. Times are microseconds. Errors: UsageError (a ValueError) for an argument out of its
-range, and for a call that does not fit the state; TypeError for one of another type.
+`Acceptor`, `Register` and `Identity` each wrap one C struct. A method that drives one returns
+(messages to send now, messages to send once durable), and stores any other outputs in the
+object's attributes. The C core has no keys, so each message here names its register. Complete
+nodes are in `dsm_native.testing.paxos_node`.
+
+A value is a `bytes` object of at most 120 bytes, or None for the empty value. The classes are
+not thread-safe. Times are in microseconds. An argument out of range, or a call that is invalid
+in the current state, raises UsageError (a ValueError). An argument of the wrong type raises
+TypeError.
 """
 
 from collections import namedtuple

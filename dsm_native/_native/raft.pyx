@@ -1,9 +1,9 @@
 # cython: language_level=3, binding=False, autotestdict=False
-"""One Raft node as a thin handle over csrc/proto/raft.h. Not safe for two threads at once.
+"""One Raft node, as a thin wrapper of csrc/proto/raft.h. It is not thread-safe.
 
-Durable state is a mapping, so that any storage can hold it: "vote" -> (term, node), "snapshot" ->
-RaftSnapshot, an entry's index -> RaftEntry. Writes come in the order in which a crash may keep any
-prefix of them.
+The durable state is a mapping, so any store can hold it. "vote" maps to (term, node), "snapshot"
+to a RaftSnapshot, and an entry's index to a RaftEntry. Writes are ordered so that a crash may
+safely keep any prefix of them.
 """
 
 from typing import NamedTuple

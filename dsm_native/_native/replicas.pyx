@@ -1,8 +1,9 @@
 # cython: language_level=3, binding=False, autotestdict=False
-"""How replicas come to agree: conflicts, quorums and anti-entropy, over csrc/proto.
+"""Conflict resolution, quorums and anti-entropy: bindings of csrc/proto.
 
-Handles are for one thread at a time. Versions are tuples (stamp, node, checksum, handle), items are
-tuples (key_hash, key_check, version); all integers, unsigned, of 64 bits but for the node's 32.
+Each object is for one thread at a time. A version is a tuple (stamp, node, checksum, handle),
+and an item is a tuple (key_hash, key_check, version). All integers are unsigned and have 64
+bits, except the node, which has 32.
 """
 
 import collections

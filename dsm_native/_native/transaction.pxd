@@ -1,4 +1,4 @@
-# Mirrors of csrc/transaction/transaction.h and csrc/transaction/read_set.h.
+# Declarations from csrc/transaction/transaction.h and csrc/transaction/read_set.h.
 from dsm_native._native.core cimport (
     dsm_call, dsm_key, dsm_read, dsm_space, dsm_status, dsm_value, uint32_t, uint64_t,
 )

@@ -1,10 +1,12 @@
 # cython: language_level=3
-"""Two-phase commit for tests and for users' own protocols: the C cores behind `step` and `tick`.
+"""Two-phase commit for tests and user-defined protocols, driven by `step` and `tick`.
 
-`Coordinator` and `Participant` are one side of one transaction each. A whole node, with any number
-of transactions in either role, is in `dsm_native.testing.two_phase_node`. Not thread-safe. Times
-are microseconds. Errors: UsageError (a ValueError) for an argument out of its range, and for a call
-or a record that does not fit the state; TypeError for one of another type.
+`Coordinator` and `Participant` each wrap the C state of one side of one transaction. A complete
+node, with any number of transactions in either role, is in `dsm_native.testing.two_phase_node`.
+
+The classes are not thread-safe. Times are in microseconds. An argument out of range, or a call
+or record that is invalid in the current state, raises UsageError (a ValueError). An argument of
+the wrong type raises TypeError.
 """
 
 from collections import namedtuple

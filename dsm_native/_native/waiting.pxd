@@ -1,5 +1,5 @@
-# How every call waits: in slices, between which signals, the time-out and the cluster's end are
-# looked at (I-4).
+# Every call waits in time slices. Between slices it checks for signals, its timeout and the end of
+# the cluster (I-4).
 from dsm_native._native.core cimport (
     dsm_call, dsm_cluster, dsm_fault, dsm_status, uint32_t, uint64_t,
 )
