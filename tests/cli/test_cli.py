@@ -342,7 +342,7 @@ def test_regions_are_looked_at_without_the_code_of_their_program(cluster, monkey
     cluster[Colour.RED] = 1
     assert "carts" in told("stat", cluster.name)[0]["regions"]
     result = dsm_command("keys", cluster.name)
-    assert result.stderr.startswith("dsm keys: a class cannot be imported here")
+    assert result.stderr.startswith("dsm keys: cannot decode the stored key elsewhere.Colour.RED")
 
 
 def test_keys_are_taken_as_they_are_listed(cluster, capsys):
