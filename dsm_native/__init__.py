@@ -22,6 +22,7 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
     from dsm_native._checkout import find_built_package
 
     __path__[0] = find_built_package(__path__[0])
+    del find_built_package
 
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
 from dsm_native._base.stale_segments import clean

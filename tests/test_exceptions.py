@@ -18,7 +18,7 @@ from dsm_native.testing.invariants import InvariantError
 
 CLASSES = {
     name: value
-    for name, value in vars(exceptions).items()
+    for name, value in inspect.getmembers(exceptions)
     if inspect.isclass(value) and value.__module__ == exceptions.__name__
 }
 # Raised above the core, so no status stands for them.

@@ -6,7 +6,7 @@
 #include "../base/crash.h"
 #include "headers.h"
 #include "lock.h"
-#include "pin.h"
+#include "pin_table.h"
 
 #define TABLE_SALT 0x4E4F4445ull
 #define STATE_BITS 3

@@ -2,21 +2,11 @@
 #include "pin.h"
 
 #include "../base/crash.h"
+#include "pin_table.h"
 #include "room.h"
 
 #define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
-#define SEGMENT_NUMBER_SHIFT 40
-#define RUN_MASK ((1ull << SEGMENT_NUMBER_SHIFT) - 1) /* node and page */
-
-static uint64_t pin_word(unsigned node, uint64_t page) {
-  return (uint64_t)(node + 1) << 32 | page;
-}
-
-/* The pins of a participant lie below this. */
-static uint32_t high_of(const dsm_space *space, uint32_t participant) {
-  uint32_t high = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->pins_high);
-  return high < DSM_PINS_MAX ? high : DSM_PINS_MAX;
-}
+#define RUN_MASK ((1ull << DSM_PIN_SEGMENT_SHIFT) - 1) /* node and page */
 
 /* Memory for the pins up to `end`, of which those before `first` have it, and so the page that they
  * end in. */
@@ -48,7 +38,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   const dsm_participant_shm *self = dsm_space_participant(space, space->participant);
   uint32_t floor = space->pin_floor, first = dsm_load_relaxed_u32(&space->pin_hint);
   uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
-  uint64_t segment_number = (uint64_t)space->segment_numbers[node] << SEGMENT_NUMBER_SHIFT;
+  uint64_t segment_number = (uint64_t)space->segment_numbers[node] << DSM_PIN_SEGMENT_SHIFT;
   if (first > high) first = high;
   if (first < floor) first = floor;
   for (uint32_t looked = 0, i = first; looked < DSM_PINS_MAX; looked++, i++) {
@@ -57,7 +47,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
       if (first == floor) return DSM_PIN_NONE;
       i = first = floor; /* the hint may have missed one before it */
     }
-    if (!claim(space, i, segment_number | pin_word(node, page))) continue;
+    if (!claim(space, i, segment_number | dsm_pin_word(node, page))) continue;
     dsm_store_relaxed_u32(&space->pin_hint, i + 1);
     DSM_CRASH_POINT("pin.claimed");
     dsm_fence_seq_cst();
@@ -89,7 +79,7 @@ void dsm_pin_release(dsm_space *space, uint32_t index) {
 }
 
 void dsm_pin_clear(dsm_space *space, uint32_t participant) {
-  uint32_t high = high_of(space, participant);
+  uint32_t high = dsm_pin_high_of(space, participant);
   for (uint32_t i = 0; i < high; i++) {
     dsm_exchange_acq_rel_u64(dsm_space_pin(space, participant, i), 0);
     DSM_CRASH_POINT("pin.cleared");
@@ -103,7 +93,7 @@ void dsm_pin_clear(dsm_space *space, uint32_t participant) {
 }
 
 uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
-  uint32_t high = high_of(space, space->participant);
+  uint32_t high = dsm_pin_high_of(space, space->participant);
   if (to == DSM_NOBODY || (high && !back(space, to, 0, high))) return high;
   dsm_store_release_u32(&dsm_space_participant(space, to)->pins_high, high);
   for (uint32_t i = 0; i < high; i++)
@@ -135,7 +125,7 @@ static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
   if (snapshot_holds(space, word, mask)) return true;
   uint32_t participants = participants_of(space);
   for (uint32_t who = 0; who < participants; who++) {
-    uint32_t high = high_of(space, who);
+    uint32_t high = dsm_pin_high_of(space, who);
     for (uint32_t i = 0; i < high; i++)
       if ((dsm_load_seq_cst_u64(dsm_space_pin(space, who, i)) & mask) == word) return true;
   }
@@ -143,26 +133,15 @@ static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
 }
 
 bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page) {
-  return held(space, pin_word(node, page), RUN_MASK);
+  return held(space, dsm_pin_word(node, page), RUN_MASK);
 }
 
 bool dsm_pin_taken_any(const dsm_space *space, unsigned node) {
-  return held(space, pin_word(node, 0), RUN_MASK & ~(uint64_t)UINT32_MAX);
-}
-
-bool dsm_pin_holds_segment(const dsm_space *space, unsigned node, uint32_t segment_number) {
-  uint64_t word = (uint64_t)segment_number << SEGMENT_NUMBER_SHIFT | pin_word(node, 0);
-  if (space->participant == DSM_NOBODY) return false;
-  if (space->pin_floor) return true; /* inherited views are not in our table */
-  dsm_fence_seq_cst();
-  for (uint32_t i = 0, high = high_of(space, space->participant); i < high; i++)
-    if (dsm_load_seq_cst_u64(dsm_space_pin(space, space->participant, i)) >> 32 == word >> 32)
-      return true;
-  return false;
+  return held(space, dsm_pin_word(node, 0), RUN_MASK & ~(uint64_t)UINT32_MAX);
 }
 
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {
-  uint32_t high = high_of(space, participant), count = 0;
+  uint32_t high = dsm_pin_high_of(space, participant), count = 0;
   for (uint32_t i = 0; i < high; i++)
     count += dsm_load_relaxed_u64(dsm_space_pin(space, participant, i)) != 0;
   return count;
@@ -170,6 +149,6 @@ uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {
 
 uint32_t dsm_pin_high(const dsm_space *space) {
   uint32_t participants = participants_of(space), high = 0;
-  for (uint32_t who = 0; who < participants; who++) high += high_of(space, who);
+  for (uint32_t who = 0; who < participants; who++) high += dsm_pin_high_of(space, who);
   return high;
 }

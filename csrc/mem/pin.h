@@ -32,8 +32,6 @@ uint32_t dsm_pin_copy(dsm_space *space, uint32_t to);
 bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page);
 /* Whether any run of the node is pinned. */
 bool dsm_pin_taken_any(const dsm_space *space, unsigned node);
-/* Whether this process has a pin in that segment of the node. */
-bool dsm_pin_holds_segment(const dsm_space *space, unsigned node, uint32_t segment_number);
 /* How many pins a look whether one is taken may pass. */
 uint32_t dsm_pin_high(const dsm_space *space);
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant);

@@ -1,1 +1,6 @@
+from typing import Any
+
+class SiblingList(list[tuple[int, Any]]):
+    clocks: dict[int, bytes]
+
 def without_stamp(codec: int, data: bytes) -> tuple[int, bytes, int] | None: ...

@@ -25,8 +25,9 @@ def run_with_own_mounts(shell, source, *arguments):
     """Run a script after `shell`, which ends in the words that start the interpreter."""
     if subprocess.run(["unshare", "-m", "true"], capture_output=True).returncode:
         pytest.skip("needs a mount namespace")
+    isolated = ["unshare", "-m", "sh", "-ec", f'{shell} "$@"', "sh"]
     result = subprocess.run(
-        ["unshare", "-m", "sh", "-ec", f'{shell} "$@"', "sh", sys.executable, "-c", source, *arguments],
+        [*isolated, sys.executable, "-c", source, *arguments],
         env=environment(), capture_output=True, text=True, timeout=100, check=False,
     )  # fmt: skip
     assert (result.returncode, result.stderr) == (0, "")

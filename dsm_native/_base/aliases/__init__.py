@@ -36,7 +36,7 @@ def forward(module: str) -> "Callable[[str], Any]":
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         from dsm_native._base.aliases.modules import resolve
 
-        return resolve(module, name)
+        return resolve(module, name, CLASSES)
 
     return find_attribute
 

@@ -10,8 +10,6 @@ import sys
 from importlib import import_module
 from typing import Any
 
-from dsm_native._base.aliases import CLASSES
-
 # Former packages, and the packages that replace them.
 PACKAGES = {"objects": "regions", "backends": "etcd"}
 
@@ -124,7 +122,7 @@ def _load(short: str) -> Any:
     return import_module(f"dsm_native.{short}".rstrip("."))
 
 
-def resolve(module: str, name: str) -> Any:
+def resolve(module: str, name: str, classes: dict[str, str]) -> Any:
     """Return the object that a release offered as `module.name`, or raise AttributeError."""
     short = module.removeprefix("dsm_native").lstrip(".")
     if f"{short}:{name}" in MOVED:
@@ -134,7 +132,7 @@ def resolve(module: str, name: str) -> Any:
     if child in MODULES or child in PACKAGES:
         return _load(child)
     if short in MODULES and getattr(sys.modules[module].__spec__, "origin", None) is None:
-        successor, name = _load(MODULES[short]), CLASSES.get(name, name)
+        successor, name = _load(MODULES[short]), classes.get(name, name)
         if name == "__all__":
             return [each for each in dir(successor) if not each.startswith("_")]
         if hasattr(successor, name):
