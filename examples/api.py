@@ -1,7 +1,7 @@
 """A FastAPI application whose workers share a cache, a counter and a rate limiter.
 
-`uvicorn api:app --workers 4` serves it, from this folder. Here the script does that, asks a hundred
-times, and looks at what the workers have done together.
+Serve it from this directory with `uvicorn api:app --workers 4`. Run as a script, it starts that
+server, sends a hundred requests and inspects the workers' shared state.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Workers transfer money between accounts in transactions; one is killed, and no money is lost."""
+"""Transfer money in transactions, kill a worker, and check that no money is lost."""
 
 import os
 import random

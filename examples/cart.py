@@ -1,4 +1,4 @@
-"""A shopping cart that is filled at two places at once: a function of ours makes one of them."""
+"""Update a shopping cart at two replicas concurrently, and merge them with a custom function."""
 
 import dsm_native as dsm
 

@@ -1,8 +1,8 @@
-"""Takes checkpoints of a bank while money moves, kills it all, and goes on from the last one.
+"""Checkpoint a bank during transfers, kill the cluster, and restore the last checkpoint.
 
-The sum of all accounts is the same in each checkpoint, however many transfers run beside it: it is
-one instant. After the SIGKILL of every process of the cluster, its owner included, a cluster with
-another number of nodes is made of what is on the disk.
+A checkpoint captures one instant, so the account total is the same in each one despite concurrent
+transfers. After every process, including the owner, is killed with SIGKILL, the script restores the
+checkpoint into a cluster with a different number of nodes.
 """
 
 import multiprocessing

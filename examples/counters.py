@@ -1,4 +1,4 @@
-"""Four processes add to the same counter at once, and none of the additions is lost."""
+"""Increment one counter from four processes concurrently without losing an update."""
 
 import dsm_native as dsm
 

@@ -1,7 +1,7 @@
-"""A cluster grows and shrinks while it is used: nothing is lost, and nobody waits for the move.
+"""Grow and shrink a cluster under load, without losing data or waiting for the migration.
 
-A writer counts in a hundred keys without a pause while nodes are added and the first ones removed,
-until none of those is left that the cluster began with.
+A writer continuously increments a hundred keys while nodes are added and removed, until none of the
+original nodes remains.
 """
 
 import threading

@@ -1,7 +1,7 @@
-"""A question and its answer, read at a third place: causal keeps them in order, eventual does not.
+"""Show that causal consistency orders a question before its answer, and eventual does not.
 
-Three nodes, each with a copy of the feed. The link between the first and the third is slow, as it
-may be between two machines; here it is slowed on purpose.
+Each of three nodes has a replica of the feed, and the reader uses the third. The script delays the
+link between the first and third nodes to simulate a slow network.
 """
 
 import dsm_native as dsm

@@ -1,10 +1,11 @@
-"""A protocol of one's own in the simulator: found wrong by a checker, explained, and mended.
+"""Find, explain and fix a bug in a custom protocol with the simulator and a checker.
 
-A register is kept by five nodes; any three answer for it (Attiya, Bar-Noy and Dolev 1995, with
-several writers). A read asks three nodes for their latest value. In the paper it then *writes that
-value back* to three nodes before it answers; the hasty version leaves that out, as looks harmless.
+Five nodes store a register, and any three form a quorum (Attiya, Bar-Noy and Dolev 1995, with
+multiple writers). A read asks three nodes for their latest value. In the paper, it then *writes
+that value back* to three nodes before returning. The hasty version skips this step, which looks
+harmless.
 
-The protocol is a class with `step` and `tick`: it is told what happens and returns what to do.
+The protocol is a class whose `step` and `tick` methods receive events and return actions.
 """
 
 from random import Random

@@ -1,8 +1,8 @@
-"""The heat equation on a shared grid, by four workers, one of which is killed on the way.
+"""Solve the heat equation on a shared grid with four workers, and kill one of them.
 
-Each step reads one array and writes the other; a step ends when all its tasks have, so no task
-meets half-written neighbours. The killed worker's tile is restored and its task runs again. The
-result is compared, bit by bit, with what one process computes alone.
+Each step reads one array and writes the other. A step ends when all its tasks have finished, so no
+task sees half-written neighbors. The killed worker's tile is restored and its task runs again. The
+result is compared bit for bit with a single-process computation.
 """
 
 import os

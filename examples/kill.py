@@ -1,7 +1,7 @@
-"""Kills a writer with SIGKILL, again and again: what it was told is stored stays, nothing is torn.
+"""Kill a writer repeatedly with SIGKILL, and check that completed writes survive intact.
 
-The writer overwrites one key with values of 200 kB made of one number, and says so through a pipe
-each time that put() has returned. After every kill the survivor reads the key at once.
+The writer overwrites one key with 200 kB values that each repeat one number. It reports each
+completed put() through a pipe. The parent reads the key immediately after every kill.
 """
 
 import multiprocessing

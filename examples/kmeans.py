@@ -1,7 +1,7 @@
-"""k-means over points in shared memory: no point is ever copied or pickled.
+"""Run k-means on points in shared memory, without copying or pickling them.
 
-Each worker takes the tiles that are dealt to its node, labels their points in place and returns the
-sums of its clusters. numpy alone, in one process, must find the same centres and labels.
+Each worker labels the points of its node's tiles in place and returns the sum for each cluster. The
+centers and labels must match a single-process numpy computation.
 """
 
 import numpy as np

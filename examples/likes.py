@@ -1,4 +1,4 @@
-"""Counting on both sides of a cut link: nobody waits, and nothing is counted twice or lost."""
+"""Count on both sides of a partition without blocking, losing or duplicating an update."""
 
 import dsm_native as dsm
 

@@ -1,7 +1,7 @@
-"""A pipeline: producers and consumers around a queue with acknowledgement; one is killed mid-way.
+"""Run a pipeline on a queue with acknowledgments, and kill one consumer.
 
-Two producers put numbers, three consumers sum their digits. One of the consumers is killed with
-SIGKILL while it has an item: the item is delivered again, to another one, and everything adds up.
+Two producers put numbers, and three consumers sum their digits. One consumer is killed with SIGKILL
+while it holds an item. The item is redelivered to another consumer, so the total is correct.
 """
 
 import multiprocessing

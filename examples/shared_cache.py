@@ -1,7 +1,7 @@
-"""Workers share a cache: each value is loaded once for all, also when the loader is killed.
+"""Share a cache between workers, and load each value once even if its loader is killed.
 
-`price` could be any slow query. The first worker is killed in the middle of it; of those who wait
-for its result, one begins at once, and the others get what it has found.
+`price` represents a slow query. The first worker is killed while running it. One waiting worker
+takes over immediately, and the others receive its result.
 """
 
 import os

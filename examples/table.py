@@ -1,7 +1,7 @@
-"""A shared array as columns of other libraries: pandas, pyarrow, and whoever speaks DLPack.
+"""Use a shared array as columns in pandas, pyarrow and libraries that support DLPack.
 
-A two-dimensional array in F order has each column in one piece, which is how data frames keep
-theirs: so their columns are the shared memory itself. What is not installed is passed over.
+A two-dimensional array in F order stores each column contiguously, as data frames do, so their
+columns can use the shared memory directly. Libraries that are not installed are skipped.
 """
 
 import importlib.util

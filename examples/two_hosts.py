@@ -1,7 +1,7 @@
-"""Two hosts share a region in etcd, and work on the same pages. One is killed on the way.
+"""Share a region in etcd between two hosts that process the same pages, and kill one host.
 
-Each is a process with a cluster of its own here; with machines of your own, you start the same
-program on each, and name the addresses of your etcd.
+Here each host is a process with its own cluster. On real machines, start the same program on each
+one and pass the addresses of your etcd servers.
 """
 
 import contextlib

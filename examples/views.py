@@ -1,4 +1,4 @@
-"""An array is looked at where it lies in shared memory, by every process, without a copy."""
+"""Read an array in shared memory from several processes without copying it."""
 
 import numpy as np
 

@@ -1,7 +1,7 @@
-"""Web workers that count together: some of them are killed and restarted, and the count goes on.
+"""Share a counter between web workers while some are killed and restarted.
 
-`app` is an ordinary WSGI application: `gunicorn -w 4 web_workers:app` serves it. Here the parent
-plays gunicorn: it listens, forks the workers, and starts another one when one has died.
+`app` is an ordinary WSGI application that `gunicorn -w 4 web_workers:app` can serve. Here the
+parent process acts as gunicorn. It listens, forks the workers and replaces those that die.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""Counts the words of many files on the nodes, and compares with one process doing it alone.
+"""Count the words in many files on the nodes, and compare with a single process.
 
-A task puts the counts of its file under (word, file): the same key and value however often the
-task runs, so it may be killed and repeated. The totals are derived from these afterwards.
+A task stores its file's counts under the keys (word, file). It writes the same values on every run,
+so it can safely be killed and retried. The totals are computed from those counts afterward.
 """
 
 import os

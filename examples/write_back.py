@@ -1,6 +1,7 @@
-"""Counters in front of an SQLite table: fast to change, saved a little later, never lost.
+"""Update counters in a write-back cache over an SQLite table without losing a change.
 
-The workers put, and one of them saves now and then; some are killed while they do either.
+The workers update the cache, and one of them periodically saves the changes to the table. Some
+workers are killed while updating or saving.
 """
 
 import os
