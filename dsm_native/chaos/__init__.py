@@ -1,8 +1,8 @@
-"""Chaos: a recorded load on a cluster, faults injected into it, and a verdict on what it did.
+"""Chaos testing: run a recorded workload, inject faults, and check the results.
 
-`chaos.run(Plan(...))` is what `dsm chaos` calls. Three parts: `load` is what the client
-processes do, `injuries` does the harm, `trial` runs both, waits until the cluster has repaired, and
-judges: histories must be linearizable, money conserved, blocks of arrays whole, structures sound.
+`dsm chaos` calls `chaos.run(Plan(...))`. `load` defines the clients' workload, and `injuries`
+injects the faults. `trial` runs both, waits for the cluster to recover, and checks that histories
+are linearizable, money is conserved, array blocks are not torn and structures are intact.
 """
 
 from dsm_native.chaos.injuries import INJURIES

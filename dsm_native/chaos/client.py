@@ -1,6 +1,7 @@
 """A chaos client: `python -m dsm_native.chaos.client CLUSTER FOLDER KEYS SIZES SEED`.
 
-Says "ready", then works until its standard input is closed, the cluster ends, or it is killed.
+The client prints "ready" and runs until its standard input closes, the cluster shuts down, or it is
+killed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ BREATH_S = 0.001  # after every second call: faults are the point, not the rate
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; see the module's text."""
+    """Run a client with the command-line arguments."""
     name, folder, keys, large, seed = arguments
     try:
         cluster = attach(name)

@@ -1,9 +1,8 @@
-"""What can be done to a cluster: one function per kind of fault, each says what it did.
+"""Fault injectors for chaos runs. Each function injects one kind of fault and describes it.
 
-An injury draws its victim from what is there. It returns None if there is nothing that it may hurt
-now: chaos goes up to what the cluster promises to survive and not beyond. So memory is damaged only
-while no other damage is left (two copies of a key are two; a third is not promised), and a node
-is removed only while enough are left.
+An injector picks a random target, or returns None if none is eligible. Faults never exceed what the
+cluster guarantees to survive. Memory is corrupted only when no earlier corruption remains, because
+two replicas tolerate only one loss. A node is removed only if enough nodes remain.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ DELAYS_MS = (0.1, 1.0, 20.0)
 
 @dataclass(frozen=True)
 class Pause:
-    """A stopped process: the node's incarnation, and when it is to go on (CLOCK_MONOTONIC)."""
+    """A stopped process: the node's incarnation and its resume time (CLOCK_MONOTONIC)."""
 
     incarnation: int
     until: float
@@ -35,7 +34,7 @@ class Pause:
 
 @dataclass
 class Victim:
-    """The cluster under trial, and what was done to it so far that matters for the next injury."""
+    """The cluster under test, and the earlier faults that restrict the next one."""
 
     cluster: Cluster
     draw: random.Random
@@ -45,12 +44,12 @@ class Victim:
     paused: dict[int, Pause] = field(default_factory=dict)  # by node
 
     def is_owned(self) -> bool:
-        """Whether the owner lives: it finds whoever is stopped."""
+        """Whether the owner, which detects stopped nodes, is alive."""
         entries = self.cluster._handle.participants()
         return any(entry["kind"] == "owner" and entry["alive"] for entry in entries)
 
     def alive(self) -> list[NodeInfo]:
-        """Nodes whose process lives and was not stopped by us."""
+        """The nodes whose processes are alive and were not stopped by this run."""
         return [
             node
             for node in self.cluster.nodes
@@ -62,7 +61,7 @@ Injury = Callable[[Victim], str | None]
 
 
 def kill(victim: Victim) -> str | None:
-    """SIGKILL of a node, of several at once, or of a client."""
+    """Send SIGKILL to one node, several nodes at once, or a client."""
     nodes = victim.alive()
     if not nodes or victim.draw.random() < 0.4:
         return f"killed client {victim.kill_client(victim.draw)}"
@@ -74,7 +73,7 @@ def kill(victim: Victim) -> str | None:
 
 
 def stop(victim: Victim) -> str | None:
-    """SIGSTOP of a node: for a moment, or until the cluster finds it."""
+    """Stop a node with SIGSTOP, briefly or until the cluster detects it."""
     nodes = victim.alive()
     if len(nodes) < (1 if victim.is_owned() else 2):  # somebody must be left to find it
         return None
@@ -87,7 +86,7 @@ def stop(victim: Victim) -> str | None:
 
 
 def corrupt(victim: Victim) -> str | None:
-    """Flipped bits, or a stretch of zeros, in a node's segment."""
+    """Flip bits or zero a range in a node's segment."""
     nodes = victim.alive()
     if victim.is_damaged or not nodes:
         return None
@@ -99,7 +98,7 @@ def corrupt(victim: Victim) -> str | None:
 
 
 def unlink(victim: Victim) -> str | None:
-    """The file of a node's segment is removed."""
+    """Remove the file of a node's segment."""
     nodes = victim.alive()
     if victim.is_damaged or len(nodes) < 2:  # the only segment stays as it is
         return None
@@ -113,14 +112,14 @@ def unlink(victim: Victim) -> str | None:
 
 
 def add(victim: Victim) -> str | None:
-    """A node more."""
+    """Add a node."""
     if len(victim.cluster.nodes) >= victim.nodes_at_first + NODES_ADDED_MAX:
         return None
     return f"added node {victim.cluster.add_node(weight=victim.draw.choice([0.5, 1.0, 2.0]))}"
 
 
 def remove(victim: Victim) -> str | None:
-    """A node less, or another one in its place; its objects move away first."""
+    """Remove or replace a node after migrating its objects."""
     nodes = victim.alive()
     if len(nodes) < len(victim.cluster.nodes):
         return None
@@ -133,7 +132,7 @@ def remove(victim: Victim) -> str | None:
 
 
 def links(victim: Victim) -> str | None:
-    """A link between two nodes is cut, slowed or made lossy, or all are whole again."""
+    """Cut a link, delay it or make it lossy, or heal all links."""
     nodes = [node.id for node in victim.cluster.nodes]
     if len(nodes) < 2:
         return None

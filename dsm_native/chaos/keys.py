@@ -1,7 +1,7 @@
-"""One recorded session on the keys of a region: every call is announced and reported.
+"""A session that records every call on a region's keys (dsm_native.testing.Recorder).
 
-Values tell whose they are in every eight bytes, so that one that mixes two writes is seen. Belongs
-to one thread; may be killed at any instant (dsm_native.testing.Recorder).
+Every eight bytes of a value identify its write, so a torn value is detected. A session belongs to
+one thread and may be killed at any time.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ SIZES_LARGE = (5000, 40_000)
 
 
 class TornError(AssertionError):
-    """A value that nobody wrote."""
+    """A read returned a value that was never written."""
 
 
 def written(serial: int, draw: random.Random, sizes: tuple[int, ...] = SIZES) -> bytes:
-    """A value of that serial number, of one of these sizes."""
+    """Return a value of one of the given sizes that encodes the serial number."""
     return serial.to_bytes(8, "little") * (draw.choice(sizes) // 8)
 
 
 def serial_of(value: Any) -> int | None:
-    """What `written` was given; TornError for a value that it never made."""
+    """Return the serial number in a value from `written`. Other values raise TornError."""
     if value is None:
         return None
     if value != value[:8] * (len(value) // 8):
@@ -36,7 +36,7 @@ def serial_of(value: Any) -> int | None:
 
 
 class KeySession:
-    """Calls on keys; serial numbers begin at `serial`, which no other session may share."""
+    """Recorded calls on keys. Serial numbers start at `serial` and must be unique to a session."""
 
     def __init__(
         self,
@@ -51,12 +51,12 @@ class KeySession:
         self.versions: dict[str, int] = {}
 
     def fresh(self) -> bytes:
-        """A value that was never written."""
+        """Return a value that has not been written before."""
         self.serial += 1
         return written(self.serial, self.draw, self.sizes)
 
     def get(self, key: str) -> None:
-        """A read."""
+        """Read a key."""
         with self.recorder.recording("get", key) as outcome:
             try:
                 value, version = self.region.get_versioned(key)
@@ -66,14 +66,14 @@ class KeySession:
         self.versions[key] = version
 
     def put(self, key: str) -> None:
-        """An unconditional write."""
+        """Write a key unconditionally."""
         value = self.fresh()
         with self.recorder.recording("put", key, self.serial) as outcome:
             outcome.result = self.region.put(key, value)
         self.versions[key] = outcome.result
 
     def put_if(self, key: str) -> None:
-        """A write on condition that the key is as this session last saw it."""
+        """Write a key if it is unchanged since this session last read it."""
         value, expected = self.fresh(), self.versions.get(key, 0)
         with self.recorder.recording("put_if_version", key, self.serial, expected) as outcome:
             try:
@@ -84,7 +84,7 @@ class KeySession:
                 self.versions[key] = conflict.version
 
     def delete(self, key: str) -> None:
-        """A deletion, of a key that may be absent."""
+        """Delete a key, which may be absent."""
         with self.recorder.recording("delete", key) as outcome:
             try:
                 self.region.delete(key)
@@ -93,12 +93,12 @@ class KeySession:
                 outcome.result = False
 
     def count(self, key: str) -> None:
-        """An atomic addition."""
+        """Add to a counter atomically."""
         summand = self.draw.randrange(1, 9)
         with self.recorder.recording("add", key, summand) as outcome:
             outcome.result = self.region.add(key, summand)
 
     def look(self, key: str) -> None:
-        """A read of a counter."""
+        """Read a counter."""
         with self.recorder.recording("get", key) as outcome:
             outcome.value = self.region.get(key)

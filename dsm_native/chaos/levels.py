@@ -1,9 +1,9 @@
-"""Recorded calls on replicated regions, one for each weaker level and protocol, and their judge.
+"""A recorded workload and its checker for replicated regions of each weaker level and protocol.
 
-A session reads, writes and deletes a few keys from a home that it draws, and moves to another home
-now and then, taking along what it has seen. The keys are other ones several times a second, so that
-there are many short histories; each is held against its level. A key is deleted once at most: a
-read that finds nothing does not say which delete it saw, and to try them all takes for ever.
+A session reads, writes and deletes a few keys through a random home node. It occasionally moves to
+another home and retains what it has observed. The keys change several times a second, which
+produces many short histories, each checked against its level. A key is deleted at most once,
+because a read of an absent key does not identify the delete and trying all of them is too slow.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ CATCH_UP_S = 60.0
 
 
 def region_name(level: str) -> str:
-    """The region on which the calls of that level are made."""
+    """Return the name of the region that tests a level."""
     return f"{OWN_REGIONS}chaos.{level}"
 
 
 def own_region(cluster: Cluster, name: str, **settings: Any) -> Region:
-    """The region of that name, which no user sees; from then on `Cluster.region` knows it."""
+    """Open a region that is hidden from users, and register it for `Cluster.region`."""
     if name not in cluster._regions:
         cluster._regions[name] = open_region(cluster._handle, name, **settings)
         ensure_nodes(cluster._handle)
@@ -63,7 +63,7 @@ def own_region(cluster: Cluster, name: str, **settings: Any) -> Region:
 
 
 def open_level(cluster: Cluster, level: str) -> ReplicatedRegion:
-    """The same region, made if it is not there."""
+    """Open the region that tests a level, creating it if necessary."""
     agreed = level in AGREED
     region = own_region(
         cluster,
@@ -76,7 +76,7 @@ def open_level(cluster: Cluster, level: str) -> ReplicatedRegion:
 
 
 class LevelSession:
-    """The calls of one client on the region of one level. `seed` is no other client's."""
+    """One client's calls on the region of one level. `seed` must be unique to the client."""
 
     def __init__(self, cluster: Cluster, folder: Path, level: str, seed: int) -> None:
         self._cluster, self._folder, self._level = cluster, folder / level, level
@@ -103,7 +103,7 @@ class LevelSession:
         self._region = self._session.region(region_name(self._level))
 
     def step(self, _key: str = "") -> None:
-        """One call."""
+        """Perform one call."""
         number = int(time.monotonic() / ROUND_S)
         if number != self._round or self._recorder is None:
             self._begin(number)
@@ -140,16 +140,16 @@ class LevelSession:
         return True
 
     def close(self) -> None:
-        """Ends the session of the history."""
+        """End the recorded session."""
         if self._recorder is not None:
             self._recorder.close()
         self._recorder = None
 
 
 def judge(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]:
-    """(operations, what the level forbids of what was seen, or ""), once links are whole.
+    """Check a level after all links are healed, and return (operations, violation or "").
 
-    Also told: copies that differ although all is quiet.
+    Replicas that still differ after all activity has stopped are also a violation.
     """
     region = open_level(cluster, level)
     copies = [region.at(node) for node in region.members]

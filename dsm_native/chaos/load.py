@@ -1,12 +1,11 @@
-"""What a chaos client does: one random call after another, and all of it on record.
+"""The workload of a chaos client: a recorded sequence of random calls.
 
-It reads, writes, deletes and counts keys, moves money between accounts, fills blocks of an array.
-Everything that a verdict needs is written as it happens, one write(2) per line, so that a SIGKILL
-loses nothing that was said:
+A client reads, writes, deletes and increments keys, transfers money between accounts, and fills
+array blocks. It logs each event immediately with one write(2) per line, so SIGKILL loses no record.
 
-  client-SEED.session.jsonl   the history of the keys (dsm_native.testing.Recorder)
-  stalls-SEED.jsonl           calls that took longer than a millisecond: kind, begin, duration
-  faults-SEED.jsonl           what must not be: exceptions, torn values, sums that are off
+- client-SEED.session.jsonl: the history of the keys (dsm_native.testing.Recorder)
+- stalls-SEED.jsonl: the kind, start and duration of calls that took over a millisecond
+- faults-SEED.jsonl: violations such as exceptions, torn values and incorrect sums
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ LINKS = "links"  # a file that says that links are cut, so that replicated regio
 
 
 class Journal:
-    """A file of JSON lines, made at the first of them; each is written by one system call."""
+    """A JSON lines file that is created on first use. Each line takes one system call."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._file = -1
 
     def write(self, **fields: Any) -> None:
-        """Appends a line."""
+        """Append a line."""
         if self._file < 0:
             flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
             self._file = os.open(self._path, flags, 0o600)
@@ -56,7 +55,7 @@ class Journal:
 
 
 def journal_lines(folder: Path, kind: str) -> list[dict[str, Any]]:
-    """All lines of that kind of journal in the folder; one that a kill tore is left out."""
+    """Return the lines of all journals of one kind in the folder, except torn lines."""
     lines = []
     for path in sorted(folder.glob(f"{kind}-*.jsonl")):
         lines += [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]
@@ -64,10 +63,10 @@ def journal_lines(folder: Path, kind: str) -> list[dict[str, Any]]:
 
 
 class Client:
-    """One session: what it does next is drawn, what it did is recorded.
+    """A session that performs and records random calls.
 
-    is_large: also values over 4 KiB, which have no checksum for some milliseconds
-    (docs/guarantees.md, "Lazily filled checksums"), so not while bits are flipped.
+    With `is_large`, it also writes values over 4 KiB. These have no checksum for a few milliseconds
+    (docs/guarantees.md, "Lazily filled checksums"), so runs that flip bits do not use them.
     """
 
     def __init__(
@@ -104,7 +103,7 @@ class Client:
             self._steps += [(LevelSession(hasty, folder, level, seed).step, 20) for level in LEVELS]
 
     def step(self) -> bool:
-        """One call; False if the cluster has ended."""
+        """Perform one call. Return False if the cluster has shut down."""
         (call,) = self.draw.choices(
             [call for call, _ in self._steps], [weight for _, weight in self._steps]
         )
@@ -125,7 +124,7 @@ class Client:
         return True
 
     def transfer(self, _: str) -> None:
-        """Moves money between two accounts; gives up if others are faster."""
+        """Transfer money between two accounts, giving up under contention."""
         source, target = self.draw.sample(range(ACCOUNT_COUNT), 2)
         amount = self.draw.randrange(1, 20)
         try:
@@ -136,7 +135,7 @@ class Client:
             pass
 
     def audit(self, _: str) -> None:
-        """The sum of all accounts at one instant."""
+        """Check the sum of all accounts at one instant."""
         try:
             with self.accounts.transaction() as tx:
                 total = sum(tx[account] for account in range(ACCOUNT_COUNT))
@@ -146,13 +145,13 @@ class Client:
             raise TornError(f"the accounts hold {total}, not {ACCOUNT_COUNT * BALANCE}")
 
     def fill(self, _: str) -> None:
-        """Writes one number into all of a row."""
+        """Fill a row with one number."""
         row = self.draw.randrange(GRID[0])
         with self.grid.writing(slice(row, row + 1)) as block:
             block[:] = self.draw.randrange(1 << 62)
 
     def snapshot(self, _: str) -> None:
-        """Reads a row, which holds one number."""
+        """Read a row and check that it holds one number."""
         row = self.draw.randrange(GRID[0])
         block = self.grid.snapshot(slice(row, row + 1))
         if np.any(block != block.flat[0]):
@@ -160,7 +159,7 @@ class Client:
 
 
 def set_up(cluster: Cluster) -> None:
-    """Makes what the clients use; once, before the first of them starts."""
+    """Create the objects that the clients use. Call this once before any client starts."""
     accounts = own_region(cluster, ACCOUNTS)
     accounts.put_many(dict.fromkeys(range(ACCOUNT_COUNT), BALANCE))
     own_region(cluster, REGION).clear()  # of what a killed run left
@@ -168,14 +167,14 @@ def set_up(cluster: Cluster) -> None:
 
 
 def set_up_levels(cluster: Cluster, folder: Path) -> None:
-    """The same for runs that cut links."""
+    """Create the regions for runs that cut links."""
     (folder / LINKS).touch()
     for level in LEVELS:
         open_level(cluster, level).clear()
 
 
 def clear_up(cluster: Cluster) -> None:
-    """A user's cluster is as it was: his regions, arrays and memory are his own again."""
+    """Remove the run's regions and arrays from the user's cluster and free their memory."""
     with contextlib.suppress(DSMError):  # a broken promise has been told by now
         cluster.array(ARRAY).delete()
     for name, region in cluster._regions.items():

@@ -1,4 +1,4 @@
-"""What a run of chaos is asked to do: settings that are checked before anything begins."""
+"""The settings of a chaos run, validated before the run starts."""
 
 from __future__ import annotations
 
@@ -18,13 +18,20 @@ GAP_S_MAX = 3600.0
 
 @dataclass(frozen=True)
 class Plan:
-    """A run: `seconds` of load and faults of the named kinds, drawn from `seed`.
+    """The settings of a chaos run.
 
-    name: an existing cluster (created with `faults=True`), or None for one of its own with `nodes`
-    nodes and `replication_factor` copies (by default 2, or 1 with one node). kinds: of
-    `dsm_native.chaos.INJURIES`. clients: processes that read and write; they are killed, too, if
-    "kill" is among the kinds. keys: fewer of them mean more contention. rounds: stop after so many
-    faults, however much time is left. gap: mean seconds between faults.
+    Attributes:
+        seconds: The duration of the workload and the faults.
+        seed: The random seed.
+        name: An existing cluster created with `faults=True`, or None to create a cluster.
+        nodes: The number of nodes of a new cluster.
+        replication_factor: The number of replicas in a new cluster. Defaults to 2, or 1 with one
+            node.
+        kinds: The kinds of faults, from `dsm_native.chaos.INJURIES`.
+        clients: The number of processes that read and write. The "kill" fault also targets them.
+        keys: The number of keys. Fewer keys cause more contention.
+        rounds: Stop after this many faults, even if time remains.
+        gap: The mean number of seconds between faults.
     """
 
     kinds: tuple[str, ...] = ("kill", "stop")
@@ -60,16 +67,17 @@ class Plan:
 
 
 def check_promise(plan: Plan, cluster: Cluster) -> None:
-    """UsageError if the plan goes beyond what the cluster promises: that would prove nothing."""
+    """Raise UsageError if the plan has faults that the cluster does not guarantee to survive."""
     copies = cluster.stats()["replication_factor"]
     if "corrupt" in plan.kinds and copies < 2:
         raise UsageError(
-            f"cluster {cluster.name!r} keeps one copy of each object, and damage loses some, as "
-            f"documented; choose replication_factor=2 or leave corrupt out"
+            f"cannot inject corruption: cluster {cluster.name!r} has one replica of each "
+            "object, so data would be lost; choose replication_factor=2 or leave corrupt "
+            "out"
         )
     ends = [kind for kind in ("kill", "stop") if kind in plan.kinds]
     if cluster.recovery == "none" and ends:
         raise UsageError(
-            f"cluster {cluster.name!r} was made with recovery='none' and replaces no node; leave "
-            f"{' and '.join(ends)} out"
+            f"cluster {cluster.name!r} was created with recovery='none' and replaces no "
+            f"node; leave {' and '.join(ends)} out"
         )

@@ -1,4 +1,4 @@
-"""What a run of chaos has found, and how it is told."""
+"""The results of a chaos run and their text format."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Stalls:
     writer_ms: float = 0.0
 
     def note(self, call: str, took_ns: int) -> None:
-        """Takes a call into account."""
+        """Record the duration of a call."""
         took_ms = took_ns / 1e6
         if call in CALLS_READING:
             self.reader_ms = max(self.reader_ms, took_ms)
@@ -28,7 +28,7 @@ class Stalls:
 
 @dataclass
 class Report:
-    """The outcome; `violations` is empty if the cluster kept what it promises."""
+    """The result of a chaos run. `violations` is empty if all guarantees held."""
 
     seed: int
     seconds: float = 0.0
@@ -45,11 +45,11 @@ class Report:
 
     @property
     def good(self) -> bool:
-        """Whether nothing was violated."""
+        """Whether the run found no violations."""
         return not self.violations
 
     def lines(self) -> Iterator[str]:
-        """The report as text."""
+        """Yield the report as lines of text."""
         faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.injuries.items()))
         yield f"seed {self.seed}: {self.seconds:.1f} s, faults: {faults or 'none'}"
         yield (

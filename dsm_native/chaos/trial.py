@@ -1,8 +1,8 @@
-"""One run of chaos: the load, the faults, the wait until all is whole again, the verdict.
+"""One chaos run: start the workload, inject faults, wait for recovery, and check the results.
 
-The clients are processes of their own, ended by closing their standard input. A client that ends
-by itself, other than because the cluster has ended, is a violation, and so is everything that a
-client reports as a fault. The trial's own temporary folder is removed at the end.
+Clients are separate processes that exit when their standard input closes. Any other client exit is
+a violation unless the cluster has shut down. Every fault that a client reports is also a violation.
+The run removes its temporary directory at the end.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ class Load:
         assert client.stdout is not None
         line = client.stdout.readline()
         if line.strip() != "ready":
-            raise DSMError(f"a chaos client (pid {client.pid}) ended before it began: {line!r}")
+            raise DSMError(f"chaos client (pid {client.pid}) exited before it was ready: {line!r}")
 
     def kill(self, draw: random.Random) -> int:
-        """Kills a client and starts its successor."""
+        """Kill a client and start its replacement."""
         client = self._running.pop(draw.randrange(len(self._running)))
         client.kill()
         self._told.append(self._close(client))  # it may have ended by itself before
@@ -81,18 +81,27 @@ class Load:
         return "" if client.returncode in (0, -9) else f"client {client.pid} ended: {told}"
 
     def end(self) -> list[str]:
-        """Lets all clients end; what went wrong with them."""
+        """Stop all clients and return descriptions of their failures."""
         self._told += [self._close(client) for client in self._running]
         self._running = []
         return [text for text in self._told if text]
 
 
 def run(plan: Plan, tell: Callable[[str], None] = print) -> Report:
-    """Runs the plan; blocks for about its seconds and until the cluster is whole again.
+    """Run a chaos plan, and block until it ends and the cluster has recovered.
 
-    `tell` is called with a line per fault. Raises DSMError if the cluster cannot be opened,
-    UsageError if it promises less than the plan wants to try; whatever goes wrong afterwards is in
-    the report. Ctrl-C ends the faults; what was done until then is judged.
+    Ctrl-C stops the faults, and the operations recorded so far are still checked.
+
+    Args:
+        plan: The settings of the run.
+        tell: Called with one line of text per fault.
+
+    Returns:
+        The report, which includes every failure after the run started.
+
+    Raises:
+        DSMError: If the cluster cannot be opened.
+        UsageError: If the plan has faults that the cluster does not guarantee to survive.
     """
     with tempfile.TemporaryDirectory(prefix="dsm-chaos-") as folder:
         if plan.name is not None:

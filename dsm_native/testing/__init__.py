@@ -1,14 +1,14 @@
-"""Running a protocol under faults, recording what a store did, and judging whether it was allowed.
+"""Run a protocol under faults, record a store's operations, and check their consistency.
 
-Two halves, which meet in the middle; docs/testing.md shows both at work.
+docs/testing.md has examples of both parts of this package.
 
-*Simulator*: `Simulation` runs a `Protocol` (any class with `step` and `tick`) on some nodes in
-virtual time, from one seed, under a plan of `Fault`s. An `Invariant` looks at every step;
-`shortest_failure` makes a failing plan small and tells its story.
+*Simulator*: `Simulation` runs a `Protocol` (any class with `step` and `tick`) on several nodes in
+virtual time, from one seed, under a plan of `Fault` objects. An `Invariant` checks every step.
+`shortest_failure` shrinks a failing plan and describes the failure.
 
-*Histories*: a `Recorder` writes down the operations of many processes, some of which are killed on
-the way, `merge` turns the files into one history, and a checker gives a `Verdict` and, for a bad
-history, the few operations that prove it. Nothing here imports the native extension.
+*Histories*: a `Recorder` logs the operations of processes that may be killed at any time. `merge`
+combines the logs into one history. A checker returns a `Verdict`, which for an incorrect history
+includes the few operations that prove it. Nothing here imports the native extension.
 
     with Recorder(directory, "reader-1") as recorder:
         with recorder.recording("get", "x") as outcome:

@@ -1,17 +1,19 @@
-"""Causal+ consistency: is there one arbitration order of the writes that contains happens-before,
-in which every read returns the latest write of its causal past?
+"""Checker for causal+ consistency.
 
-That is *causal convergence* of Bouajjani, Enea, Guerraoui and Hamza (POPL 2017, section 3.4). With
-unique values it is decided by saturation, without a search: happens-before (CO) is the closure of
-session order and reads-from; where a read returns ``w`` and another write ``v`` of the key is in
-its causal past, the arbitration must put ``v`` before ``w`` (CF, their conflict relation). The
-history is causally convergent exactly when CO and CF together have no cycle and no read of the
-initial state has a write of its key in its past (their tables 2 and 3).
+A history passes if one arbitration order of the writes contains happens-before, and every read
+returns the latest write of its causal past. This is *causal convergence* (Bouajjani, Enea,
+Guerraoui and Hamza, POPL 2017, section 3.4).
 
-Happens-before is kept as one vector clock per operation, and of each session only its latest
-write in the past of a read gives a CF edge, as the earlier ones are before that one anyway. So
-the cost is operations times sessions. Only a read of absence where a key was deleted several
-times must be tried with each delete, within a budget. Pure functions.
+With unique values, saturation decides it without a search. Happens-before (CO) is the closure of
+session order and reads-from. If a read returns ``w`` and another write ``v`` of the key is in its
+causal past, arbitration must put ``v`` before ``w`` (the conflict relation, CF). The history passes
+exactly when the union of CO and CF has no cycle and no read of the initial state has a write of its
+key in its past (tables 2 and 3 of the paper).
+
+Each operation has a vector clock. Only each session's latest write in a read's past adds a CF edge,
+because earlier writes already precede it. The cost is therefore operations times sessions. A read
+of a key that was deleted several times is tried against each delete, within a budget. All functions
+are pure.
 """
 
 from __future__ import annotations
@@ -43,12 +45,21 @@ def check_causal(
     resting: Resting | None = None,
     trials_max: int = TRIALS_MAX,
 ) -> Verdict:
-    """Judge a history of gets, puts and deletes at the level *causal* (causal+).
+    """Check a history of gets, puts and deletes for causal+ consistency.
 
-    ``resting`` is the state of each replica, {replica: {key: value}}, after all writes stopped and
-    arrived: replicas must agree, and on what the arbitration puts last. The result of a delete is
-    not looked at. Raises HistoryError for other kinds and for values put twice, UndecidedError
-    when reads of absence leave too many possibilities.
+    Args:
+        operations: The history. The results of deletes are ignored.
+        initial: The values of keys before the history.
+        resting: The state of each replica, {replica: {key: value}}, after all writes have been
+            delivered. The replicas must all hold the write that arbitration puts last.
+        trials_max: The budget for matching reads of absent keys with deletes.
+
+    Returns:
+        The verdict.
+
+    Raises:
+        HistoryError: If the history has other kinds of operations, or puts a value twice.
+        UndecidedError: If reads of absent keys leave too many possibilities.
     """
     checked = history(operations)
     start = dict(initial or {})

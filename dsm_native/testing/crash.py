@@ -1,8 +1,8 @@
-"""One simulated machine: its clock, its disk, and where a crash may strike.
+"""A simulated machine with a clock, a disk and crash points.
 
-The disk keeps the law of `Outputs`: writes become durable in order, a crash keeps any prefix of
-those under way, and what had to wait for them is carried out only after them. A crash strikes at a
-boundary: before, between or after any two messages, writes or applications of one `Outputs`.
+The disk follows the contract of `Outputs`. Writes become durable in order, a crash preserves any
+prefix of the pending writes, and actions that depend on writes run only after them. A crash can
+occur before, between or after the messages, writes and applications of one `Outputs`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ class Clock:
         self.rate_ppm = rate_ppm
 
     def read(self, true_us: int) -> int:
-        """The node's own microseconds at a true time."""
+        """Return the node's local time in microseconds at a given true time."""
         passed = true_us - self._base_true
         if self.rate_ppm == 0:
             return self._base_local + passed
         return self._base_local + passed + passed * self.rate_ppm // PPM
 
     def change_rate(self, true_us: int, rate_ppm: int) -> None:
-        """Runs at another rate from now on; it does not jump."""
+        """Change the clock's rate from now on, without a jump in its value."""
         self._base_local = self.read(true_us)
         self._base_true = true_us
         self.rate_ppm = rate_ppm
@@ -43,7 +43,7 @@ class Clock:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """A node's place in the simulation. `protocol` is None while it is down."""
+    """One simulated node's machine. `protocol` is None while the node is down."""
 
     node: int
     clock: Clock
@@ -58,7 +58,7 @@ class Machine:
     """Whether the crash waits for outputs that write."""
 
     def write(self, writes: tuple[Write, ...]) -> None:
-        """Makes writes durable."""
+        """Make the writes durable."""
         disk = self.disk
         for key, value in writes:
             if value is None:
@@ -67,8 +67,7 @@ class Machine:
                 disk[key] = value
 
     def lose(self, fraction: float) -> int:
-        """A crash: of the writes under way this fraction, in order, became durable. Returns how
-        many were lost."""
+        """Crash after the first `fraction` of the pending writes, and return the number lost."""
         under_way = [write for outputs in self.queue for write in outputs.persist]
         kept = int(fraction * (len(under_way) + 1))
         self.write(tuple(under_way[:kept]))
@@ -79,7 +78,7 @@ class Machine:
 
 
 def first_actions(outputs: Outputs, fraction: float) -> Outputs:
-    """The outputs up to a boundary: `fraction` of all their messages, writes and applications."""
+    """Return the first `fraction` of the outputs' messages, writes and applications."""
     room = int(fraction * (sum(map(len, outputs)) + 1))
     parts: list[tuple[Any, ...]] = []
     for part in outputs:

@@ -1,15 +1,14 @@
-"""Eventual consistency: nothing out of thin air, and at rest all replicas hold what the resolver
-picks among the writes that none supersedes.
+"""Checker for eventual consistency.
 
-While writes go on, a read may return any value that was written, however old. Once they have
-stopped and arrived, the history is replayed: a write supersedes another write of its key when its
-session had written or read the other one before, directly or through others (happens-before along
-that key alone, which is what a version vector per key records). The survivors are handed to the
-resolver, and every replica must hold its answer: so replicas agree, and no acknowledged write
-vanishes unless a later one or the resolver displaced it. An open write may count or not.
+During writes, a read may return any value that was ever written. After all writes have been
+delivered, the checker replays the history. A write supersedes another write of its key if its
+session had written or read that write, directly or transitively. This is happens-before for a
+single key, as a per-key version vector records it. The resolver picks among the surviving writes,
+and every replica must hold its result. Replicas therefore agree, and an acknowledged write
+disappears only if a later write or the resolver replaced it. An open write may or may not count.
 
-Thin air is a value that nobody wrote, and a circle of reads and writes that each happened only
-because of the others. Pure functions; the resolver must be one too.
+The checker also rejects out-of-thin-air values: a value that was never written, or a cycle of reads
+and writes that cause each other. All functions are pure, and the resolver must be pure too.
 """
 
 from __future__ import annotations
@@ -40,12 +39,22 @@ def check_eventual(
     resolver: Resolver | None = None,
     initial: Mapping[Plain, Plain] | None = None,
 ) -> Verdict:
-    """Judge a history of gets, puts and deletes at the level *eventual*.
+    """Check a history of gets, puts and deletes for eventual consistency.
 
-    ``resting`` is the state of each replica, {replica: {key: value}}, after all writes stopped and
-    arrived; without it only the reads are judged. Without a ``resolver`` replicas may agree on any
-    survivor. Raises HistoryError for other kinds and for values put twice, UndecidedError when
-    more than a dozen open writes of one key leave too many possibilities.
+    Args:
+        operations: The history.
+        resting: The state of each replica, {replica: {key: value}}, after all writes have been
+            delivered. If omitted, only the reads are checked.
+        resolver: Picks the final value among concurrent writes. If omitted, the replicas may agree
+            on any write that was not superseded.
+        initial: The values of keys before the history.
+
+    Returns:
+        The verdict.
+
+    Raises:
+        HistoryError: If the history has other kinds of operations, or puts a value twice.
+        UndecidedError: If more than a dozen open writes of one key leave too many possibilities.
     """
     checked = history(operations)
     start = dict(initial or {})
@@ -62,9 +71,18 @@ def check_eventual(
 
 
 def last_write_wins(key: Plain, survivors: Sequence[Operation]) -> Plain:
-    """The resolver that picks the greatest timestamp, which writes report as their ``result``.
+    """Resolve a conflict in favor of the write with the greatest timestamp.
 
-    An open write has reported none; where it counts at all, it is taken to be the last.
+    Args:
+        key: The key in conflict.
+        survivors: The concurrent writes, each with its timestamp as ``result``. An open write has
+            no timestamp. If it counts at all, it counts as the latest.
+
+    Returns:
+        The value of the winning write.
+
+    Raises:
+        HistoryError: If a completed write has no timestamp.
     """
     for item in survivors:
         if not item.is_open and type(item.result) is not int:

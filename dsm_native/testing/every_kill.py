@@ -1,8 +1,8 @@
-"""A function of yours, killed before each of its calls of the engine in turn.
+"""Kill a function before each of its engine calls in turn.
 
-What one call does is whole or not at all, whoever is killed; what several do together is up to the
-program. `every_kill` shows whether it is right in between: the child that runs the function ends by
-SIGKILL before its first call, the next one before its second, and so on, until one comes through.
+A single call is atomic even if its process is killed, but the program is responsible for the state
+between calls. `every_kill` tests those states. It kills one child with SIGKILL before the first
+call, the next child before the second call, and so on until a child finishes.
 """
 
 from __future__ import annotations
@@ -45,16 +45,27 @@ def every_kill(
     *,
     setup: Callable[[], object] | None = None,
 ) -> int:
-    """Kills function() before each call of the engine in turn; how many calls it makes.
+    """Kill a function before each of its engine calls in turn, and check an invariant.
 
-    invariant: called here after each kill, and after the run that comes through. It is broken if it
-    raises, or returns something false other than None; then InvariantError says before which call,
-    with its arguments and line.
-    setup: called here before each run, to begin from the same state; without it, each begins
-    with what the one before has left. Calls count that the function's own process makes, also
-    within others: `update` is several. Not counted is a method that was bound before
-    (`put = region.put`); UsageError if none is. The function, which may be `async`, runs in a
-    forked child and must come to an end by itself. Blocks.
+    Only calls from the function's own process count. Nested calls count too, so `update` is several
+    calls. A method that was bound earlier (`put = region.put`) does not count. This call blocks
+    until all runs have finished.
+
+    Args:
+        function: The function to test, which may be `async`. It runs in a forked child and must
+            terminate by itself.
+        invariant: Called in this process after each kill and after the complete run. It fails if it
+            raises or returns a false value other than None.
+        setup: Called in this process before each run to reset the state. If omitted, each run
+            starts from the state that the previous run left.
+
+    Returns:
+        The number of engine calls that the function makes.
+
+    Raises:
+        InvariantError: If the invariant fails, or the function raises. For a failed invariant, the
+            message names the next call, its arguments and its line.
+        UsageError: If no call was counted.
     """
     name = getattr(function, "__qualname__", repr(function))
     step = 0
@@ -65,7 +76,7 @@ def every_kill(
         killed, told = _run(function, step)
         where = f"killed before call {step} of {name}(), {told}" if killed else f"after {name}()"
         if told and not killed:
-            raise InvariantError(f"{name}() raised in run {step}, which no kill ended:\n{told}")
+            raise InvariantError(f"{name}() raised in run {step} before it was killed:\n{told}")
         if step == 1 and not killed:
             raise UsageError(
                 f"{name}() made no call of the engine, so nothing was tried; calls by other "

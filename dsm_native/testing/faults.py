@@ -1,7 +1,7 @@
-"""Faults as plain data: a plan is a list of them, so it can be printed, edited and shrunk.
+"""Fault plans as plain lists that can be printed, edited and shrunk.
 
-`random_plan` draws one from a seed. A fault has a beginning and an end in true microseconds; all
-are over at the end of the plan, so that what follows may expect the protocol to recover.
+`random_plan` generates a plan from a seed. A fault starts and ends at times given in true
+microseconds. All faults end within the plan, so the protocol can be expected to recover afterward.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ KINDS = ("crash", "crash_writing", "partition", "one_way", "skew", "storm", "slo
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault.
+    """One fault in a plan. Its kind determines the meaning of `nodes` and `amount`.
 
-    crash: `nodes[0]` goes down at the first outputs after `begin_us`, at `amount` of their length,
-    and starts again at `end_us`. crash_writing: the same, at the first outputs that write.
-    partition: `nodes` are cut off from all others. one_way: what `nodes[0]` sends to `nodes[1]` is
-    lost. skew: the clock of `nodes[0]` runs `amount` ppm fast. storm: messages are dropped and
-    duplicated with chance `amount`. slow_disk: the writes of `nodes[0]` take `amount` microseconds.
+    - `crash`: `nodes[0]` crashes during its first outputs after `begin_us`, at the fraction
+      `amount` of their length. It restarts at `end_us`.
+    - `crash_writing`: Like `crash`, but during the first outputs that contain a write.
+    - `partition`: `nodes` are disconnected from all other nodes.
+    - `one_way`: Messages from `nodes[0]` to `nodes[1]` are lost.
+    - `skew`: The clock of `nodes[0]` runs fast by `amount` ppm.
+    - `storm`: Messages are dropped and duplicated with probability `amount`.
+    - `slow_disk`: The writes of `nodes[0]` take `amount` microseconds.
     """
 
     kind: str
@@ -61,7 +64,19 @@ def random_plan(
     mean_gap_us: int = 120_000,
     length_us_max: int = 400_000,
 ) -> list[Fault]:
-    """Faults of the given kinds over `duration_us`, about one every `mean_gap_us`."""
+    """Generate a fault plan from a seed.
+
+    Args:
+        seed: The random seed.
+        nodes: The ids of the nodes that faults may affect.
+        duration_us: The length of the plan in microseconds.
+        kinds: The kinds of faults to choose from.
+        mean_gap_us: The mean time between faults.
+        length_us_max: The maximum duration of one fault.
+
+    Returns:
+        The list of faults.
+    """
     stream = Random(f"plan:{seed}")
     usable = [kind for kind in kinds if kind != "one_way" or len(nodes) > 1]
     plan: list[Fault] = []

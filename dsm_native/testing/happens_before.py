@@ -1,9 +1,9 @@
-"""Happens-before of a history whose reads are known to return certain writes.
+"""The happens-before relation of a history in which the source of each read is known.
 
-The transitive closure of session order and reads-from, kept as one vector clock per operation
-(Fidge 1988, Mattern 1989): ``clocks[b][lane of a]`` counts the operations of ``a``'s session that
-happened before ``b`` or are ``b``, so one comparison answers whether ``a`` happened before ``b``.
-Operations are named by their index in the list given; the list is not changed.
+The relation is the transitive closure of session order and reads-from. It is stored as one vector
+clock per operation (Fidge 1988, Mattern 1989). ``clocks[b][lane of a]`` counts the operations in
+``a``'s session that precede or equal ``b``, so one comparison decides whether ``a`` happened before
+``b``. Operations are identified by their index in the input list, which is not modified.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from dsm_native.testing.reads_from import INITIAL
 
 
 class HappensBefore:
-    """``sources`` gives the write of each read; ``rest`` names the sessions after all others;
-    ``extra`` holds pairs that are in the order for another reason.
+    """The happens-before order of a list of operations.
 
-    When ``cycle`` is not empty, its operations happen before themselves, and nothing else is set.
+    ``sources`` maps each read to its write. ``rest`` names the sessions that follow all others, and
+    ``extra`` lists additional ordered pairs. If ``cycle`` is not empty, its operations happen
+    before themselves, and no other attribute is set.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class HappensBefore:
             self.clocks[number] = clock
 
     def path(self, first: int, last: int) -> set[int]:
-        """Operations through which ``first`` happened before ``last``, with both ends."""
+        """Return a chain of operations from ``first`` to ``last``, including both."""
         path = {first, last}
         here = last
         while here != first:
@@ -107,7 +108,7 @@ class Writes:
             lanes.setdefault(order.lane[number], []).append(number)
 
     def latest_before(self, number: int) -> list[int]:
-        """Of each session the latest other write of the operation's key that is before it."""
+        """Return each session's latest other write of the same key that precedes the operation."""
         clock, place_of = self._order.clocks[number], self._order.place.__getitem__
         found = []
         for lane, writes in self._lanes.get(self._items[number].key, {}).items():
@@ -120,7 +121,7 @@ class Writes:
 
 
 def sort_topologically(before: Sequence[Sequence[int]]) -> tuple[list[int], list[int]]:
-    """A topological order, or what there is of it and a cycle, each before the next."""
+    """Return a topological order, or a partial one and a cycle listed in edge order."""
     count = len(before)
     missing = [len(direct) for direct in before]
     after: list[list[int]] = [[] for _ in range(count)]

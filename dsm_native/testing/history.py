@@ -1,16 +1,17 @@
-"""Histories as plain data: what was called, when it was called, when it returned, what it said.
+"""Histories as plain data: each call, its start and end times, and its result.
 
-An ``Operation`` is a tuple of plain values, so a history can be written by hand, kept in a file of
-JSON lines and compared with ``==``. The checkers of this package read nothing else.
+An ``Operation`` is a tuple of plain values, so a history can be written by hand, stored as JSON
+lines and compared with ``==``. Histories are the checkers' only input. They follow these rules:
 
-Laws. A session is one thread of control: its next operation is invoked strictly after the last one
-returned. An operation cut off by a kill stays *open* (``returned`` is None): it may have happened
-at any instant after ``invoked``, or never, and it is the last of its session. ``None`` as a value
-means that the key is absent, so it is never written. Times are integers of one clock that all
-sessions share (the recorder uses CLOCK_MONOTONIC, in ns); ``a`` precedes ``b`` in real time when
-``a.returned < b.invoked``.
+- A session is one thread of control. It invokes an operation strictly after the previous one
+  returned.
+- An operation interrupted by a kill stays *open* (``returned`` is None) and is the last of its
+  session. It may have taken effect at any time after ``invoked``, or never.
+- The value ``None`` means that the key is absent, so it is never written.
+- Times are integers from one clock shared by all sessions. The recorder uses CLOCK_MONOTONIC in ns.
+  ``a`` precedes ``b`` in real time if ``a.returned < b.invoked``.
 
-All functions are pure or touch only the file they are given; they may be called from any thread.
+All functions are thread-safe. They are pure or access only the given file.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ KINDS = ("get", "put", "delete", "add", "cas", "put_if_version")
 
 
 class HistoryError(DSMError, ValueError):
-    """The history breaks one of the laws above, so no checker can judge it."""
+    """The history is malformed, so it cannot be checked."""
 
 
 class Operation(NamedTuple):
@@ -41,17 +42,17 @@ class Operation(NamedTuple):
     ==============  ======================  ===================  ===========================
     kind            value                   expected             result
     ==============  ======================  ===================  ===========================
-    get             what was read           --                   its version, or None
-    put             what was written        --                   its version, or None
+    get             the value read          --                   its version, or None
+    put             the value written       --                   its version, or None
     delete          None                    --                   was it there? or None; at
                                                                  weak levels a timestamp
-    add             the summand             --                   the new sum, or None
-    cas             what was to be written  the value asked for  True: written; False: not
-    put_if_version  what was to be written  the version asked    the new version; False: not
-                                            for; 0: if absent    written
+    add             the delta               --                   the new sum, or None
+    cas             the value to write      the expected value   True: written; False: not
+    put_if_version  the value to write      expected version     the new version; False: not
+                                            (0 means absent)     written
     ==============  ======================  ===================  ===========================
 
-    ``None`` as a result means that it was not recorded. A completed cas or put_if_version must
+    A result of ``None`` means that it was not recorded. A completed cas or put_if_version must
     have one. An open operation has neither a result nor, for a get, a value.
     """
 
@@ -70,7 +71,7 @@ class Operation(NamedTuple):
 
     @property
     def is_failed_condition(self) -> bool:
-        """Whether a conditional write reported that it wrote nothing."""
+        """Whether this is a conditional write that reported that it wrote nothing."""
         return self.result is False and self.kind in ("cas", "put_if_version")
 
     @property
@@ -78,11 +79,11 @@ class Operation(NamedTuple):
         return self.kind != "get" and not self.is_failed_condition
 
     def precedes(self, other: Operation) -> bool:
-        """Real-time order: this operation returned before the other one was invoked."""
+        """Return whether this operation returned before `other` was invoked."""
         return self.returned is not None and self.returned < other.invoked
 
     def describe(self) -> str:
-        """The call and its outcome in a few characters, such as ``put(x, 3)``."""
+        """Return a short description of the call and its outcome, such as ``put(x, 3)``."""
         arguments = [str(self.key)]
         if self.expected is not None:
             arguments.append(f"if {self.expected!r}")
@@ -100,17 +101,22 @@ def _operation(row: Sequence[Plain] | Mapping[str, Plain]) -> Operation:
         return Operation(**row) if isinstance(row, Mapping) else Operation(*row)
     except TypeError as error:
         raise HistoryError(
-            f"{row!r} is no operation; it has the fields {', '.join(Operation._fields)}, of which "
-            f"the last two may be left out"
+            f"{row!r} is not an operation; pass the fields "
+            f"{', '.join(Operation._fields)}, of which the last two are optional"
         ) from error
 
 
 def history(operations: Iterable[Sequence[Plain] | Mapping[str, Plain]]) -> list[Operation]:
-    """Checked copy of ``operations``, sorted by invocation.
+    """Validate operations and return them as a history.
 
-    Each is a tuple of six to eight fields, or a mapping with their names.
+    Args:
+        operations: Tuples of six to eight fields, or mappings keyed by field name.
 
-    Raises HistoryError, naming the operations, when they break a law of this module.
+    Returns:
+        A new list of the operations, sorted by invocation time.
+
+    Raises:
+        HistoryError: If the history is malformed. The message names the operations.
     """
     ordered = [_operation(row) for row in operations]
     for operation in ordered:
@@ -123,8 +129,8 @@ def history(operations: Iterable[Sequence[Plain] | Mapping[str, Plain]]) -> list
         if before is not None:
             if before.returned is None:
                 raise HistoryError(
-                    f"session {operation.session!r} goes on with {operation} after the open "
-                    f"operation {before}; let it go on under a new name"
+                    f"session {operation.session!r} continues with {operation} after the open "
+                    f"operation {before}; continue under a new session name"
                 )
             if operation.invoked <= before.returned:
                 raise HistoryError(
@@ -141,20 +147,20 @@ def _check_plain(operation: Operation) -> None:
     if not isinstance(operation.invoked, int | float) or not isinstance(
         operation.invoked if returned is None else returned, int | float
     ):
-        raise HistoryError(f"{operation} has a time that is no number")
+        raise HistoryError(f"{operation} has a time that is not a number")
     try:
         hash(operation)
     except TypeError as error:
-        raise HistoryError(f"{operation} holds what is not plain: {error}") from error
+        raise HistoryError(f"{operation} holds an unsupported value: {error}") from error
 
 
 def _check_fields(operation: Operation) -> None:
     kind, value, result = operation.kind, operation.value, operation.result
     if kind not in KINDS:
-        raise HistoryError(f"{operation} has the kind {kind!r}, which is none of {KINDS}")
+        raise HistoryError(f"{operation} has the unknown kind {kind!r}; use one of {KINDS}")
     if operation.returned is None:
         if result is not None or (kind == "get" and value is not None):
-            raise HistoryError(f"{operation} is open and yet has an outcome")
+            raise HistoryError(f"{operation} is open but has an outcome")
     elif operation.returned < operation.invoked:
         raise HistoryError(f"{operation} returned before it was invoked")
     if value != value or operation.expected != operation.expected:
@@ -166,7 +172,7 @@ def _check_fields(operation: Operation) -> None:
     if kind in ("cas", "put_if_version") and operation.returned is not None and result is None:
         raise HistoryError(f"{operation} returned, but does not say whether it wrote")
     if kind == "put_if_version" and type(operation.expected) is not int:
-        raise HistoryError(f"{operation} does not say which version it asked for")
+        raise HistoryError(f"{operation} does not specify the expected version")
 
 
 def encode_plain(value: Plain) -> Plain:
@@ -178,8 +184,9 @@ def encode_plain(value: Plain) -> Plain:
     if isinstance(value, tuple):
         return {"tuple": [encode_plain(item) for item in value]}
     raise TypeError(
-        f"a history holds None, bool, int, float, str, bytes and tuples of them, "
-        f"not {type(value).__name__}; record a checksum or a serial number instead"
+        f"cannot record a {type(value).__name__}: a history holds None, bool, int, "
+        "float, str, bytes and tuples of them; record a checksum or a serial number "
+        "instead"
     )
 
 
@@ -197,7 +204,12 @@ def decode_plain(value: Plain) -> Plain:
 
 
 def write_history(path: str | os.PathLike[str], operations: Iterable[Operation]) -> None:
-    """Write one JSON object per operation and line, replacing the file."""
+    """Write a history as JSON lines, one operation per line.
+
+    Args:
+        path: The file to create or replace.
+        operations: The history.
+    """
     with open(parse_path("path", path), "w", encoding="utf-8") as lines:
         for operation in operations:
             fields = {
@@ -227,7 +239,17 @@ def numbered_lines(path: str | os.PathLike[str], *, torn: bool = False) -> list[
 
 
 def read_history(path: str | os.PathLike[str]) -> list[Operation]:
-    """Read what ``write_history`` wrote; HistoryError names the line that cannot be read."""
+    """Read a history that ``write_history`` wrote.
+
+    Args:
+        path: The file to read.
+
+    Returns:
+        The operations.
+
+    Raises:
+        HistoryError: If a line cannot be parsed. The message names the line.
+    """
     operations = []
     for number, line in numbered_lines(path):
         try:

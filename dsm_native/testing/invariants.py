@@ -1,8 +1,8 @@
-"""What must hold after every step, whatever happened.
+"""Invariants that must hold after every step of a simulation.
 
-An invariant watches the protocol from outside: the simulation shows it each node's state and
-outputs after each input. It keeps what it needs in itself and raises `InvariantError` at the first
-step after which it does not hold.
+An invariant observes the protocol from outside. The simulation passes it each node's state and
+outputs after each input. The invariant stores any state it needs and raises `InvariantError` at the
+first step that violates it.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ from dsm_native.testing.protocol import Outputs, Protocol
 
 
 class InvariantError(DSMError, AssertionError):
-    """Something that must never happen did; the message names both sides of the broken relation."""
+    """An invariant was violated. The message names both sides of the violated relation."""
 
 
 class Invariant:
-    """Base class: override what is of interest. `checks` counts the relations looked at."""
+    """Base class of invariants. Override the hooks that you need.
+
+    `checks` counts the conditions checked so far.
+    """
 
     name = "invariant"
     part: int | None = None
@@ -32,21 +35,38 @@ class Invariant:
     def started(
         self, node: int, protocol: Protocol, durable: Mapping[Hashable, Any], now: int
     ) -> None:
-        """A node started or restarted from what was durable."""
+        """Called when a node starts or restarts from its durable state."""
 
     def stepped(self, node: int, protocol: Protocol, outputs: Outputs, now: int) -> None:
-        """A node took one input and answered with `outputs`; `now` is true time."""
+        """Called after a node handled one input and returned `outputs`. `now` is true time."""
 
     def crashed(self, node: int) -> None:
-        """A node is gone, and with it what was not durable."""
+        """Called when a node crashes and loses the state that was not durable."""
 
     def require(self, holds: bool, message: str) -> None:
-        """Counts a check; `InvariantError` names the invariant when it does not hold."""
+        """Check a condition and count it in `checks`.
+
+        Args:
+            holds: The condition.
+            message: A description of the violation.
+
+        Raises:
+            InvariantError: If the condition is false. The message names the invariant.
+        """
         self.checks += 1
         if not holds:
             self.fail(message)
 
     def fail(self, message: str) -> NoReturn:
-        """Raises `InvariantError`. For relations looked at so often that their message must not be
-        made before it is needed; those count in `checks` by themselves."""
+        """Report a violation.
+
+        Use this instead of `require` in frequent checks, to build the message only on failure. The
+        caller then updates `checks` itself.
+
+        Args:
+            message: A description of the violation.
+
+        Raises:
+            InvariantError: Always.
+        """
         raise InvariantError(f"{self.name}: {message}")

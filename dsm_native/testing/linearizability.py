@@ -1,20 +1,23 @@
-"""Strong consistency: is there one total order, respecting real time, that explains every read?
+"""Checker for linearizability: one total order must respect real time and explain every read.
 
-Linearizability is local (Herlihy and Wing 1990, theorem 1), so each key is judged alone, by the
-search of Wing and Gong (1993) with Lowe's memoisation and just-in-time order (2017, section 4):
-time is walked event by event; a configuration is (token of the key, which pending operations
-already took effect); an operation is put into the order only when some operation must return.
+Linearizability is local (Herlihy and Wing 1990, theorem 1), so each key is checked separately. The
+search is that of Wing and Gong (1993) with Lowe's memoization and just-in-time ordering (2017,
+section 4). It advances event by event. A configuration is the key's token plus the pending
+operations that have taken effect. Operations are ordered only when one of them must return.
 
-What keeps it small, each by an exchange argument, each checked against permutations in the tests:
-  - a pending operation that changes nothing takes effect as soon as its condition holds;
-  - a value written once is not overwritten before its last reader was invoked, and a counter
-    that only rises not raised beyond a sum that somebody is still to see;
-  - of interchangeable pending operations the one that must return first goes first;
-  - an open operation need never happen: of two configurations that differ only in the open
-    operations they used, the one that used fewer stands for both;
-  - with gets and puts alone, a pending put whose readers have all been invoked is hidden, with
-    them, directly before the next put, where it disturbs nobody (``_hide``).
-Pure functions, safe from any thread.
+These rules prune the search. Each follows from an exchange argument, and the tests compare each
+with a search of all permutations.
+
+- A pending operation that changes nothing takes effect as soon as its condition holds.
+- A value written once is not overwritten before its last reader is invoked. A counter that only
+  increases is not raised beyond a sum that an operation has yet to observe.
+- Among interchangeable pending operations, the one that must return first goes first.
+- An open operation need never happen. If two configurations differ only in the open operations they
+  used, the one that used fewer represents both.
+- With only gets and puts, a pending put whose readers have all been invoked is placed with them
+  directly before the next put, where it affects no other operation (``_hide``).
+
+All functions are pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -48,11 +51,19 @@ def check_linearizable(
     initial: Mapping[Plain, Plain] | None = None,
     effort_max: int = EFFORT_MAX,
 ) -> Verdict:
-    """Judge a history at the level *strong*.
+    """Check a history for linearizability, the guarantee of the *strong* level.
 
-    ``initial`` gives values of keys before the history; other keys begin absent. Values need not
-    be unique, though unique ones are judged faster. Raises HistoryError when the history itself is
-    malformed and UndecidedError when one key needs more than ``effort_max`` configurations.
+    Args:
+        operations: The history. Values need not be unique, but unique values are checked faster.
+        initial: The values of keys before the history. Other keys start absent.
+        effort_max: The maximum number of configurations to search per key.
+
+    Returns:
+        The verdict.
+
+    Raises:
+        HistoryError: If the history is malformed.
+        UndecidedError: If a key needs more than ``effort_max`` configurations.
     """
     checked = history(operations)
     of_key: dict[Plain, list[Operation]] = {}
@@ -181,10 +192,10 @@ class _Search:
 def find_obstacle(
     register: Register, effort_max: int = EFFORT_MAX, looks_ahead: bool = True
 ) -> Obstacle | None:
-    """The first operation of a compiled key that fits into no order, or None when all fit.
+    """Return the first operation of a compiled key that fits no order, or None if all fit.
 
-    Looking ahead, to who will ask for a value, finds an obstacle sooner than the history shows
-    it; without, the search is larger and stops exactly where the history went wrong.
+    With `looks_ahead`, the search considers future reads and can find an obstacle before the
+    history shows it. Without it, the search is larger but stops exactly at the violation.
     """
     events = _events(register.steps)
     search = _Search(register, effort_max, {(register.initial, 0, 0)}, looks_ahead=looks_ahead)

@@ -1,8 +1,8 @@
-"""A network that delays, drops, duplicates, reorders and cuts, all from one seed.
+"""A seeded network that delays, drops, duplicates and reorders messages, and cuts links.
 
-Each link (ordered pair of nodes) draws from a stream of its own, so that removing one fault from a
-plan disturbs the other links little: that is what lets a failing run shrink. Reordering needs no
-switch of its own, since every message has its own delay.
+Each link (an ordered pair of nodes) has its own random stream. Removing a fault from a plan
+therefore barely affects other links, which lets a failing run shrink. Reordering needs no setting,
+because every message has its own delay.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsm_native.testing.protocol import AnyMessage
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """What the network does to a message: delays in microseconds, chances from 0 to 1."""
+    """Network conditions. Delays are in microseconds, and probabilities range from 0 to 1."""
 
     delay_us_min: int = 200
     delay_us_max: int = 2_000
@@ -26,7 +26,7 @@ class Conditions:
 
 @with_aliases
 class Network:
-    """Decides the fate of messages. It holds none: the simulation owns the agenda."""
+    """Decide the delay or loss of each message. The simulation holds the messages in flight."""
 
     def __init__(self, seed: int, conditions: Conditions) -> None:
         self.conditions = conditions
@@ -37,11 +37,11 @@ class Network:
         self._cuts: dict[tuple[int, int], int] = {}
 
     def cut(self, source: int, target: int) -> None:
-        """Stops one direction of a link. Cuts add up: each needs its own `heal`."""
+        """Cut one direction of a link. Each cut needs its own `heal`."""
         self._cuts[source, target] = self._cuts.get((source, target), 0) + 1
 
     def heal(self, source: int, target: int) -> None:
-        """Takes back one `cut` of the same direction."""
+        """Undo one `cut` of the same direction."""
         left = self._cuts.get((source, target), 0) - 1
         if left > 0:
             self._cuts[source, target] = left
@@ -49,7 +49,7 @@ class Network:
             self._cuts.pop((source, target), None)
 
     def delays(self, message: AnyMessage) -> tuple[int, ...]:
-        """After how many microseconds the message arrives: not at all, once or twice."""
+        """Return the delay in microseconds of each delivery of a message: none, one or two."""
         link = (message.source, message.target)
         if self._cuts and link in self._cuts:
             self.dropped += 1

@@ -1,22 +1,23 @@
-"""What a protocol is: `(state, input, now) -> (state, outputs)`.
+"""The protocol interface: `(state, input, now) -> (state, outputs)`.
 
-A protocol object holds the state of one node and is driven from outside by `step` and `tick`. It
-reads no clock, draws no randomness except from the seed it was built with, and performs no I/O:
-everything it wants done comes back in an `Outputs`. The same object runs in the simulator and over
-the real transport; the C cores and a user's own Python class look alike to both.
+A protocol object holds one node's state, and a driver calls its `step` and `tick`. It reads no
+clock, performs no I/O and takes randomness only from its seed. It returns all actions in an
+`Outputs`. The same object runs in the simulator and over the real transport, and both treat the C
+cores and Python classes alike.
 
-The law of `Outputs`, which whoever drives a protocol must keep, in this order:
-1. `send_now` may leave at once, also before anything is durable.
-2. `persist` is written in its order. A crash may keep any prefix of it and loses the rest.
-3. `send_after_persist` leaves once all of `persist`, and of every earlier `Outputs` of the same
-   node, is durable. Messages to the node itself are allowed: they come back through `step` and
-   tell the protocol that its own state is durable.
-4. `apply` follows. It is shown to the application, never undone, and in order.
-Between two inputs of a node the outputs of the first need not have been carried out: a disk may
-be slow, and `step` may be called again meanwhile. Only the order above is promised.
+A driver must carry out an `Outputs` in this order:
 
-Time is an integer number of microseconds of the node's own clock. It never goes backwards, and two
-nodes' clocks may differ in offset and rate.
+1. `send_now` may be sent immediately, before anything is durable.
+2. `persist` is written in order. A crash may preserve any prefix and lose the rest.
+3. `send_after_persist` is sent once `persist` is durable, for this and every earlier `Outputs`
+   of the node. A node may send to itself, to learn through `step` that its state is durable.
+4. `apply` is delivered to the application in order and is never undone.
+
+Only this order is guaranteed. A disk may be slow, so `step` may be called again before earlier
+outputs have been carried out.
+
+Time is an integer count of microseconds on the node's own clock. It never decreases. The clocks of
+two nodes may differ in offset and rate.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ Write: TypeAlias = tuple[Hashable, Any]
 
 
 class AnyMessage(_Structural):
-    """What the simulator needs to know of a message; a core may bring a class of its own.
+    """The message interface that the simulator requires. A core may use its own class.
 
-    Messages are immutable, since a network may deliver one twice. `repr` is one short line, equal
-    in two runs of the same seed: it is what traces are made of.
+    Messages are immutable, because the network may deliver one twice. Traces use `repr`, which must
+    be one short line that is identical in two runs with the same seed.
     """
 
     @property
@@ -67,7 +68,12 @@ class Message:
 
 
 class Outputs(NamedTuple):
-    """What a protocol wants done after one input; see the law at the top of this file."""
+    """The actions that a protocol requests after one input.
+
+    `send_now` may be sent immediately. `persist` is written in order, and a crash may preserve any
+    prefix of it. `send_after_persist` is sent once these and all earlier writes of the node are
+    durable. `apply` is then delivered to the application in order.
+    """
 
     send_now: tuple[AnyMessage, ...] = ()
     persist: tuple[Write, ...] = ()
@@ -80,14 +86,14 @@ NOTHING = Outputs()
 
 
 class Protocol(_Structural):
-    """One node's protocol state, driven from outside."""
+    """One node's protocol state, which a driver advances with `step` and `tick`."""
 
     def step(self, message: Any, now: int) -> Outputs:
-        """Take one message, from a peer, from a client or from itself."""
+        """Handle one message from a peer, a client or this node, and return the actions."""
         ...
 
     def tick(self, now: int) -> Outputs:
-        """Look at the clock: called now and then, at no guaranteed interval."""
+        """Handle the passage of time and return the actions. No call interval is guaranteed."""
         ...
 
 

@@ -1,11 +1,11 @@
-"""Which write each read may have returned: the ground on which the weaker levels are judged.
+"""Find the writes that each read may have returned, for the checkers of the weaker levels.
 
-Causal and eventual consistency are defined for reads and writes of unique values: gets, puts and
-deletes. A value read then names its write. Absence does not: it may be the beginning of the
-history or any delete of the key, so a read has a list of candidates, mostly of length one.
+Causal and eventual consistency are defined for gets, puts and deletes with unique values, so a
+value identifies its write. A read of an absent key may reflect the initial state or any delete of
+the key. Each read therefore has a list of candidates, usually of length one.
 
-``at_rest`` turns the state of every replica after all writes have stopped into reads of sessions
-of their own, which come after everything else. Pure functions.
+``at_rest`` converts each replica's final state into reads by an extra session that follows all
+other operations. All functions are pure.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ Resting: TypeAlias = Mapping[Plain, Mapping[Plain, Plain]]  # replica: {key: val
 
 
 def form_of(operation: Operation) -> tuple[Plain, type, Plain]:
-    """What tells a write: its key and value, where 1, 1.0 and True are different values."""
+    """Return the identity of a write: its key and value. 1, 1.0 and True are distinct."""
     return (operation.key, type(operation.value), operation.value)
 
 
 def writers_of(items: Sequence[Operation]) -> dict[tuple[Plain, type, Plain], int]:
-    """The index of the put of each key and value; HistoryError when a value was put twice."""
+    """Map each key and value to the index of its put. A duplicate put raises HistoryError."""
     writers: dict[tuple[Plain, type, Plain], int] = {}
     for number, item in enumerate(items):
         if item.kind not in KINDS_JUDGED:
@@ -48,9 +48,9 @@ def writers_of(items: Sequence[Operation]) -> dict[tuple[Plain, type, Plain], in
 def candidates_of_reads(
     items: Sequence[Operation], initial: Mapping[Plain, Plain]
 ) -> dict[int, list[int]]:
-    """For each get, by index, the indices of the writes that it may have returned.
+    """Map the index of each get to the indexes of the writes that it may have returned.
 
-    No candidate at all means a value out of thin air. The likeliest delete comes first.
+    An empty list means an out-of-thin-air value. The most likely delete comes first.
     """
     writers = writers_of(items)
     deletes: dict[Plain, list[int]] = {}
@@ -99,7 +99,7 @@ def _deletes_for(read: int, items: Sequence[Operation], deletes: list[int]) -> l
 def without_unread_open_puts(
     items: Sequence[Operation], resting: Resting | None = None
 ) -> list[Operation]:
-    """The history without open operations that nobody saw: they need not have happened."""
+    """Return the history without unobserved open operations, which need not have happened."""
     read = {form_of(item) for item in items if item.kind == "get" and not item.is_open}
     for state in (resting or {}).values():
         read |= {(key, type(value), value) for key, value in state.items()}
@@ -115,7 +115,7 @@ def without_unread_open_puts(
 def at_rest(
     items: Sequence[Operation], resting: Resting
 ) -> tuple[list[Operation], frozenset[Session]]:
-    """Reads that give every key's value at every replica, and the names of their sessions.
+    """Return reads of every key at every replica, and the names of their sessions.
 
     A key that a replica does not list is absent there.
     """

@@ -1,16 +1,15 @@
-"""Recording a history from several processes that may be killed at any instant.
+"""Record a history from several processes that may be killed at any time.
 
-One append-only file per session in a directory that all sessions share. Before an operation the
-recorder writes an *invoked* record, after it a *returned* record, each by one unbuffered write(2):
-a SIGKILL leaves at worst a torn last line. A torn invoked record belongs to an operation that had
-not begun; a torn returned record leaves its operation open. Both are what ``merge`` makes of them.
+Each session appends to its own file in a shared directory. The recorder writes an *invoked* record
+before an operation and a *returned* record after it, each with one unbuffered write(2). SIGKILL
+leaves at worst a torn last line. ``merge`` treats a torn invoked record as an operation that never
+started, and a torn returned record as an open operation.
 
-Laws. A file has one writer, ever: a successor of a killed session takes a new name. Every written
-record begins before the call it announces, and a returned record follows the call it reports, so
-recorded intervals contain the true ones and a correct store is never accused. Times are
-CLOCK_MONOTONIC in ns, the same for all processes of the host since boot.
+A file only ever has one writer, so the successor of a killed session uses a new name. Recorded
+intervals contain the true ones, so a correct store is never reported as incorrect. Times are
+CLOCK_MONOTONIC in ns, which all processes on the host share since boot.
 
-A Recorder belongs to one thread of one process. ``merge`` may run while others still record.
+A Recorder belongs to one thread of one process. ``merge`` may run while sessions are recording.
 """
 
 from __future__ import annotations
@@ -40,10 +39,11 @@ _SUFFIX = ".session.jsonl"
 
 
 class Outcome:
-    """What an operation under ``Recorder.recording`` gave; its user fills it in.
+    """The outcome of an operation in ``Recorder.recording``, which the caller fills in.
 
-    Set ``value`` to what a get read and ``result`` as ``Operation`` says. ``refuse()`` says that
-    the store reported an error that guarantees no effect: the operation leaves the history.
+    Set ``value`` to the value that a get read, and ``result`` as described in ``Operation``. Call
+    ``refuse()`` if the store reported an error that guarantees that the operation had no effect.
+    The operation is then omitted from the history.
     """
 
     __slots__ = ("is_refused", "result", "value")
@@ -54,15 +54,18 @@ class Outcome:
         self.is_refused = False
 
     def refuse(self) -> None:
-        """Say that the operation failed and is known to have had no effect."""
+        """Mark the operation as failed and known to have had no effect."""
         self.is_refused = True
 
 
 class Recorder:
-    """Writes the history of one session to ``directory/<session>.session.jsonl``.
+    """Write the history of one session to ``directory/<session>.session.jsonl``.
 
-    The directory must exist. Raises FileExistsError when a session of that name was already
-    recorded there. Not safe for several threads; a copy inherited by fork refuses to write.
+    The directory must exist. A recorder is not thread-safe, and a copy inherited through fork
+    refuses to write.
+
+    Raises:
+        FileExistsError: If the directory already has a session with this name.
     """
 
     def __init__(self, directory: str | os.PathLike[str], session: Session) -> None:
@@ -80,10 +83,16 @@ class Recorder:
         self._write({"session": encode_plain(session)})
 
     def invoke(self, kind: str, key: Plain, value: Plain = None, expected: Plain = None) -> None:
-        """Announce an operation; call it directly before the operation itself.
+        """Record the start of an operation. Call this immediately before the operation.
 
-        An operation that was announced before and neither returned nor was refused stays open,
-        and the session goes on as a new one, whose name has a suffix.
+        If the previous operation neither returned nor was refused, it stays open. The session then
+        continues as a new session whose name has a suffix.
+
+        Args:
+            kind: The kind of operation. See `Operation`.
+            key: The key.
+            value: The value to write or add.
+            expected: The value or version that a conditional write expects.
         """
         if kind not in KINDS:
             raise HistoryError(f"the kind {kind!r} is none of {KINDS}")
@@ -97,7 +106,15 @@ class Recorder:
         self._pending = {"kind": kind, "invoked": self._tick()}
 
     def returned(self, value: Plain = None, result: Plain = None) -> None:
-        """Report that the announced operation returned; ``value`` is what a get read."""
+        """Record that the current operation returned.
+
+        Args:
+            value: The value that a get read.
+            result: The result, as described in `Operation`.
+
+        Raises:
+            HistoryError: If no operation is in progress.
+        """
         returned = self._tick()
         pending = self._take_pending()
         record = {"serial": self._serial, "invoked": pending["invoked"], "returned": returned}
@@ -107,7 +124,7 @@ class Recorder:
         self._write(record)
 
     def refused(self) -> None:
-        """Report that the announced operation failed and is known to have had no effect."""
+        """Record that the current operation failed and is known to have had no effect."""
         self._take_pending()
         self._write({"serial": self._serial, "refused": True})
 
@@ -115,11 +132,20 @@ class Recorder:
     def recording(
         self, kind: str, key: Plain, value: Plain = None, expected: Plain = None
     ) -> Iterator[Outcome]:
-        """The three calls above around a block.
+        """Record the operation that a `with` block performs.
 
         ``with recorder.recording("put", "x", 3) as outcome: outcome.result = region.put("x", 3)``
 
-        An exception that leaves the block leaves the operation open, unless ``refuse`` was called.
+        If the block raises, the operation stays open unless ``refuse`` was called.
+
+        Args:
+            kind: The kind of operation. See `Operation`.
+            key: The key.
+            value: The value to write or add.
+            expected: The value or version that a conditional write expects.
+
+        Yields:
+            The `Outcome` to fill in.
         """
         outcome = Outcome()
         self.invoke(kind, key, value, expected)
@@ -132,7 +158,7 @@ class Recorder:
             self.returned(outcome.value, outcome.result)
 
     def close(self) -> None:
-        """Close the file; calling it again does nothing."""
+        """Close the file. Further calls have no effect."""
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
@@ -145,7 +171,9 @@ class Recorder:
 
     def _take_pending(self) -> dict[str, Plain]:
         if self._pending is None:
-            raise HistoryError("an outcome was reported, but no operation is announced")
+            raise HistoryError(
+                "cannot record an outcome: no operation is in progress; call invoke() first"
+            )
         pending, self._pending = self._pending, None
         return pending
 
@@ -157,19 +185,28 @@ class Recorder:
     def _write(self, record: dict[str, Plain]) -> None:
         if os.getpid() != self._pid:
             raise HistoryError(
-                f"the recorder of session {self._session!r} belongs to process {self._pid}, not "
-                f"to its forked child {os.getpid()}; a child opens its own"
+                f"the recorder of session {self._session!r} belongs to process {self._pid}, "
+                f"not to its forked child {os.getpid()}; create a new Recorder in the child"
             )
         line = json.dumps(record).encode() + b"\n"
         written = os.write(self._file, line)
         if written != len(line):
-            raise OSError(f"only {written} of {len(line)} bytes went to {self.path}")
+            raise OSError(
+                f"cannot append to {self.path}: only {written} of {len(line)} bytes were written"
+            )
 
 
 def merge(directory: str | os.PathLike[str]) -> list[Operation]:
-    """The history of all sessions recorded in ``directory``, sorted by invocation.
+    """Combine all recorded sessions into one history.
 
-    A torn last line of a file is dropped; damage anywhere else raises HistoryError.
+    Args:
+        directory: The directory that the recorders wrote to.
+
+    Returns:
+        The operations, sorted by invocation time. A torn last line of a file is dropped.
+
+    Raises:
+        HistoryError: If any other line is corrupt.
     """
     operations: list[Operation] = []
     for path in sorted(Path(parse_path("directory", directory)).glob(f"*{_SUFFIX}")):

@@ -1,12 +1,11 @@
-"""The sequential specification of one key: what each operation asks of it and makes of it.
+"""The sequential specification of one key: each operation's precondition and effect.
 
-The operations of a key are compiled into ``Step``s over small integers, *tokens*, one for each
-value that the key can hold. A step says which tokens it accepts and which token it leaves, so the
-searches compare and hash integers, and all knowledge of the kinds of operation is in this file.
+A key's operations are compiled into ``Step`` objects over *tokens*, small integers that represent
+the key's possible values. A step lists the tokens it accepts and the token it leaves. The searches
+therefore compare and hash only integers, and only this file knows the kinds of operations.
 
-Laws. A version names the write that made it: it never repeats for a key, even after a delete, so
-an operation that reports or asks for a version speaks about one write. Values that nobody can
-observe are one and the same token (UNSEEN), which keeps the searches small. Compiling is pure.
+A version identifies one write. It never repeats for a key, even after a delete. Values that no
+operation can observe share one token (UNSEEN), which keeps the searches small. Compilation is pure.
 """
 
 from __future__ import annotations
@@ -89,7 +88,7 @@ class Register:
         return value if isinstance(value, int | float) else 0
 
     def asked_of_one(self, step: Step) -> int | None:
-        """The token that a completed step must find, if only one write can have left it."""
+        """Return the token that a completed step requires, if only one write can produce it."""
         if step.operation.is_open or step.accepts is None or len(step.accepts) != 1:
             return None
         (token,) = step.accepts
@@ -112,11 +111,16 @@ class Register:
 def compile_register(
     operations: Sequence[Operation], initial: Plain = None, merges_unseen: bool = True
 ) -> Register:
-    """Compile the operations of one key, in their order. Open gets say nothing and are left out.
+    """Compile the operations of one key in order, omitting open gets.
 
-    ``initial`` is the key's value before the history; ``merges_unseen=False`` keeps the values
-    apart that nobody asks about, for messages. Raises VersionConflictFound when versions
-    alone are contradictory, HistoryError when conditional writes meet values written twice.
+    Args:
+        operations: The operations of the key.
+        initial: The key's value before the history.
+        merges_unseen: If False, unobserved values have separate tokens, for use in messages.
+
+    Raises:
+        VersionConflictFound: If the versions alone are contradictory.
+        HistoryError: If a conditional write depends on a value that was written twice.
     """
     register = Register([], ABSENT, [None, "<a value nobody asks about>"])
     register.initial = register.token(initial)

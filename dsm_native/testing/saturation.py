@@ -1,11 +1,12 @@
-"""What every sequential order of a history must contain, found without trying orders.
+"""Derive the constraints on every sequential order of a history, without a search.
 
-Where a value was written once, by ``w``, and ``r`` asks for it, two rules hold in every order that
-explains the history, for every other write ``v`` of the key: if ``v`` comes before ``r`` it comes
-before ``w``, and if ``w`` comes before ``v`` so does ``r``. Applied to session order and reads-from
-until nothing new follows, they either close a circle, which refutes the history, or leave a
-partial order that guides the search. It is the saturation of Biswas and Enea (OOPSLA 2019,
-section 4) for a total order. One pass costs operations times sessions. Pure functions.
+Suppose that only ``w`` wrote a value and ``r`` requires it. Two rules then hold for every other
+write ``v`` of the key. If ``v`` precedes ``r``, it precedes ``w``. If ``w`` precedes ``v``, so does
+``r``. The rules are applied to session order and reads-from until a fixed point is reached. The
+result is a cycle, which refutes the history, or a partial order that guides the search.
+
+This is the saturation of Biswas and Enea (OOPSLA 2019, section 4) for a total order. One pass costs
+operations times sessions. All functions are pure.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from dsm_native.testing.register import KEEP, Register, Step
 def saturate(
     items: Sequence[Operation], steps: Mapping[int, Step], registers: Mapping[Plain, Register]
 ) -> HappensBefore:
-    """The order that must hold; its ``cycle`` is not empty when there is none.
+    """Return the order that must hold. Its ``cycle`` is not empty if no order exists.
 
-    ``steps`` gives the compiled step of each operation by index.
+    ``steps`` maps the index of each operation to its compiled step.
     """
     sources = _sources(items, steps, registers)
     happened = set(sources.values())

@@ -1,16 +1,19 @@
-"""Sequential consistency: is there one total order of all operations that respects the order of
-each session, though not real time, and explains every read (Lamport 1979)?
+"""Checker for sequential consistency (Lamport 1979).
 
-Unlike linearizability this cannot be judged key by key, and deciding it is NP-complete even for
-gets and puts of unique values (Gibbons and Korach 1997). The search walks over the positions of
-the sessions and remembers the positions, with the tokens that somebody still asks for, from which
-there is no way to the end. Before it, saturation finds what every order must contain, which
-refutes most bad histories without a search and leaves a good one little to guess; in it,
-  - an operation that changes nothing takes effect as soon as its condition holds;
-  - a value written once is not overwritten while somebody is still to ask for it;
-  - a put that nobody asks for takes effect as soon as it overwrites nothing that is asked for;
-  - otherwise the operation that was invoked first is tried first, open ones last.
-Open operations may take effect or not. Pure functions, safe from any thread.
+One total order of all operations must respect each session's order and explain every read. It need
+not respect real time. Keys cannot be checked separately, and the problem is NP-complete even for
+gets and puts of unique values (Gibbons and Korach 1997).
+
+Saturation runs first. It refutes most incorrect histories and leaves few choices in correct ones.
+The search then advances through the sessions and memoizes each dead end as the session positions
+plus the tokens that are still needed. It follows these rules:
+
+- An operation that changes nothing takes effect as soon as its condition holds.
+- A value written once is not overwritten while a remaining operation needs it.
+- A put that no operation needs takes effect as soon as it overwrites no needed value.
+- Otherwise, operations are tried in order of invocation, with open operations last.
+
+Open operations may or may not take effect. All functions are pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -43,10 +46,19 @@ def check_sequential(
     initial: Mapping[Plain, Plain] | None = None,
     effort_max: int = EFFORT_MAX,
 ) -> Verdict:
-    """Judge a history, all kinds of operations, at the level *sequential*.
+    """Check a history for sequential consistency.
 
-    ``initial`` gives values of keys before the history. Raises HistoryError when the history is
-    malformed and UndecidedError when the search needs more than ``effort_max`` choices.
+    Args:
+        operations: The history, which may contain all kinds of operations.
+        initial: The values of keys before the history.
+        effort_max: The maximum number of choices that the search may try.
+
+    Returns:
+        The verdict.
+
+    Raises:
+        HistoryError: If the history is malformed.
+        UndecidedError: If the search needs more than ``effort_max`` choices.
     """
     checked = history(operations)
     start = dict(initial or {})

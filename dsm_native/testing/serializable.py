@@ -1,14 +1,14 @@
-"""Strict serialisability: is there one order of all transactions that respects real time and in
-which each reads what the latest before it wrote (Papadimitriou 1979; Herlihy and Wing 1990)?
+"""Checker for strict serializability (Papadimitriou 1979; Herlihy and Wing 1990).
 
-Versions make it a question about a graph, not a search (Adya 1999): they grow with each write of a
-key, so the order of the writes is known. An edge leads from who wrote a version to who read it, to
-who wrote the next one, from who read a version to who wrote the next one, and from who returned to
-who began afterwards. The history is correct if and only if no edges lead round in a circle.
+One order of all transactions must respect real time, and each read must return the latest earlier
+write. Versions increase with each write of a key, so the write order is known and a graph replaces
+the search (Adya 1999). Edges lead from a version's writer to its readers and to the next writer,
+from its readers to the next writer, and from a finished transaction to those that started later.
+The history is correct if and only if the graph has no cycle.
 
-A transaction that was cut off by a kill is open: it happened if somebody read from it, and then as
-a whole; a write of it that nobody ever saw must lie before the last version of its key. Values tell
-who wrote them, so each read names its writer. Pure functions, safe from any thread.
+A transaction interrupted by a kill is open. If another transaction read from it, all of it took
+effect, and each of its unobserved writes must precede the last version of its key. Values identify
+their writers, so each read names its writer. All functions are pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ INITIAL = ""  # the writer of what was there before, which for an absent key is 
 
 @dataclass(frozen=True)
 class TransactionRecord:
-    """One transaction. Times are of one clock; `returned` is None if it was cut off.
+    """One recorded transaction.
 
-    reads: key → (version, name of the writer; "" for what was there before). writes: key → version,
-    or None while nobody knows (it was cut off).
+    All times come from one clock. `returned` is None if the transaction was interrupted.
+
+    `reads` maps each key to (version, name of the writer). The name is "" for an initial value.
+    `writes` maps each key to its version, or to None if an interruption left the version unknown.
     """
 
     name: str
@@ -40,7 +42,10 @@ class TransactionRecord:
 
 @dataclass(frozen=True)
 class SerialVerdict:
-    """`bool(verdict)` is whether the history is correct; else `cycle` names who contradict."""
+    """The result of a serializability check, which is true if the history is correct.
+
+    Otherwise, `cycle` names the transactions that contradict each other.
+    """
 
     checked: int
     reason: str = ""
@@ -93,7 +98,7 @@ def _writers(transactions: Sequence[TransactionRecord]) -> dict[Key, dict[int, s
                 continue
             if writer != INITIAL and wrote.get((writer, key), -1) not in (version, None):
                 raise _ContradictionError(
-                    f"version {version} of {key!r} was read from who did not write it",
+                    f"version {version} of {key!r} is attributed to the wrong writer",
                     item.name, writer,
                 )  # fmt: skip
             note(key, version, writer)
@@ -130,7 +135,7 @@ def _dependencies(
         for earlier, later in zip(versions, versions[1:], strict=False):
             lead(writers[earlier], writers[later])
             if writers[later] == INITIAL:
-                raise _ContradictionError(f"{key!r} went back to what was there before", "")
+                raise _ContradictionError(f"{key!r} reverted to its initial value", "")
             following[key][earlier] = writers[later]
     for item in transactions:
         for key, (version, writer) in item.reads.items():
@@ -142,7 +147,9 @@ def _dependencies(
                 continue
             versions = sorted(known.get(key, {}))
             if not versions or known[key][versions[-1]] == INITIAL:
-                raise _ContradictionError(f"a part of it is missing: {key!r}", item.name)
+                raise _ContradictionError(
+                    f"the transaction's write of {key!r} is missing", item.name
+                )
             lead(item.name, known[key][versions[-1]])
 
 
@@ -158,10 +165,16 @@ def _cycle(edges: Mapping[Node, set[Node]]) -> list[Node]:
 
 
 def check_strictly_serializable(transactions: Iterable[TransactionRecord]) -> SerialVerdict:
-    """Judges a history whose last transaction reads every key, after all others have ended.
+    """Check a history of transactions for strict serializability.
 
-    Without such a last one, a part of an open transaction that nobody looked at may go unnoticed.
-    Takes time in proportion to the history, about a microsecond per read, write and transaction.
+    The running time is linear, about a microsecond per read, write and transaction.
+
+    Args:
+        transactions: The history. Its last transaction should start after all others have ended and
+            read every key. Otherwise, a partly applied open transaction may go undetected.
+
+    Returns:
+        The verdict.
     """
     counted = _happened(list(transactions))
     edges: dict[Node, set[Node]] = {}

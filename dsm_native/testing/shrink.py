@@ -1,18 +1,16 @@
-"""Shrinking a refuted history to the few operations that are to blame, without lying.
+"""Shrink a refuted history to the few operations that prove the violation.
 
-Leaving out a write can make a correct history look wrong: whoever read its value now read
-something that was never written. So an operation is left out only where that is *sound*: if the
-larger history were correct, so would be the smaller one. Then the smaller one, being refuted,
-refutes the larger, and whoever reads the explanation need not look at anything else.
+Removing a write can make a correct history look incorrect, because its readers then return a value
+that was never written. Only *sound* reductions are used: if the larger history is correct, so is
+the smaller one. A refutation of the smaller history is then a complete proof for the larger one.
 
-  - Leaving out an operation that writes nothing is sound.
-  - Leaving out a set of writes is sound when nothing that stays can have seen their values: it
-    asks for another value, or returned before, or a write that stays lies in between for certain.
-    A value that was written once is never parted from its write, as the explanation would
-    otherwise be that nobody wrote it.
-  - Making a completed write an open one (it may happen at any later time, or never) is sound.
+- Removing an operation that writes nothing is sound.
+- Removing writes is sound if no remaining operation can have observed them. Such an operation needs
+  another value, returned earlier, or is certainly separated from them by a remaining write. A value
+  written once always retains its write, or it would appear never to have been written.
+- Turning a completed write into an open one, which may happen later or never, is sound.
 
-Pure functions; ``is_refuted`` is the caller's checker.
+All functions are pure. ``is_refuted`` is the caller's checker.
 """
 
 from __future__ import annotations
@@ -35,10 +33,10 @@ _NEVER = float("inf")
 def shrink_register(
     items: list[Operation], initial: Plain, is_refuted: Predicate
 ) -> list[Operation]:
-    """Few operations of one key that are refuted and refute ``items``.
+    """Return a small refuted history of one key that proves that ``items`` is incorrect.
 
-    Open writes in the answer are those that the refutation must allow for. ``items`` itself must
-    be refuted. No single operation of the answer can be left out soundly.
+    ``items`` must be refuted. Open writes in the result are those that the refutation must allow
+    for. No single operation of the result can be removed soundly.
     """
 
     def leave_out(kept: list[Operation], chunk: Sequence[Operation]) -> list[Operation]:
@@ -81,11 +79,10 @@ def _all_but_the_end(items: list[Operation], count: int, initial: Plain) -> list
 def reduce_by(
     items: list[Operation], reduction: Reduction, is_refuted: Predicate
 ) -> list[Operation]:
-    """Apply ``reduction`` to ever smaller stretches of ``items`` while the rest stays refuted.
+    """Apply ``reduction`` to progressively smaller chunks while the history stays refuted.
 
-    The manner is that of Zeller and Hildebrandt (2002, section 3.2): halves first, then smaller
-    parts, until no single operation can be reduced (or, for thousands that all resist, until the
-    effort is spent).
+    This follows Zeller and Hildebrandt (2002, section 3.2). It starts with halves and stops when no
+    single operation can be reduced or, for thousands of irreducible ones, the budget is spent.
     """
     chunk = max(1, len(items) // 2)
     visits_left = _VISITS_MAX
@@ -123,7 +120,7 @@ def _weaken(items: list[Operation], chunk: Sequence[Operation]) -> list[Operatio
 def leave_out_of_register(
     items: list[Operation], chunk: Sequence[Operation], initial: Plain
 ) -> list[Operation]:
-    """``items`` without a stretch and without all that may have seen what it wrote."""
+    """Return ``items`` without the chunk and the operations that may have seen its writes."""
     chosen = set(map(id, chunk))
     register = compile_register(items, initial)
     gone = {number for number, item in enumerate(items) if id(item) in chosen}

@@ -1,8 +1,8 @@
-"""From a failing plan to a short one: what is left is needed for the failure.
+"""Shrink a failing fault plan to the faults that the failure needs.
 
-Faults are taken away in ever smaller groups (delta debugging: Zeller and Hildebrandt, 2002), then
-each that remains is shortened. A plan counts as failing when `run` raises; any failure will do, as
-the first violated relation of a shorter run is often another face of the same bug.
+Delta debugging (Zeller and Hildebrandt, 2002) removes faults in progressively smaller groups. Each
+remaining fault is then shortened. A plan fails if `run` raises any exception, because a shorter run
+often exposes the same bug through a different violation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Run = Callable[[Sequence[Fault]], None]
 
 
 def failure_of(run: Run, plan: Sequence[Fault]) -> Exception | None:
-    """What `run(plan)` raises, if anything."""
+    """Return the exception that `run(plan)` raises, or None."""
     try:
         run(plan)
     except Exception as failure:  # any exception is the finding here
@@ -52,7 +52,7 @@ def _shorter_faults(run: Run, plan: list[Fault]) -> list[Fault]:
 
 
 def shrink(run: Run, plan: Sequence[Fault]) -> list[Fault]:
-    """The smallest plan found that still fails. `ValueError` when `plan` does not fail at all."""
+    """Return the smallest failing plan found. Raise `ValueError` if `plan` does not fail."""
     if failure_of(run, plan) is None:
         raise ValueError("the plan does not fail, so there is nothing to shrink")
     return _shorter_faults(run, _without_groups(run, list(plan)))
@@ -65,7 +65,7 @@ def story(
     lines_max: int = 40,
     columns_max: int = 200,
 ) -> str:
-    """A failing run for a reader: the faults, the last of its trace, what went wrong."""
+    """Describe a failing run with its faults, the end of its trace and the error."""
     shown = [
         line if len(line) <= columns_max else line[: columns_max - 3] + "..."
         for line in trace[-lines_max:]
@@ -82,10 +82,18 @@ def story(
 def shortest_failure(
     run: Callable[[Sequence[Fault], list[str] | None], object], plan: Sequence[Fault]
 ) -> str:
-    """The story of the smallest plan found that still fails.
+    """Shrink a failing plan and describe the failure.
 
-    `run(plan, trace)` runs the trial with a plan and fills `trace`, if it is a list, with the run's
-    lines; it must raise for the given plan, else `ValueError`. It is run some dozen times.
+    Args:
+        run: Called a few dozen times as `run(plan, trace)`. It runs the trial with the plan and
+            raises on failure. If `trace` is a list, it appends the run's trace lines.
+        plan: A plan for which `run` raises.
+
+    Returns:
+        The faults, the end of the trace and the error of the smallest failing plan found.
+
+    Raises:
+        ValueError: If `plan` does not fail.
     """
 
     def untraced(shorter: Sequence[Fault]) -> None:

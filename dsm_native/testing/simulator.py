@@ -1,12 +1,12 @@
-"""A deterministic simulation of nodes that run a protocol, in virtual time, from one seed.
+"""A deterministic, seeded simulation of nodes that run a protocol in virtual time.
 
-The same seed, factory, plan and settings give the same run, byte for byte, in any process: nothing
-here looks at a clock, at a set's order or at `hash`. The protocol may be a C core's handle or any
-class with `step` and `tick` (see `protocol.py`). Faults come from a plan (`faults.py`), what the
-network does from `network.py`, machines, disks and crashes from `crash.py`.
+The same seed, factory, plan and settings give an identical run in any process, because nothing here
+depends on a clock, set order or `hash`. The protocol may be a C core's handle or any class with
+`step` and `tick` (`protocol.py`). `faults.py` defines plans, `network.py` the network, and
+`crash.py` machines, disks and crashes.
 
-A client, if given, is a protocol as well: it lives at node id `CLIENT`, never crashes, and is
-reached through the same network. What it sends to a node that is down is lost.
+The optional client is also a protocol. It has the node id `CLIENT`, never crashes and uses the same
+network. Its messages to a node that is down are lost.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ _DELIVER, _TICK, _DISK, _BEGIN, _END = range(5)
 
 @dataclass
 class Counts:
-    """How much happened. Reordered: messages that arrived before an earlier one of their link."""
+    """Event counts of a simulation.
+
+    A message counts as reordered if it arrived before an earlier message on the same link.
+    """
 
     steps: int = 0
     delivered: int = 0
@@ -63,10 +66,11 @@ _COUNTED = {
 
 
 class Simulation:
-    """Runs `factory`'s protocol on `nodes` nodes. Times are true microseconds since the start.
+    """Run the protocol that `factory` creates on `nodes` simulated nodes.
 
-    `trace`, a list, receives one line per input that had outputs, and one per fault. An exception
-    from a protocol or an invariant ends the run; its notes name the seed and the moment.
+    Times are true microseconds since the start. If `trace` is a list, it receives one line per
+    fault and one per input that had outputs. An exception from a protocol or an invariant ends the
+    run, and its notes give the seed and the time.
     """
 
     def __init__(
@@ -115,14 +119,14 @@ class Simulation:
 
     @property
     def counts(self) -> Counts:
-        """What happened so far."""
+        """The event counts so far."""
         self._counts.dropped = self.network.dropped
         self._counts.duplicated = self.network.duplicated
         self._counts.checks = sum(invariant.checks for invariant in self.invariants)
         return self._counts
 
     def protocols(self) -> dict[int, Any]:
-        """The nodes that are up."""
+        """The protocol objects of the running nodes, by node id."""
         return {
             node: machine.protocol
             for node, machine in self.machines.items()
@@ -130,14 +134,25 @@ class Simulation:
         }
 
     def inject(self, message: Any, delay_us: int = 0) -> None:
-        """Puts a message on the agenda, past the network's faults. ValueError: not in the past."""
+        """Schedule a message for delivery, bypassing network faults.
+
+        Args:
+            message: The message.
+            delay_us: Microseconds until delivery.
+
+        Raises:
+            ValueError: If `delay_us` is negative.
+        """
         if delay_us < 0:
             raise ValueError(f"a message cannot arrive {-delay_us} us before it was injected")
         self._plan_at(self.now + delay_us, _DELIVER, message, None)
 
     def run_until(self, end_us: int) -> None:
-        """Runs all events up to and including a moment. One that has passed changes nothing: the
-        clock never goes back."""
+        """Run all events up to and including a given time.
+
+        Args:
+            end_us: The time in true microseconds. A time in the past has no effect.
+        """
         agenda = self._agenda
         pop = heapq.heappop
         machines = self.machines

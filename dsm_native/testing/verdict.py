@@ -1,9 +1,8 @@
-"""What a checker answers: a verdict, and for a bad history the few operations that prove it.
+"""Checker results: a verdict and, for an incorrect history, the operations that prove it.
 
-A Violation's ``operations`` are enough by themselves: no history that contains them can be
-correct at that level, whatever else happened in it. ``optional`` are writes that the proof must
-allow for although it does not depend on whether or when they happened. Plain data, no behaviour
-but printing.
+A Violation's ``operations`` are a complete proof. No history that contains them is correct at that
+level. ``optional`` lists writes that the proof must allow for, although it does not depend on
+whether or when they happened. These classes hold plain data and only add formatting.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ _LISTED_MAX = 60
 
 
 class UndecidedError(DSMError, RuntimeError):
-    """The search exceeded its budget: the history is neither accepted nor refuted."""
+    """The search exceeded its budget, so the history is neither accepted nor refuted."""
 
 
 @dataclass(frozen=True)
 class Violation:
-    """Why a history is refused. ``str`` gives the reason and a timeline."""
+    """The reason that a history is incorrect. ``str`` returns the reason and a timeline."""
 
     reason: str
     operations: tuple[Operation, ...]
@@ -36,7 +35,7 @@ class Violation:
         return f"{self.reason}\n{self.timeline()}"
 
     def timeline(self) -> str:
-        """The operations as lanes, one for each session, or as a list when they are many."""
+        """Format the operations as one lane per session, or as a list if there are many."""
         lines = [f"initially {key} = {value!r}" for key, value in self.initial.items()]
         shown = sorted((*self.operations, *self.optional), key=lambda item: item.invoked)
         drawn = _lanes(shown) if len(shown) <= _LANES_MAX else []
@@ -47,7 +46,7 @@ class Violation:
 
 @dataclass(frozen=True)
 class Verdict:
-    """``bool(verdict)`` is whether the history is correct at ``level``."""
+    """The result of a check, which is true if the history is correct at ``level``."""
 
     level: str
     checked: int

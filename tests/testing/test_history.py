@@ -79,13 +79,13 @@ def test_plain_tuples_are_a_history_and_are_sorted():
 @pytest.mark.parametrize(
     ("operations", "message"),
     [
-        ([("a", "set", "x", 1, 0, 1)], "none of"),
+        ([("a", "set", "x", 1, 0, 1)], "unknown kind"),
         ([("a", "put", "x", 1, 5, 4)], "before it was invoked"),
         ([("a", "put", "x", None, 0, 1)], "stands for an absent key"),
         ([("a", "put", "x", float("nan"), 0, 1)], "not equal to itself"),
         ([("a", "add", "x", "1", 0, 1)], "not a number"),
         ([("a", "cas", "x", 1, 0, 1)], "whether it wrote"),
-        ([("a", "put_if_version", "x", 1, 0, 1, 7)], "which version"),
+        ([("a", "put_if_version", "x", 1, 0, 1, 7)], "expected version"),
         ([("a", "get", "x", 1, 0, None)], "open and yet"),
         ([("a", "put", "x", 1, 0, None), ("a", "get", "x", 1, 2, 3)], "under a new name"),
         ([("a", "put", "x", 1, 0, 4), ("a", "get", "x", 1, 4, 5)], "not after its previous"),
