@@ -1,4 +1,4 @@
-"""`python -m dsm_native` is the command `dsm`."""
+"""Run the `dsm` command as `python -m dsm_native`."""
 
 import sys
 

@@ -1,8 +1,8 @@
-"""dtypes as text, for what is stored beside the elements of an array: a Python literal.
+"""Encode a dtype as a Python literal, which is stored next to an array's elements.
 
-That of .npy files where it can tell all; a dict for structures whose fields overlap, lie in another
-order than their names, or are aligned; a name for what `ml_dtypes` registers. Whatever comes back
-otherwise than it went has no text.
+The .npy description is used if it is sufficient. Structures with overlapping, reordered or aligned
+fields use a dict, and types registered by `ml_dtypes` use their name. A dtype that does not survive
+a round trip has no encoding.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NUMPY_KINDS = 24  # numbers of numpy's own element types
 
 
 def text_of(dtype: np.dtype[Any]) -> str | None:
-    """What `dtype_of` makes the same dtype of; None if there is no such text."""
+    """Encode a dtype for `dtype_of`, or return None if it has no encoding."""
     if dtype.hasobject or _has_metadata(dtype):
         return None
     if dtype.names is None and 0 <= dtype.num < NUMPY_KINDS and dtype.type.__name__ != "record":
@@ -35,7 +35,7 @@ def text_of(dtype: np.dtype[Any]) -> str | None:
 
 
 def dtype_of(text: str) -> np.dtype[Any]:
-    """The dtype again. ValueError if that is none, ImportError without the module that has it."""
+    """Decode a dtype. Raise ValueError for invalid text, or ImportError for a missing module."""
     try:
         found = _made(import_module("ast").literal_eval(text))
         if found.hasobject:  # its elements would be addresses
@@ -48,9 +48,9 @@ def dtype_of(text: str) -> np.dtype[Any]:
 
 
 def key_of(dtype: np.dtype[Any]) -> Any:
-    """What its text depends on; None if that is more than can be compared fast.
+    """Return a cache key for the dtype's encoding, or None if no fast comparison exists.
 
-    The fields of a structure can be renamed in place, so it is not known by its identity.
+    Identity is not a valid key, because the fields of a structure can be renamed in place.
     """
     fields = (dtype.fields or {}).values()
     if dtype.metadata or any(

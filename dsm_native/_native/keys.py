@@ -148,7 +148,10 @@ def _member(key: enum.Enum) -> bytes:
         resolve("publish_main_names")({name.partition(".")[0]})
         module = "__main__"
     if _attribute(module, name) is not kind:
-        raise KeyTypeError(f"{key!r} cannot be a key: no other process finds {module}.{name}")
+        raise KeyTypeError(
+            f"{key!r} cannot be a key: other processes cannot import {module}.{name}; "
+            "define the class at the top level of a module"
+        )
     if isinstance(key, enum.Flag):  # combinations have no name
         return f"Flag {module} {name} {key.value}".encode()
     return f"Enum {module} {name} {key.name}".encode()
@@ -162,7 +165,7 @@ def _attribute(module: str, name: str) -> Any:
 
 
 def as_shown(number: int, shown: int) -> Any:
-    """The bool or float that a whole number was put as, if there is one that equals it."""
+    """Return the bool or float that an integer key was stored as, if one equals it."""
     with contextlib.suppress(OverflowError):
         key = bool(number) if shown == SHOWN_AS_BOOL else float(number)
         if key == number:

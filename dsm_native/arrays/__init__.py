@@ -1,4 +1,4 @@
-"""Shared arrays: memory of numbers that processes read and write in place."""
+"""Shared numeric arrays that processes read and write in place."""
 
 from dsm_native._base.aliases import forward
 

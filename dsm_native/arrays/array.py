@@ -144,7 +144,9 @@ class Array(ArrayCore):
         except (ValueError, TypeError):
             told = None
         if told != base.dtype:
-            raise BufferError(f"no format of the buffer protocol stands for {base.dtype}")
+            raise BufferError(
+                f"cannot export the array: the buffer protocol has no format for {base.dtype}"
+            )
         return self._exported()
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray[Any, Any]:
@@ -155,7 +157,7 @@ class Array(ArrayCore):
         if wanted == base.dtype:
             return base.copy(order="K") if copy else base
         if copy is False:
-            raise ValueError(f"{base.dtype} cannot become {wanted} without a copy")
+            raise ValueError(f"cannot convert {base.dtype} to {wanted} without a copy")
         return base.astype(wanted)
 
     def __dlpack__(self, **options: Any) -> Any:
@@ -217,28 +219,28 @@ class Array(ArrayCore):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Sizes along the axes, as of now: another process may resize."""
+        """The current length of each axis. Another process may resize the array."""
         return self._mapping().shape
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """Type of the elements."""
+        """The element type."""
         found: np.dtype[Any] = self._build()[1].dtype
         return found
 
     @property
     def order(self) -> str:
-        """ "C" (rows are along the first axis) or "F" (along the last)."""
+        """The memory order: "C" if rows lie along the first axis, "F" if along the last."""
         return "F" if self._mapping().fortran else "C"
 
     @property
     def ndim(self) -> int:
-        """Number of axes."""
+        """The number of axes."""
         return len(self.shape)
 
     @property
     def size(self) -> int:
-        """Number of elements."""
+        """The number of elements."""
         return math.prod(self.shape)
 
     @property
@@ -258,7 +260,7 @@ class Array(ArrayCore):
 
     @property
     def tile_rows(self) -> int:
-        """Rows of a tile; the last one may have fewer."""
+        """The number of rows per tile. The last tile may have fewer."""
         mapping = self._mapping()
         rows = rows_of(mapping.shape, self.order)
         row_bytes = mapping.data_bytes // rows if rows else 0
@@ -341,8 +343,8 @@ class Array(ArrayCore):
 
     def __getitem__(self, index: Any, *_: Any) -> Any:
         raise TypeError(
-            "an Array is not indexed itself: use snapshot(index), reading(index), writing(index), "
-            "or np.asarray(array)[index] for the raw memory"
+            "an Array cannot be indexed directly; use snapshot(index), reading(index), "
+            "writing(index), or np.asarray(array)[index] for the raw memory"
         )
 
     __setitem__ = __getitem__
@@ -420,8 +422,9 @@ class Array(ArrayCore):
         torn = dict(mapping.torn())
         if restores and mapping.replicas < 2:
             raise UsageError(
-                f"array {self.name!r} has replication_factor=1 and undo=False, so there is nothing "
-                f"to restore from; accept(), or write the tiles anew and accept() them"
+                f"array {self.name!r} has replication_factor=1 and undo=False, so there is "
+                "nothing to restore from; call accept(), after rewriting the tiles if "
+                "necessary"
             )
         for tile in sorted(torn) if tiles is None else tiles:
             if tile not in torn:

@@ -29,7 +29,10 @@ class _Block:
 
     def _open(self, writes: bool) -> np.ndarray[Any, Any]:
         if self._block is not None:
-            raise UsageError("a block is for one `with`; call the method again for another")
+            raise UsageError(
+                "a block can be used in only one `with` statement; call the method again for "
+                "a new block"
+            )
         while self._block is None:
             mapping, base = self._array._build()
             view: np.ndarray[Any, Any] = base[self._index]

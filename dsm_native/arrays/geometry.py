@@ -1,6 +1,6 @@
-"""What an array may be, and where an index lies in it: shapes, dtypes, tiles, byte ranges. Pure.
+"""Pure functions that validate shapes and dtypes and compute tiles and byte ranges.
 
-numpy is imported by what needs it, so that programs without arrays do not wait for it.
+numpy is imported on first use, so programs without arrays start faster.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ DATA_BYTES_MAX = 1 << 46
 @public
 @dataclass(frozen=True)
 class Tile:
-    """One tile: its number, the index of its rows, the node that is to work on it, its version.
+    """A tile's number, row index, assigned node and version.
 
-    `array[index]`-style use: `np.asarray(array)[tile.index]`, `array.writing(tile.index)`.
+    Use the index as in `np.asarray(array)[tile.index]` or `array.writing(tile.index)`.
     """
 
     number: int
@@ -46,7 +46,7 @@ def checked_shape(shape: int | Iterable[int]) -> tuple[int, ...]:
     except (TypeError, ValueError, OverflowError):
         raise UsageError(f"shape must be an int or a tuple of ints, not {shape!r}") from None
     if len(checked) != len(sizes) or any(size < 0 for size in checked):
-        raise UsageError(f"shape must be of ints from 0 on, not {shape!r}")
+        raise UsageError(f"shape must contain only non-negative ints, not {shape!r}")
     return checked
 
 
@@ -55,13 +55,16 @@ def checked_dtype(dtype: Any) -> np.dtype[Any]:
 
     found: np.dtype[Any] = np.dtype(dtype)
     if found.hasobject:
-        raise UsageError(f"dtype {found} refers to objects of one process; use a fixed-size one")
+        raise UsageError(
+            f"cannot share dtype {found}: it refers to objects of one process; use a "
+            "fixed-size dtype"
+        )
     if found.subdtype is not None or found.itemsize == 0:
-        raise UsageError(f"dtype {found} is no element type; put its dimensions into the shape")
+        raise UsageError(f"dtype {found} is a subarray type; put its dimensions into the shape")
     if text_of(found) is None:
         raise UsageError(
-            f"dtype {found!r} has a type or metadata of its own, which other processes would not "
-            f"see; use its base type and a view of that"
+            f"cannot share dtype {found!r}: other processes would not see its custom type "
+            "or metadata; use its base type and create a view"
         )
     return found
 
@@ -100,7 +103,7 @@ def rows_of(shape: tuple[int, ...], order: str) -> int:
 
 
 def rows_of_tile(row_bytes: int) -> int:
-    """About TILE_BYTES, and whole pages where rows permit."""
+    """Return the row count for a tile of about TILE_BYTES, in whole pages if possible."""
     count = max(1, round(TILE_BYTES / row_bytes)) if row_bytes else 1
     whole = PAGE_BYTES // math.gcd(PAGE_BYTES, row_bytes or PAGE_BYTES)
     if whole * row_bytes <= TILE_BYTES_MAX:
@@ -109,7 +112,7 @@ def rows_of_tile(row_bytes: int) -> int:
 
 
 def keeping_axes(index: Any) -> tuple[Any, ...]:
-    """The index as a tuple that gives a view in any case; UsageError for fancy indexing."""
+    """Return the index as a tuple that always gives a view. Fancy indexing raises UsageError."""
     import numpy as np
 
     parts = index if isinstance(index, tuple) else (index,)
@@ -117,14 +120,14 @@ def keeping_axes(index: Any) -> tuple[Any, ...]:
         plain = part is None or part is Ellipsis or isinstance(part, int | np.integer | slice)
         if not plain or isinstance(part, bool | np.bool_):
             raise UsageError(
-                f"an index of slices, ints, None and Ellipsis is needed, since only these give "
-                f"views; not {part!r}"
+                "an index must consist of slices, ints, None and Ellipsis, because only "
+                f"these give views; got {part!r}"
             )
     return parts if any(part is Ellipsis for part in parts) else (*parts, Ellipsis)
 
 
 def extent_of(view: np.ndarray[Any, Any], base: np.ndarray[Any, Any]) -> tuple[int, int]:
-    """First and one-beyond-last byte of a view, counted from the base's."""
+    """Return the view's half-open byte range, relative to the start of `base`."""
     if view.size == 0:
         return 0, 0
     start = view.__array_interface__["data"][0] - base.__array_interface__["data"][0]

@@ -49,7 +49,7 @@ def open_array(
                 _compare(array, wanted)
                 return array
         if sizes is None:
-            raise KeyNotFoundError(f"no array {name!r}; give a shape to create it")
+            raise KeyNotFoundError(f"no array {name!r} exists; pass a shape to create it")
         element = checked_dtype("f8") if dtype is None else dtype
         copies = replicas or handle.replicas
         asked = geometry_of(sizes, element, order or "C", tile_rows, copies, undo is not False)

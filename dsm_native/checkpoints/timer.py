@@ -45,7 +45,7 @@ class CheckpointTimer:
 
     @property
     def running(self) -> bool:
-        """Whether its thread runs in this process."""
+        """Whether the timer's thread is running in this process."""
         return self._thread.is_alive()
 
     def _run(self) -> None:

@@ -311,7 +311,7 @@ class VerifyReport:
 
     @property
     def ok(self) -> bool:
-        """Whether everything verified."""
+        """Whether verification found no problems."""
         return not self.problems
 
 

@@ -1,4 +1,4 @@
-"""What `multiprocessing.Manager()` and `multiprocessing.Pool()` offer, over a cluster."""
+"""Equivalents of `multiprocessing.Manager()` and `multiprocessing.Pool()` on a cluster."""
 
 from dsm_native._base.aliases import forward
 

@@ -272,7 +272,7 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
             raise UsageError(f"{region!r} has no abort(); begin the transaction without blocking=")
         if region.number not in self.core.views:
             if len(self.core.views) == REGIONS_MAX:
-                raise UsageError(f"a transaction is over {REGIONS_MAX} regions at most")
+                raise UsageError(f"a transaction can span at most {REGIONS_MAX} regions")
             self.core.views[region.number] = ConsensusView(region, self.core)
         view: ConsensusView = self.core.views[region.number]
         return view

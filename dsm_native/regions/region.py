@@ -257,15 +257,19 @@ class Region(MutableMapping[Key, Value]):
         return self
 
     def keys(self, *, consistency: str | None = None) -> KeysView[Key]:
-        """A view of the keys; with `consistency`, no older than such a `get` at this call."""
+        """Return a view of the keys.
+
+        With `consistency`, the view is at least as recent as a `get` at that level during this
+        call.
+        """
         return KeysView(self) if consistency is None else self._at_level(consistency).keys()
 
     def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
-        """A view of (key, value); each value as of when it is reached. See `keys`."""
+        """Return a view of the (key, value) pairs, each read when it is reached. See `keys`."""
         return _Items(self) if consistency is None else self._at_level(consistency).items()
 
     def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
-        """A view of the values, each as of when it is reached. See `keys`."""
+        """Return a view of the values, each read when it is reached. See `keys`."""
         return _Values(self) if consistency is None else self._at_level(consistency).values()
 
     def pop(
@@ -289,7 +293,14 @@ class Region(MutableMapping[Key, Value]):
                 return default
 
     def popitem(self) -> tuple[Key, Value]:
-        """Removes and returns some (key, value); KeyError if the region is empty."""
+        """Remove an arbitrary entry.
+
+        Returns:
+            The entry's (key, value).
+
+        Raises:
+            KeyError: If the region is empty.
+        """
         for key in self:
             with contextlib.suppress(KeyNotFoundError):  # another has taken it
                 return key, self.pop(key)
@@ -298,7 +309,15 @@ class Region(MutableMapping[Key, Value]):
     def setdefault(
         self, key: Key, default: Any = None, *, consistency: str | None = None
     ) -> Value | Any:
-        """The value of the key; if it is absent, stores and returns `default`. Atomic."""
+        """Atomically store `default` if the key is absent.
+
+        Args:
+            key: The key.
+            default: The value to store.
+
+        Returns:
+            The existing value, or `default` if the key was absent.
+        """
         while True:
             value = self.get(key, _MISSING, consistency=consistency)
             if value is not _MISSING:
@@ -318,7 +337,7 @@ class Region(MutableMapping[Key, Value]):
             self.put_many(more)  # type: ignore[arg-type]  # keywords are string keys
 
     def clear(self) -> None:
-        """Removes every key that is present throughout the call."""
+        """Remove every key that is present throughout the call."""
         for key in self:
             with contextlib.suppress(KeyNotFoundError):
                 self.delete(key)

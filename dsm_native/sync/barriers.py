@@ -111,7 +111,9 @@ class Barrier(BarrierCore):
         self._break_generation(generation)
         if index < self.parties and self._has_passed(generation):
             return index
-        raise BrokenBarrierError(f"barrier {self.name!r}: the others did not come in time")
+        raise BrokenBarrierError(
+            f"wait on barrier {self.name!r} timed out before all parties arrived"
+        )
 
     @property
     def n_waiting(self) -> int:

@@ -114,8 +114,8 @@ class Channel:
             if self._advance(read, read + lost):
                 break
         raise MessagesLostError(
-            f"channel {self.name!r} keeps {self.history} messages, and this reader has missed "
-            f"{lost}; the next call goes on with the oldest that is kept",
+            f"channel {self.name!r} retains {self.history} messages, and this reader has "
+            f"missed {lost}; the next call continues with the oldest retained message",
             lost,
         )
 

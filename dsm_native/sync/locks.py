@@ -173,7 +173,10 @@ class Condition(Guarded):
         self.lock = lock
         self._list = ConditionCore(handle, name, lock.index)
         if self._list._settings[0] != lock.index:
-            raise UsageError(f"condition {name!r} exists with another lock than {lock.name!r}")
+            raise UsageError(
+                f"condition {name!r} already exists with a lock other than {lock.name!r}; "
+                "open it with its original lock"
+            )
 
     @property
     def name(self) -> str:

@@ -82,7 +82,13 @@ class Delivery(Generic[Item]):
                 )
 
     def ack(self) -> None:
-        """The item has been dealt with. NotOwnerError if it is delivered to another by now."""
+        """Acknowledge that the item has been processed.
+
+        Raises:
+            NotOwnerError: If the item has since been delivered to another consumer.
+            UsageError: If the item was already acknowledged or requeued.
+            ForkedError: If called in a forked child of the process that received the item.
+        """
         self._check()
         self._queue._acknowledge(self._place, self._receipt, self._key)
         self._open = False
@@ -96,10 +102,11 @@ class Delivery(Generic[Item]):
     def _check(self) -> None:
         if os.getpid() != self._pid:
             raise ForkedError(
-                f"the item was taken by process {self._pid}; this is its forked child {os.getpid()}"
+                f"cannot acknowledge or requeue the item in forked child {os.getpid()}: it "
+                f"was delivered to process {self._pid}"
             )
         if not self._open:
-            raise UsageError("the item was acknowledged or given back already")
+            raise UsageError("the item was already acknowledged or requeued")
 
     def __enter__(self) -> Item:
         return self.item
