@@ -86,8 +86,8 @@ def test_plain_tuples_are_a_history_and_are_sorted():
         ([("a", "add", "x", "1", 0, 1)], "not a number"),
         ([("a", "cas", "x", 1, 0, 1)], "whether it wrote"),
         ([("a", "put_if_version", "x", 1, 0, 1, 7)], "expected version"),
-        ([("a", "get", "x", 1, 0, None)], "open and yet"),
-        ([("a", "put", "x", 1, 0, None), ("a", "get", "x", 1, 2, 3)], "under a new name"),
+        ([("a", "get", "x", 1, 0, None)], "open but has an outcome"),
+        ([("a", "put", "x", 1, 0, None), ("a", "get", "x", 1, 2, 3)], "under a new session name"),
         ([("a", "put", "x", 1, 0, 4), ("a", "get", "x", 1, 4, 5)], "not after its previous"),
     ],
 )

@@ -136,7 +136,7 @@ def test_open_ones_happen_as_a_whole_or_not_at_all():
 def test_values_must_be_those_of_their_versions():
     wrong = record("b", 5, 6, {"x": (7, "a")})
     assert (
-        "did not write"
+        "wrong writer"
         in check_strictly_serializable([record("a", 0, 1, {}, {"x": 1}), wrong]).reason
     )
     assert (
