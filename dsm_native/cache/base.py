@@ -39,6 +39,7 @@ class CacheBase(Entries):
         self._set_lifetimes(settings.ttl or math.inf, settings.fresh or math.inf)
         self._live = settings.live
         self._loader = storage.load if storage.loads else None
+        self._published_reads = [0, 0]  # see reads.py
         self._notifier = Notifier(self)
         self._maintenance: Maintenance = handle.kept.setdefault(MAINTENANCE + name, Maintenance())
         self._abandoned = self._maintenance.abandoned

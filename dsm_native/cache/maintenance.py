@@ -16,6 +16,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any
 
+from dsm_native.cache.reads import publish_reads
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Maintenance:
         self._caches: weakref.WeakValueDictionary[int, CacheBase] = weakref.WeakValueDictionary()
         self._saver: threading.Thread | None = None
         self._stopped = False
+        self._publishing = threading.Lock()
         _all.add(self)
 
     def serve(self, cache: CacheBase, pause: float) -> None:
@@ -64,13 +66,25 @@ class Maintenance:
     def stop(self) -> None:
         """Stop the work."""
         self._stopped = True
+        self.publish_reads()
+
+    def publish_reads(self) -> None:
+        """Add this process's new hits and misses to the cache's totals."""
+        if self._publishing.acquire(blocking=False):
+            try:
+                for cache in self._served():
+                    publish_reads(cache)
+            finally:
+                self._publishing.release()
 
     def reset_in_child(self) -> None:
         """Forget the parent's threads and calls."""
         self.guard, self._saver = threading.RLock(), None
+        self._publishing = threading.Lock()
         self.abandoned.clear()
         for cache in self._served():
             cache._idle = True
+            cache._published_reads = [cache._hits, cache._misses]
 
     def _served(self) -> list[CacheBase]:
         return [cache for ref in self._caches.valuerefs() if (cache := ref()) is not None]
@@ -85,6 +99,7 @@ class Maintenance:
         self.next_run = now + self.idle_pause()
         if not (caches := self._served()):
             return
+        self.publish_reads()
         # The cluster may be closing or full, or a lock may be held for long: try again next time.
         with contextlib.suppress(DSMError, RuntimeError):
             if caches[-1]._writes_back and caches[-1]._dirty_count():

@@ -144,13 +144,14 @@ def open_cache_of(
 
 
 def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
+    open_with_options: Callable[[str], Cluster] = partial(open_cluster, **options)
     if type(name) is not str or not stale_segments.NAME.fullmatch(name):
-        return open_cluster(name, **options)
+        return open_with_options(name)
     fallback = fallback_name(name)
     # Later workers must join the fallback too, even if the old cluster has ended meanwhile.
     if not os.path.exists(f"{stale_segments.FOLDER}/{stale_segments.control_of(fallback)}"):
         try:
-            return open_cluster(name, **options)
+            return open_with_options(name)
         except LayoutError:
             logging.getLogger("dsm_native").warning(
                 "cluster %r has the segment layout of another dsm_native release, so this release "
@@ -158,7 +159,7 @@ def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
                 "them, remove it with `dsm stop %s`",
                 *(name, fallback, name, name),
             )
-    return open_cluster(fallback, **options)
+    return open_with_options(fallback)
 
 
 def _prepare(cluster: Cluster, origins: Sequence[Origin]) -> None:

@@ -1,8 +1,8 @@
-"""What a cluster did in the last half minute, sampled while somebody looks.
+"""A cluster's activity in the last 30 seconds, sampled only while a page is open.
 
-Nothing runs while nobody does. What is kept is bounded: bars of the last SPAN_S seconds, at most
-BARS_MAX of a node, and one sample of each figure per look. Tasks come from the nodes' traces, which
-have those of a millisecond and more; shorter ones are only known as time spent.
+The history is bounded: at most BARS_MAX bars per node, and one value of each series per sample.
+Bars come from the nodes' traces, which hold tasks of a millisecond or more. Shorter tasks are known
+only as time spent.
 """
 
 from __future__ import annotations
@@ -13,9 +13,17 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dsm_native._native.mailbox import Mailbox, progress
+from dsm_native._native.members import available_bytes
+from dsm_native.cache.base import MAINTENANCE
+from dsm_native.cache.contents import BOUNDS, cache_names, lookup
+from dsm_native.cache.reads import read_totals
+from dsm_native.cache.settings import SizeLimit
 from dsm_native.health.figures import used_bytes
+from dsm_native.tasks.scheduler import workload_of
+from dsm_native.tasks.workload import Progress, read_workloads
 
 if TYPE_CHECKING:
+    from dsm_native._native.handle import Handle
     from dsm_native.attached import ClusterLike
     from dsm_native.health.failures import Failure
 
@@ -42,6 +50,14 @@ class Load(NamedTuple):
     share: float
 
 
+class CacheUse(NamedTuple):
+    """The reads of a cache by all processes, and its bound."""
+
+    hits: int
+    misses: int
+    bound: SizeLimit | None
+
+
 @dataclass
 class Lane:
     """One node's time."""
@@ -54,7 +70,7 @@ class Lane:
     states: deque[tuple[float, bool]] = field(default_factory=deque)  # when, whether it slept
 
     def forget(self, before: float) -> None:
-        """Lets go of what has left the page."""
+        """Drop the samples that are too old to be shown."""
         for kept in (self.bars, self.loads):
             while kept and kept[0].end < before:
                 kept.popleft()
@@ -67,8 +83,15 @@ class Lane:
         return sum(seen) / len(seen) if seen else 0.0
 
 
+def _use(handle: Handle, name: str) -> CacheUse:
+    if maintenance := handle.kept.get(MAINTENANCE + name):
+        maintenance.publish_reads()
+    bound = lookup(handle, BOUNDS, name)
+    return CacheUse(*read_totals(handle, name), bound and SizeLimit(*bound))
+
+
 class History:
-    """One per page; `look` is for one thread at a time."""
+    """The samples of one dashboard. Only one thread at a time may call `look`."""
 
     def __init__(self) -> None:
         self.lanes: dict[int, Lane] = {}
@@ -78,14 +101,20 @@ class History:
         self.maps: dict[int, tuple[int, int]] = {}
         self.rates: deque[tuple[float, float]] = deque()  # when, tasks per second
         self.memory: deque[tuple[float, float]] = deque()  # when, bytes in use
+        self.functions: dict[str, Progress] = {}
+        self.caches: dict[str, CacheUse] = {}
+        self.memory_limit = 0
         self._done = -1
 
     def look(self, cluster: ClusterLike) -> None:
-        """Takes the next sample."""
+        """Take the next sample."""
         before = self.now
         self.stats = cluster.stats()
         self.failures = cluster.failures()
         self.maps = progress(cluster._handle)
+        self.functions = read_workloads(cluster._handle, workload_of(cluster._handle))
+        self.caches = {name: _use(cluster._handle, name) for name in cache_names(cluster._handle)}
+        self.memory_limit = self.stats["shm_bytes"] + available_bytes()
         self.now = time.monotonic()
         nodes = self.stats["nodes"]
         states = {entry["pid"]: entry["process_state"] for entry in self.stats["participants"]}

@@ -1,7 +1,7 @@
-"""The page: a frame that is sent once, and its parts, of which those that changed are sent again.
+"""Renders the page: a frame that is sent once, and parts that are sent again when they change.
 
-Whatever names a cluster's users have chosen is escaped here, by `_table` and its callers. The style
-and the few lines of script are in the page itself, so that it needs nothing else.
+Names that users chose are escaped here, by `_table` and its callers. The style and the script are
+inline, so the page loads nothing else.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ ROWS_MAX = 12
 STYLE = """
 :root { color-scheme: light dark; --paper: #fbfbf9; --card: #fff; --ink: #23282d; --soft: #6d757d;
   --line: #e3e5e3; --idle: #f3f4f2; --short: #a9b4bd; --red: #d65a4f; --good: #3a7d5b;
-  --c0: #4878a8; --c1: #6aa58c; --c2: #c9a24b; --c3: #8a75b0; --c4: #5fa3b8; --c5: #b07d62;
-  --c6: #8f9f4f; --c7: #b56f95 }
+  --c0: #4878a8; --c1: #6aa58c; --c2: #c9a24b; --c3: #8a75b0; --c4: #5fa3b8; --c5: #3f5f7f;
+  --c6: #8f9f4f; --c7: #2f8080 }
 @media (prefers-color-scheme: dark) { :root { --paper: #16191c; --card: #1e2226; --ink: #dfe3e6;
   --soft: #8f989f; --line: #2e3439; --idle: #23282c; --short: #56616a; --red: #e5564c;
   --good: #6cb892; --c0: #5d8fc2; --c1: #6fb096; --c2: #cfac5c; --c3: #9c88c4; --c4: #6cb1c6;
-  --c5: #c08e73; --c6: #a0b05f; --c7: #c581a7 } }
+  --c5: #9db8d6; --c6: #a0b05f; --c7: #3f9d9d } }
 * { box-sizing: border-box }
 body { margin: 0 auto; max-width: 1180px; padding: 20px 24px 40px; background: var(--paper);
   color: var(--ink); font: 14px/1.45 system-ui, "DejaVu Sans", sans-serif }
@@ -52,8 +52,9 @@ polyline { fill: none; stroke: var(--c0); stroke-width: 1.5; vector-effect: non-
 #stream > svg { display: block; width: 100% } svg text { fill: var(--soft); font-size: 11px }
 svg .lane { fill: var(--ink); font-size: 12px } .tick { stroke: var(--line) } text.tick {
   stroke: none } .idle { fill: var(--idle) } .short { fill: var(--short) }
-.waits { fill: var(--red) } .dead { fill: var(--ink) } .running { fill: var(--short) }
-.failed { stroke: var(--ink); stroke-width: 4 }
+.waits { fill: var(--card); opacity: .55 } .dead { fill: var(--red) }
+.running { fill: var(--short) } .legend .waits { fill: var(--c0); opacity: .45 }
+.failed { stroke: var(--red); stroke-width: 4 }
 .c0 { fill: var(--c0) } .c1 { fill: var(--c1) } .c2 { fill: var(--c2) } .c3 { fill: var(--c3) }
 .c4 { fill: var(--c4) } .c5 { fill: var(--c5) } .c6 { fill: var(--c6) } .c7 { fill: var(--c7) }
 .legend { display: flex; flex-wrap: wrap; gap: 4px 16px; margin-top: 8px; font-size: 12px;
@@ -62,11 +63,11 @@ table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nu
 th { text-align: left; font-weight: 500; color: var(--soft); font-size: 12px }
 th, td { padding: 3px 10px 3px 0; border-top: 1px solid var(--line); vertical-align: top;
   overflow-wrap: anywhere } tr:first-child th { border: 0 }
-progress { width: 100%; height: 8px; accent-color: var(--c0) }
+progress { width: 100%; min-width: 100px; height: 8px; accent-color: var(--c0) }
 body.lost #stream, body.lost #tiles, body.lost #tables { opacity: .45 }
 """
 
-# Parts stand still while the pointer is on them, so that what a bar says can be read.
+# The stream is paused under the pointer, so that a bar's tooltip can be read.
 SCRIPT = """
 const source = new EventSource("events" + location.search);
 const state = document.getElementById("state");
@@ -90,7 +91,7 @@ source.onerror = () => {
 
 
 def frame(name: str, nonce: str, parts: dict[str, str]) -> str:
-    """The whole page, as it stands before the first event."""
+    """Return the whole page as it is before the first event."""
     title = escape_markup(name)
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><title>{title} · dsm</title>
@@ -105,13 +106,13 @@ def frame(name: str, nonce: str, parts: dict[str, str]) -> str:
 
 
 class Page:
-    """Draws the parts of what a history has seen."""
+    """Renders a history."""
 
     def __init__(self) -> None:
         self._stream = Stream()
 
     def parts(self, history: History) -> dict[str, str]:
-        """HTML by the id of the element that it is for."""
+        """Return the HTML of each part by the id of its element."""
         now, stats = history.now, history.stats
         outages = outages_of(history.failures, time.time() - time.monotonic(), now)
         return {
@@ -121,14 +122,16 @@ class Page:
             "tables": "".join(
                 f"<section><h2>{title}</h2>{body}</section>"
                 for title, body in [
-                    ("Longest by function", self._functions(history)),
+                    ("Progress by function", _progress(history)),
+                    ("Time by function, last 30 seconds", self._functions(history)),
+                    ("Caches", _caches(history)),
                     ("Nodes", _nodes(stats)),
-                    ("Locks and who waits", _locks(stats)),
+                    ("Locks", _locks(stats)),
                     ("Queues", _queues(stats)),
-                    ("Largest regions and caches", _regions(stats)),
-                    ("Copies of replicated regions", _copies(stats)),
-                    ("Views and pins", _pins(stats)),
-                    ("Deaths and losses", _failures(history)),
+                    ("Largest regions", _regions(stats)),
+                    ("Replicas", _copies(stats)),
+                    ("Open views", _pins(stats)),
+                    ("Failures", _failures(history)),
                 ]
             ),
         }
@@ -138,10 +141,10 @@ class Page:
             dict.fromkeys(bar.name for lane in history.lanes.values() for bar in lane.bars)
         )
         entries = [(f"c{self._stream.colour(name)}", name) for name in names[:ROWS_MAX]]
-        entries += [("short", "short tasks, or still running"), ("idle", "idle")]
+        entries += [("short", "short or running tasks"), ("idle", "idle")]
         entries += [
-            ("waits", "waiting for a lock, input or a processor"),
-            ("dead", "died, or raised"),
+            ("waits", "pale: waiting for a lock, I/O or a CPU"),
+            ("dead", "failed task or dead node"),
         ]
         return (
             '<div class="legend">'
@@ -164,18 +167,18 @@ class Page:
             waited = sum((bar.end - bar.start) * bar.waited for bar in bars) / (total or 1)
             rows.append((total, name, len(bars), total / len(bars), waited))
         return _table(
-            ("function", "tasks", "each", "waiting"),
+            ("function", "tasks", "mean time", "waiting"),
             [
                 (name, f"{number:,}", _seconds(each), f"{waited:.0%}")
                 for _, name, number, each, waited in sorted(rows, reverse=True)
             ],
-            "no task of a millisecond or more in this half minute",
+            "No task took a millisecond or more.",
         )
 
 
 def _state(stats: dict[str, Any]) -> str:
-    kind, taken = lifetime_text(stats), f"takes {size(stats['shm_bytes'])} of /dev/shm"
-    return f"{stats['replication_factor']} copies of each object · {kind} · {taken}"
+    kind, taken = lifetime_text(stats), f"uses {size(stats['shm_bytes'])} of /dev/shm"
+    return f"{stats['replication_factor']} replicas of each object · {kind} · {taken}"
 
 
 def _tiles(history: History) -> str:
@@ -183,22 +186,57 @@ def _tiles(history: History) -> str:
     alive = sum(node["state"] == "alive" for node in nodes)
     running = sum(node["tasks_running"] for node in nodes)
     queued = sum(node["tasks_queued"] for node in nodes)
+    queued += sum(function.unsent for function in history.functions.values())
     rate = history.rates[-1][1] if history.rates else 0.0
     unstarted = all(state_text(node) == "unstarted" for node in nodes)
-    used = history.memory[-1][1]
+    used, taken, limit = history.memory[-1][1], history.stats["shm_bytes"], history.memory_limit
     tiles = [
-        (f"{alive} of {len(nodes)}", "nodes alive" + "; a task starts them" * unstarted, ""),
+        (
+            f"{alive} of {len(nodes)}",
+            "nodes alive" + "; the first task starts them" * unstarted,
+            "",
+        ),
         (f"{rate:,.0f}", "tasks per second", line(history.rates, history.now, "rate")),
-        (f"{running} + {queued}", "tasks running + queued", ""),
-        (size(used), "memory in use", line(history.memory, history.now, "memory")),
+        (f"{running:,} + {queued:,}", "tasks running + queued", ""),
+        (size(used), "stored data", line(history.memory, history.now, "memory")),
+        (size(taken), f"shared memory, of a limit of {size(limit)}", _meter(taken, limit)),
     ]
     for pid, (done, items) in history.maps.items():
-        bar = f'<progress max="{items}" value="{done}"></progress>'
-        tiles.append((f"{done / items:.0%}", f"of {items:,} items mapped by pid {pid}", bar))
+        label = f"of {items:,} items mapped by pid {pid}"
+        tiles.append((f"{done / items:.0%}", label, _meter(done, items)))
     return "".join(
         f'<div class="tile"><b>{value}</b><span class="soft">{label}</span>{more}</div>'
         for value, label, more in tiles
     )
+
+
+class _Markup(str):
+    """HTML that `_table` must not escape."""
+
+
+def _meter(value: int, most: int) -> _Markup:
+    return _Markup(f'<progress max="{most:d}" value="{value:d}"></progress>')
+
+
+def _progress(history: History) -> str:
+    largest = sorted(history.functions.items(), key=lambda item: item[1].done - item[1].total)
+    rows = [
+        (name, f"{done:,} of {total:,}", f"{total - done:,}", _meter(done, total))
+        for name, (done, total, _unsent) in largest
+    ]
+    return _table(("function", "done", "remaining", ""), rows, "No task is running or queued.")
+
+
+def _caches(history: History) -> str:
+    entries, rows = history.stats["regions"] | history.stats["caches"], []
+    busiest = sorted(history.caches.items(), key=lambda item: -item[1].hits - item[1].misses)
+    for name, (hits, misses, bound) in busiest:
+        limit = "none"
+        if bound is not None:
+            limit = f"{bound.limit:,} entries" if bound.counts_entries else size(bound.limit)
+        ratio = f"{hits / (hits + misses):.1%}" if hits + misses else "–"
+        rows.append((name, ratio, f"{hits + misses:,}", _number(entries.get(name)), limit))
+    return _table(("cache", "hit ratio", "reads", "entries", "bound"), rows, "There are no caches.")
 
 
 def _nodes(stats: dict[str, Any]) -> str:
@@ -207,7 +245,7 @@ def _nodes(stats: dict[str, Any]) -> str:
          f"{entry['objects']:,}", size(entry["used_bytes"]))
         for node, entry in stats["nodes"].items()
     ]  # fmt: skip
-    return _table(("node", "pid", "state", "tasks done", "objects", "memory"), rows, "none")
+    return _table(("node", "pid", "state", "tasks done", "objects", "memory"), rows, "No nodes.")
 
 
 def _locks(stats: dict[str, Any]) -> str:
@@ -219,7 +257,7 @@ def _locks(stats: dict[str, Any]) -> str:
         holder = "–" if lock["holder"] is None else _who(stats, [lock["holder"]])
         stopped = " (stopped)" if lock["state"] in ("T", "t") else ""
         rows.append((name, holder + stopped, _who(stats, lock["waiting"])))
-    return _table(("name", "held by", "waited for by"), rows, "nobody holds one, nobody waits")
+    return _table(("name", "held by", "waiting"), rows, "No lock is held or awaited.")
 
 
 def _queues(stats: dict[str, Any]) -> str:
@@ -232,18 +270,17 @@ def _queues(stats: dict[str, Any]) -> str:
         )
         for name, entry in stats["queues"].items()
     ]
-    return _table(("queue", "items", "not done", "waited for by"), rows, "there are none")
+    return _table(("queue", "items", "unfinished", "waiting"), rows, "There are no queues.")
 
 
 def _who(stats: dict[str, Any], pids: list[int]) -> str:
-    """Nodes as the task stream calls them."""
+    """Name processes, and call nodes what the task stream calls them."""
     return pids_text(pids, {entry["pid"]: f"node {at}" for at, entry in stats["nodes"].items()})
 
 
 def _regions(stats: dict[str, Any]) -> str:
-    caches = [(f"{name} (cache)", count) for name, count in stats["caches"].items()]
-    largest = sorted([*stats["regions"].items(), *caches], key=lambda entry: -entry[1])
-    return _table(("region", "objects"), [(name, _number(n)) for name, n in largest], "none")
+    largest = sorted(stats["regions"].items(), key=lambda entry: -(entry[1] or 0))
+    return _table(("region", "objects"), [(name, _number(n)) for name, n in largest], "No regions.")
 
 
 def _copies(stats: dict[str, Any]) -> str:
@@ -259,7 +296,7 @@ def _copies(stats: dict[str, Any]) -> str:
         for lag in entry["lag"]
     ]
     return _table(
-        ("region", "level", "copy", "lag", "anti-entropy"), rows, "no region has copies of its own"
+        ("region", "consistency", "replica", "lag", "anti-entropy"), rows, "No replicated regions."
     )
 
 
@@ -269,33 +306,37 @@ def _pins(stats: dict[str, Any]) -> str:
         for entry in stats["participants"]
         if entry["pins"]
     ]
-    return _table(("process", "kind", "objects that its views keep"), rows, "no view is open")
+    return _table(("process", "kind", "objects retained"), rows, "No view is open.")
 
 
 def _failures(history: History) -> str:
     rows = []
     for failure in reversed(history.failures[-ROWS_MAX:]):
         who = failure.member if failure.node is None else f"node {failure.node}"
-        how = failure.signal or f"found by {failure.detected_by}"
+        how = failure.signal or f"detected by {failure.detected_by}"
         after = "–" if failure.recovery_ms is None else f"{failure.recovery_ms:,.0f} ms"
         at = time.strftime("%H:%M:%S", time.localtime(failure.when))
         rows.append((at, f"{who}, pid {failure.pid}" if failure.pid else who, how, after))
-    return _table(("at", "who", "how", "recovered in"), rows, "none so far")
+    return _table(("time", "process", "cause", "recovery time"), rows, "No failures.")
 
 
 def _table(head: Iterable[str], rows: list[Any], nothing: str) -> str:
-    """Escapes every cell."""
+    """Render a table. Every cell is escaped unless it is `_Markup`."""
     if not rows:
         return f'<span class="none">{nothing}</span>'
     cells = "".join(f"<th>{escape_markup(title)}</th>" for title in head)
     body = "".join(
-        "<tr>" + "".join(f"<td>{escape_markup(str(cell))}</td>" for cell in row) + "</tr>"
+        "<tr>" + "".join(f"<td>{_cell(cell)}</td>" for cell in row) + "</tr>"
         for row in rows[:ROWS_MAX]
     )
     more = (
         f'<span class="soft">and {len(rows) - ROWS_MAX} more</span>' if len(rows) > ROWS_MAX else ""
     )
     return f"<table><tr>{cells}</tr>{body}</table>{more}"
+
+
+def _cell(value: object) -> str:
+    return value if isinstance(value, _Markup) else escape_markup(str(value))
 
 
 def _number(value: int | None) -> str:

@@ -1,9 +1,8 @@
-"""The task stream as SVG: a lane per node, time running to the right, the present at its end.
+"""Draws the task stream as SVG: one lane per node, with the present at the right.
 
-A task is a bar in the colour of its function. Its lower half is red by the share of its time
-that it had no processor: it waited for a lock, a disk, another task, or for others to be done with
-the processor. White is idle. What is narrower than a few pixels is summed up: the height of a grey
-column is the share of the time that was spent in short tasks. Pure text; every name is escaped.
+A task is a bar in its function's color. Up to half of its height is paler, by the share of its time
+without a CPU. Bars narrower than a few pixels are summed into gray columns, whose height is the
+share of time spent in them. Red marks only failed tasks and dead nodes. Every name is escaped.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ SCALE = (WIDTH - LEFT) / SPAN_S
 COLUMN = 4.0  # pixels; narrower bars are summed up
 COLOURS = 8
 STRIPE = 11
-TOLD_SHARE = 0.05  # less waiting than that is not worth red
+TOLD_SHARE = 0.05  # less waiting than this is not drawn
 
 
 class Stream:
@@ -88,18 +87,18 @@ class Stream:
             return ""
         kind = f"c{self.colour(bar.name)}" if bar.name else "running"
         title = f"{bar.name or 'still running'}: {bar.end - bar.start:.3g} s"
-        red = ""
+        marks = ""
         if bar.waited > TOLD_SHARE:
             title += f", {bar.waited:.0%} of it waiting"
             high = (HEIGHT - STRIPE) * bar.waited  # above it, the function's colour stays
             y = top + HEIGHT - high
-            red = f'<rect class="waits" x="{x:.1f}" y="{y:.1f}" {_size(width, high)}/>'
+            marks = f'<rect class="waits" x="{x:.1f}" y="{y:.1f}" {_size(width, high)}/>'
         if bar.failed:
             title += ", failed"
-            red += f'<path class="failed" d="M{x:.1f} {top}h{width:.1f}"/>'
+            marks += f'<path class="failed" d="M{x:.1f} {top}h{width:.1f}"/>'
         return (
             f'<g><title>{escape_markup(title)}</title><rect class="{kind}" x="{x:.1f}" y="{top}" '
-            f"{_size(width)}/>{red}</g>"
+            f"{_size(width)}/>{marks}</g>"
         )
 
 
@@ -113,9 +112,9 @@ def outages_of(failures: Iterable[Failure], offset: float, now: float) -> Iterab
             start = failure.when - offset
             lasted = now - start if failure.recovery_ms is None else failure.recovery_ms / 1000
             if start + lasted > now - SPAN_S:
-                told = f"process {failure.pid} died, served again after {lasted * 1000:.0f} ms"
+                told = f"process {failure.pid} died and was replaced after {lasted * 1000:.0f} ms"
                 if failure.recovery_ms is None:
-                    told = f"process {failure.pid} died, nobody serves"
+                    told = f"process {failure.pid} died and has not been replaced"
                 yield failure.node, start, start + lasted, told
 
 

@@ -64,10 +64,13 @@ class Backlog:
             tasks += _emptied(nested)
         return tasks
 
+    def queues(self) -> list[deque[Task]]:
+        """Return all queues."""
+        return [self.common, *self._nested.values(), *self.bound]
+
     def queued(self) -> list[Task]:
         """What is in the queues."""
-        queues = [self.common, *self._nested.values(), *self.bound]
-        return [task for queue in queues for task in [*queue]]
+        return [task for queue in self.queues() for task in [*queue]]
 
     def take_all(self) -> list[Task]:
         """Empties all queues."""

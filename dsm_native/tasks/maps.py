@@ -31,14 +31,18 @@ class RunningMaps:
 
     def tell(self, supply: Supply, done: int, items: int) -> None:
         """So many are done, of so many at least."""
-        _, known = self._running.get(id(supply), (0, 0))
-        self._running[id(supply)] = (done, max(items, known))
+        _, known = self._running.get(id(supply.receiver), (0, 0))
+        self._running[id(supply.receiver)] = (done, max(items, known))
         self._publish()
 
     def forget(self, supply: Supply) -> None:
         """The map has ended."""
-        self._running.pop(id(supply), None)
+        self._running.pop(id(supply.receiver), None)
         self._publish()
+
+    def items_of(self, map_results: MapResults) -> int:
+        """Return the number of items that a running map is known to have, or 0."""
+        return self._running.get(id(map_results), (0, 0))[1]
 
     def _publish(self) -> None:
         running = list(self._running.values())

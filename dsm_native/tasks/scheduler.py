@@ -53,6 +53,7 @@ from dsm_native.tasks.maps import RunningMaps
 from dsm_native.tasks.payloads import Payloads
 from dsm_native.tasks.result_pump import ResultPump
 from dsm_native.tasks.task_payloads import TaskPayloads
+from dsm_native.tasks.workload import Workload
 
 if TYPE_CHECKING:
     from dsm_native.nodes.observer import Observer
@@ -74,6 +75,14 @@ def _disown() -> None:
 
 
 os.register_at_fork(after_in_child=_disown)
+
+
+def workload_of(handle: Handle) -> Workload | None:
+    """Return the tasks that this process has submitted to a cluster, if it has a scheduler."""
+    for scheduler in list(_schedulers):
+        if scheduler.name == handle.name and not (scheduler.foreign or scheduler.closed()):
+            return scheduler.workload
+    return None
 
 
 class Scheduler:
@@ -107,6 +116,7 @@ class Scheduler:
         self._backlog = Backlog()
         self._wakeup = Wakeup(handle)
         self.maps = RunningMaps(self._wakeup)
+        self.workload = Workload(handle, self._backlog, self.channels, self.maps)
         own = -1 if subtasks is None else subtasks.node
         self._dispatcher = Dispatcher(self.channels, self._backlog, self._wakeup, own)
         self._cancellation = Cancellation(handle, self.channels, self._backlog)
@@ -184,6 +194,7 @@ class Scheduler:
         else:
             for task in tasks:
                 task.depth = task.depth or self._depth
+                self.workload.submitted[task.function.name] += 1
                 self._backlog.add(task)
         self._dispatcher.feed()
         for node in self.processes.forsaken():
@@ -282,6 +293,7 @@ class Scheduler:
         self.processes.look_around(bool(self._backlog))
         self._follow_nodes()
         self.pump()
+        self.workload.publish()
         for channel in self.channels:  # what was done in time has been taken in, late as we are
             late = channel.overdue()
             if late is not None:

@@ -18,6 +18,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
+from children import Child
 from processes import eventually
 
 import dsm_native as dsm
@@ -113,8 +114,58 @@ def test_the_page_tells_what_happens(cluster):
         ask(page)
 
 
+def rows_of(page):
+    text = ask(page)[1]
+    return text, [re.findall(r"<td>(.*?)</td>", row) for row in re.findall(r"<tr>(.*?)</tr>", text)]
+
+
+@pytest.mark.parametrize("mapped", [False, True])
+def test_the_page_shows_the_backlog_and_progress_of_all_processes(cluster, mapped):
+    gate, page = cluster.event("gate"), cluster.dashboard()
+
+    def render(number):
+        if number >= 10:
+            gate.wait()
+
+    def submit(_say):
+        if mapped:
+            cluster.map(render, range(5000))
+        else:
+            for future in [cluster.submit(render, number) for number in range(5000)]:
+                future.result()
+
+    def shown():
+        text, rows = rows_of(page)
+        running, queued = re.search(r"<b>([\d,]+) \+ ([\d,]+)</b>", text).groups()
+        left = int(running) + int(queued.replace(",", ""))
+        row = ["render", f"{5000 - left} of 5,000", f"{left:,}"]
+        return 4990 <= left < 5000 and row in [cells[:3] for cells in rows]
+
+    with Child(submit):
+        eventually(shown, "the other process's tasks are shown")
+    eventually(lambda: "of 5,000</td>" not in ask(page)[1], "a dead process has no tasks")
+    gate.set()
+
+
+def test_the_page_shows_hit_ratios_of_all_processes_and_the_memory_limit(cluster):
+    cache, page = cluster.cache("prices", maxsize=50), cluster.dashboard()
+    cache["tea"] = 1
+    assert cache.get("milk") is None
+
+    def read(say):
+        say([cache["tea"] for _ in range(3)])
+        signal.pause()
+
+    with Child(read) as child:
+        child.hears()
+        row = ["prices", "75.0%", "4", "1", "50 entries"]
+        eventually(lambda: row in rows_of(page)[1], "both processes' reads are counted once")
+    limit, taken = re.search(r'limit of.*?max="(\d+)" value="(\d+)"', ask(page)[1]).groups()
+    assert 0 < int(taken) < int(limit) <= shutil.disk_usage("/dev/shm").total
+
+
 def test_bars_tell_waiting_from_working():
-    """A long task has its own bar, red as far as it waited; short ones are summed up."""
+    """A long task has its own bar, paler as far as it waited; short ones are summed up."""
     lane = Lane(loads=[Load(92.0, 94.0, 0.5)])
     lane.bars += [Bar("busy", 80.0, 85.0, 0.0), Bar("idle", 86.0, 90.0, 0.9, failed=True)]
     drawn = Stream().draw({3: lane}, 100.0, [(3, 95.0, 96.0, "process 7 died")])

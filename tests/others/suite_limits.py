@@ -22,8 +22,8 @@ with (
     mock.patch.object(sys, "path", [str(found[-1].parent), *sys.path]),
     mock.patch.object(pytest, "mark", mock.MagicMock()) as marks,
 ):
-    for mark in (marks.parametrize.return_value, marks.flaky):
-        mark.side_effect = lambda test: test
+    marks.parametrize.return_value.side_effect = lambda test: test
+    marks.flaky.side_effect = lambda test=lambda test: test, **_options: test
     storage_tests = importlib.import_module("tests.test_storage")
     strategy_tests = importlib.import_module("tests.test_strategy")
 
