@@ -144,7 +144,10 @@ def open_cache_of(
 
 
 def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
-    open_with_options: Callable[[str], Cluster] = partial(open_cluster, **options)
+    def open_with_options(chosen: str) -> Cluster:
+        cluster: Cluster = open_cluster(chosen, **options)
+        return cluster
+
     if type(name) is not str or not stale_segments.NAME.fullmatch(name):
         return open_with_options(name)
     fallback = fallback_name(name)

@@ -12,6 +12,7 @@ import threading
 from functools import partial
 from typing import Any, NamedTuple
 
+from dsm_native._base.stale_segments import detached
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import revisions, see_all
@@ -82,9 +83,10 @@ def _opened(
     initializer: bytes | None,
 ) -> ClusterExecutor:
     name = os.environ.get(NAME, name)
+    defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}  # only for a new one
     try:
-        cluster: Cluster = open_cluster(name, **{"linger": LINGER_S, **options})
-    except UsageError:  # it is there, and was made with other settings
+        cluster: Cluster = open_cluster(name, **defaults | options)
+    except UsageError:  # the cluster has an owner, and so no linger time
         if options:
             raise
         cluster = open_cluster(name)

@@ -351,3 +351,11 @@ def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog)
     os.unlink(control)  # the old workers have exited
     succeed(f"from dsm_native.cachelib import Cache; assert Cache({site!r}).get('session') == 1")
     assert os.path.basename(control) not in segments_of(site)
+
+
+def test_the_default_linger_of_a_hosts_executor_does_not_replace_a_chosen_one(site):
+    from dsm_native.scale.host import _opened
+
+    with dsm.open(site, linger=None) as cluster:
+        _opened(site, {}, 0, None, None).shutdown()
+        assert cluster.stats()["linger_s"] is None
