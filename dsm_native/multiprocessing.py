@@ -1,8 +1,8 @@
-"""All of `multiprocessing` under its names: a script imports this module in its place.
+"""A replacement for `multiprocessing` that exports all of its names.
 
-`Manager` and `Pool` are ours. Locks, values, arrays, queues and events are the standard library's,
-made so that workers of our pools can get them, by `initargs` or as globals of the script. The rest
-is the standard library's as it is.
+`Manager` and `Pool` come from dsm_native. Locks, values, arrays, queues and events are the standard
+library's, created so that pool workers can receive them through `initargs` or as script globals.
+All other names are unchanged.
 """
 
 from __future__ import annotations

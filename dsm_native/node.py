@@ -1,10 +1,11 @@
-"""A node process: `python -m dsm_native.node CLUSTER NODE DESCRIPTOR`.
+"""The node process: `python -m dsm_native.node CLUSTER NODE DESCRIPTOR`.
 
-Attaches, starts the service thread, says in its slot that it is ready, then runs the tasks that
-come. It ends when the cluster stops, which it learns from the control segment, or when the owner
-has died with nobody attached; a detached cluster's node goes on without its owner. Started by
-another node (csrc/node/spawner.h), it has no owner to begin with: DESCRIPTOR is -1, or, for the
-first one, holds the file lock that keeps others from starting one too.
+The process attaches, starts its service thread, marks its slot as ready and runs tasks. It exits
+when the control segment says that the cluster has stopped, or when the owner has died and no client
+is attached. A node of a detached cluster continues without its owner.
+
+DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
+except for the first node, where it holds the file lock that prevents a second start.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import stat
 import sys
 import threading
 import time
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -41,7 +43,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
-from dsm_native.nodes import output
+from dsm_native.nodes import output, script
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.agreed import factory_finder
@@ -50,6 +52,7 @@ from dsm_native.tasks.namespaces import Namespaces
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
+from dsm_native.tasks.spill import SpillFile
 
 IMPORT_POLL_S = 0.01
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
@@ -62,12 +65,12 @@ ROOM_WAIT_S = 0.01  # between two looks whether who was stopped takes his answer
 Origin = tuple[int, int, int, int]  # of a task, as the endpoint answers it
 
 
-class Tasks:
-    """All that the endpoint does not do by itself: functions, large values, errors, settings."""
+class TaskRunner:
+    """Handles what the compiled endpoint does not: functions, large values, errors, settings."""
 
     def __init__(self, handle: Handle, node: int) -> None:
         self.payloads = Payloads(handle)
-        self._answers: dict[int, Payloads] = {}  # by whom they are for
+        self._senders: dict[int, tuple[Any, Payloads]] = {}  # by place, with their settings
         self._events = Reader(handle)
         self.endpoint = WorkerEndpoint(handle, node, self)
         self.subtasks = Subtasks(self.endpoint)
@@ -77,7 +80,7 @@ class Tasks:
         self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
 
     def serve(self, sender: int) -> None:
-        """From now on tasks of that sender run: they find what it has around it."""
+        """Adopt the settings of the sender whose tasks run next."""
         told = self.endpoint.settings[sender]
         if told != self._surroundings:  # those of one program's processes mostly are the same
             _flush()  # an unfinished line is for who has sent tasks until now
@@ -86,15 +89,16 @@ class Tasks:
             self._surroundings = told
 
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
-        """A task whose function is new, or whose arguments are not one small value."""
+        """Run a task whose function is new or whose arguments are not one small value."""
         try:
-            refused = self._load(key)
+            payloads = self._payloads_of(origin)
+            refused = self._load(key, payloads)
             if refused:
                 self.endpoint.answer(origin, REFUSED, PICKLE, pickle.dumps(refused))
                 return
             call = self.endpoint.functions[key]
             if codec >= PICKLE:
-                decode, shared = self.payloads.decode, self._namespaces(key)
+                decode, shared = payloads.decode, self._namespaces(key)
                 value = shared.load(decode, codec, value) if shared else decode(codec, value)
             self.endpoint.function_begins(origin[0], origin[2])
             if codec in CALLS:
@@ -112,20 +116,20 @@ class Tasks:
             self.endpoint.returned()
             self.answer(origin, result)
 
-    def _load(self, key: int) -> str:
-        """Makes the function ready to be called; says why not, if its initializer has failed."""
+    def _load(self, key: int, payloads: Payloads) -> str:
+        """Load the function. Return the initializer's traceback if that failed, or else ''."""
         if key in self.endpoint.functions:
             return ""
         codec, payload, setup = self.endpoint.defined[key]
         if setup and setup not in self.endpoint.set_up:
             with self._setting_up.setdefault(setup, threading.RLock()):
                 if setup not in self.endpoint.set_up:
-                    self.endpoint.set_up[setup] = self._initialize(setup)
+                    self.endpoint.set_up[setup] = self._initialize(setup, payloads)
             self._setting_up.pop(setup, None)
         if setup and self.endpoint.set_up[setup]:
             return self.endpoint.set_up[setup]
         shared = self._namespaces(key) or Namespaces()
-        self.endpoint.functions[key] = shared.load_function(self.payloads.decode, codec, payload)
+        self.endpoint.functions[key] = shared.load_function(payloads.decode, codec, payload)
         return ""
 
     def _namespaces(self, key: int) -> Any:
@@ -133,11 +137,11 @@ class Tasks:
         setup = self.endpoint.defined[key][2]
         return setup and self.endpoint.functions[setup]
 
-    def _initialize(self, setup: int) -> str:
+    def _initialize(self, setup: int, payloads: Payloads) -> str:
         codec, payload, _ = self.endpoint.defined[setup]
         try:
             shared: Any = Namespaces()
-            shared.initialize(self.payloads.decode, codec, payload)
+            shared.initialize(payloads.decode, codec, payload)
             # One that has brought nothing of the script's leaves functions as without any.
             self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
         except BaseException as error:
@@ -146,16 +150,27 @@ class Tasks:
             return failure(error)[1]
         return ""
 
-    def _answers_to(self, origin: Origin) -> Payloads:
+    def _payloads_of(self, origin: Origin) -> Payloads:
+        """Return the codec for a task's sender, which knows that sender's temporary file."""
         sender = origin[0]
-        if sender not in self._answers:
-            self._answers[sender] = Payloads(self.endpoint.handle, sender)
-        return self._answers[sender]
+        settings = self.endpoint.settings.get(sender)
+        known = self._senders.get(sender)
+        if known is None or known[0] is not settings:
+            payloads = Payloads(self.endpoint.handle, sender)
+            with contextlib.suppress(DSMError):  # large settings are deleted with their sender
+                if settings is not None and (spill := self.payloads.decode(*settings).spill):
+                    payloads.spill = SpillFile(*spill)
+            known = self._senders[sender] = settings, payloads
+        if script.top_level is not None and known[1].extension is None:
+            from dsm_native.tasks.script_globals import ByName
+
+            known[1].extension = partial(ByName, script.top_level_names)
+        return known[1]
 
     def answer(self, origin: Origin, result: Any) -> None:
-        """Sends a result that is no small plain value."""
+        """Send a result that is not a small plain value."""
         try:
-            payload, codec, keys = self._answers_to(origin).encode(result)
+            payload, codec, keys = self._payloads_of(origin).encode(result)
         except BaseException as error:
             self.fail(origin, error)
             return
@@ -163,15 +178,21 @@ class Tasks:
             self.payloads.drop(keys)
 
     def fail(self, origin: Origin, error: BaseException) -> None:
-        """Sends what a task has raised."""
+        """Send a task's exception."""
         if isinstance(error, ClosedError) and self.endpoint.handle.closed:
             raise error
-        payload, codec, keys = self._answers_to(origin).encode(failure(error))
+        payloads, extension = self._payloads_of(origin), None
+        if payloads.extension is not None:
+            from dsm_native.tasks.script_globals import explain
+
+            explain(error)
+            extension = payloads.extension()
+        payload, codec, keys = payloads.encode(failure(error, extension))
         if not self.endpoint.answer(origin, ERROR, codec, payload):
             self.payloads.drop(keys)
 
     def answer_later(self, *answer: Any) -> None:
-        """Answers once there is room; does not wait for that."""
+        """Queue an answer until the mailbox has space, without blocking."""
         self._late.put(answer)
         if self._postman is None:  # two of them would do no harm
             self._postman = Thread(self._post)
@@ -195,7 +216,7 @@ class Tasks:
         return told is not None
 
     def look_around(self) -> None:
-        """Now and then: has what killed processes have left of their tasks deleted."""
+        """Start deleting the task data that killed processes have left."""
         dead = set()
         while (entry := self._events.take()) is not None:
             event = event_of(entry, self._events.next)
@@ -210,12 +231,12 @@ class Tasks:
             self.payloads.forget_dead(dead)
 
     def end_fork(self) -> None:
-        """A child that a task has forked has come back from it: the answer is its parent's."""
+        """Exit a child that a task forked and that has returned from it. The parent answers."""
         _flush()
         os._exit(0)
 
     def work(self) -> None:
-        """Tasks until the cluster stops, or until there is none between which to leave."""
+        """Run tasks until the cluster stops or this process is to be replaced."""
         step, wait = self.endpoint.step, self.endpoint.wait
         while not (self.subtasks.leaving and self.subtasks.idle):
             try:
@@ -291,7 +312,7 @@ def _leave_if_removed(handle: Handle, node: int) -> None:
 
 
 def _watch(
-    handle: Handle, tasks: Tasks, stopping: int, descriptor: int, served: threading.Event
+    handle: Handle, tasks: TaskRunner, stopping: int, descriptor: int, served: threading.Event
 ) -> None:
     """A thread that ends the process when the cluster has stopped but a task is still running.
 
@@ -355,7 +376,7 @@ def main() -> None:
         output.forward()
     elif isinstance(sys.stdout, io.TextIOWrapper):  # or a notebook would see it when the node ends
         sys.stdout.reconfigure(line_buffering=True)
-    tasks = Tasks(handle, node)
+    tasks = TaskRunner(handle, node)
     set_current(cluster)
     drive_custom(handle, factory_finder(handle))
     cluster._subtasks = tasks.subtasks

@@ -19,6 +19,7 @@ import struct
 import sys
 from functools import partial
 
+from dsm_native._native.containers import reducers as container_reducers
 from dsm_native._native.hooks import resolve
 
 cdef object pickled_by_name = None  # set once a value has used a class of `__main__`
@@ -111,11 +112,13 @@ def reduce_array(array):
 
 
 def reducers():
-    """A pickler's dispatch table, once numpy is imported."""
-    numpy = sys.modules["numpy"]
+    """Return the dispatch table for values that are stored in a region."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None:
+        return {**container_reducers(True), **copyreg.dispatch_table}
     masked = getattr(sys.modules.get("numpy.ma"), "MaskedArray", numpy.ndarray)
     kinds = numpy.ndarray, numpy.recarray, numpy.matrix, numpy.memmap, masked
-    return {**dict.fromkeys(kinds, reduce_array), **copyreg.dispatch_table}
+    return {**dict.fromkeys(kinds, reduce_array), **container_reducers(True), **copyreg.dispatch_table}
 
 
 cdef inline bint has(bytes pickled, bytes part) noexcept:
@@ -123,9 +126,20 @@ cdef inline bint has(bytes pickled, bytes part) noexcept:
 
 
 cpdef bint needs_reducers(bytes pickled, bint large=False):
-    """Whether an array's elements may be within it that are big-endian or, if `large`, any."""
+    """Return whether a plain pickle must be redone with the reducers.
+
+    That is so for Arrow and SciPy containers, big-endian arrays and, if `large`, all arrays.
+    """
+    if has(pickled, b"pyarrow") or has(pickled, b"scipy.sparse"):
+        return True
     return (has(pickled, b"reconstruct") and "numpy" in sys.modules
             and (large or has(pickled, b"\x8c\x01>")))
+
+
+cpdef bint plain_pickle_may_copy() except -1:
+    """Return whether a library is imported whose own pickles copy complete containers."""
+    modules = sys.modules
+    return "torch" in modules or "polars" in modules
 
 
 cdef bytes pickled_with(object value, list buffers, dict table):
@@ -149,7 +163,8 @@ cdef bytes pickled_with(object value, list buffers, dict table):
 
 
 cdef bytes pickled_object(object value, list buffers):
-    if not str(type(value).__module__).startswith(("pandas", "numpy.")):
+    if not (str(type(value).__module__).startswith(("pandas", "numpy."))
+            or plain_pickle_may_copy()):
         pickled = pickled_with(value, buffers, None)
         if not (needs_reducers(pickled, len(pickled) >= COPIED_BYTES_MAX)
                 or any([is_read_only(buffer) for buffer in buffers])):

@@ -1,9 +1,10 @@
-# Exposes a pinned value in shared memory as a read-only buffer, or as a copy-on-write buffer.
+# Buffers over a value in shared memory: a read-only one, and a copy-on-write one.
 #
-# The pin prevents reuse of the memory, and a reference keeps it mapped. The bytes therefore survive
-# an overwrite, a delete, close() and the death of their node. Both are released when the last
-# memoryview or ndarray is dropped.
+# A pin keeps the value's run from being reused, and a reference keeps the segment mapped. The bytes
+# therefore stay unchanged after an overwrite, a delete, close() or the death of their node. The pin
+# and the reference are released with the last memoryview or array that uses the buffer.
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_FillInfo
+from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from dsm_native._native.core cimport (
     DSM_OK, dsm_cluster, dsm_cluster_forked, dsm_cluster_unref, dsm_cluster_ref, dsm_nodes_private,
     dsm_os_private_close, dsm_read, dsm_read_unpin, dsm_read_value, uint8_t,
@@ -55,12 +56,21 @@ cdef class PrivateBuffer:
         PyBuffer_FillInfo(buffer, self, self.start, self.pinned.length, 0, flags)
 
 
-def private(view):
-    """The bytes that a view shows, writable: a copy, or a mapping whose pages are copied by the
-    first write to them. Nobody else sees what is written."""
+def offset_of(memoryview view):
+    """Return the position of a slice within the PinnedBuffer from which it was cut."""
+    cdef PinnedBuffer pinned = <PinnedBuffer?>view.obj
+    cdef const uint8_t *start = <const uint8_t *>dsm_read_value(&pinned.cluster.space, &pinned.read)
+    return <const uint8_t *>PyMemoryView_GET_BUFFER(view).buf - start
+
+
+def private(view, Py_ssize_t mapped_from=MAPPED_BYTES_MIN):
+    """Return the bytes of a complete view in a writable buffer that no other process sees.
+
+    A pinned value of at least `mapped_from` bytes is mapped copy-on-write. Others are copied.
+    """
     cdef PinnedBuffer pinned
     cdef PrivateBuffer own
-    if type(view.obj) is PinnedBuffer and view.nbytes >= MAPPED_BYTES_MIN:
+    if type(view.obj) is PinnedBuffer and view.nbytes >= mapped_from:
         pinned = view.obj
         own = PrivateBuffer.__new__(PrivateBuffer)
         own.pinned = pinned

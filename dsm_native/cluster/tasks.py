@@ -34,32 +34,43 @@ class Tasks(Data):
 
     def executor(
         self,
+        max_workers: int | None = None,
         *,
         retries: int = 1,
         task_timeout: float | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: int | None = None,
+        read_only_args: bool = False,
     ) -> ClusterExecutor:
         """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
 
         Args:
+            max_workers: The most nodes that run this executor's tasks. Defaults to all nodes. The
+                executor adds none.
             retries: How often a task runs again after its worker is lost. Use 0 for tasks that must
                 not repeat.
             task_timeout: Seconds after which a task's worker is killed and replaced. They count
                 from the start of the function, after initializers and imports.
             initializer: Runs once in each worker, before the executor's first task there.
             initargs: The arguments of `initializer`.
+            max_tasks_per_child: The number of tasks after which a node's process is replaced.
+            read_only_args: Whether tasks get large arrays as read-only views, which saves a copy.
 
         Returns:
             The executor.
 
         Raises:
             ClosedError: If the cluster is closed.
+            UsageError: If `max_tasks_per_child` is set and the cluster has `recovery="none"`.
         """
         scheduler = self._backend()
         from dsm_native.tasks.executor import ClusterExecutor
 
-        return ClusterExecutor(scheduler, retries, task_timeout, initializer, initargs)
+        limits = max_workers, max_tasks_per_child, read_only_args
+        return ClusterExecutor(
+            scheduler, retries, task_timeout, initializer, initargs, True, *limits
+        )
 
     def submit(
         self,

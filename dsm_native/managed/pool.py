@@ -1,6 +1,6 @@
-"""`multiprocessing.Pool` whose workers are the nodes of a cluster.
+"""`multiprocessing.Pool` on the nodes of a cluster.
 
-Without a cluster it starts one of its own, of so many nodes, which ends with it.
+Unless it is given a cluster, a pool starts a private one with one node per process and ends it.
 """
 
 from __future__ import annotations
@@ -8,20 +8,26 @@ from __future__ import annotations
 import itertools
 import os
 import threading
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
 from dsm_native._native.parsing import parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.managed.logs import LogServer, LogSettings
 from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
-from dsm_native.managed.workers import Preparation
-from dsm_native.nodes.lifetimes import leave_soon
+from dsm_native.managed.workers import Preparation, is_measuring_coverage, start_worker
+from dsm_native.nodes.top_level import GuardedScript, find_guarded_script
 from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.libraries import reduce_for_pool
 from dsm_native.tasks.maps import Chunk
+from dsm_native.tasks.read_ahead import ReadAhead
+from dsm_native.tasks.script_globals import WithGlobals
 
 CHUNKS_PER_WORKER = 4  # as `multiprocessing` cuts what it maps
 STRIPES = 64  # a pool's cluster keeps little
@@ -33,11 +39,22 @@ Result = TypeVar("Result", AsyncResult, ResultIterator)
 
 
 class Pool:
-    """As `multiprocessing.Pool`: the same methods, with the same results and errors.
+    """A pool of worker processes with the methods, results and errors of `multiprocessing.Pool`.
 
-    processes: default, the number of processors. A worker that is killed is replaced, and its task
-    runs again, once; then WorkerLostError. Functions may be lambdas. cluster: run on its nodes.
-    There are 63 workers at most. As there, the program's end does not wait for calls.
+    Functions may be lambdas. A killed worker is replaced, and its task runs once more before it
+    raises `WorkerLostError`. The program's exit does not wait for outstanding calls. Workers run
+    the top level of a script that creates the pool under its main guard.
+
+    Args:
+        processes: The number of workers, at most 63. Defaults to the number of CPUs.
+        initializer: Runs once in each worker.
+        initargs: The arguments of `initializer`.
+        maxtasksperchild: The number of tasks after which a worker is replaced.
+        cluster: A cluster, or its name, whose nodes are the workers. Defaults to a private one.
+
+    Raises:
+        ValueError: If `processes` or `maxtasksperchild` is less than 1.
+        TypeError: If `initializer` is not callable.
     """
 
     def __init__(
@@ -59,34 +76,40 @@ class Pool:
             cluster = cast(Cluster, reattach(check_name(cluster)))
         self._own = None
         first, arguments = initializer, () if initializer is None else tuple(initargs)
+        self._logs = LogServer()
         if cluster is None:
-            first = Preparation(initializer)
             count = min(processes or processors(), NODES_MAX)
             cluster = self._own = Cluster(count, 1, stripes=STRIPES, _private=True)
+            try:
+                first = Preparation(initializer, _run_top_level(cluster), LogSettings(self._logs))
+            except BaseException:
+                self._logs.close()
+                cluster.close()
+                raise
         self._processes = processes or cluster.node_count
-        self._limit = maxtasksperchild
-        self._executor = ClusterExecutor(cluster._backend(), 1, None, first, arguments, False)
+        self._executor = ClusterExecutor(
+            cluster._backend(), 1, None, first, arguments, False, None, maxtasksperchild
+        )
         self._running = True
         self._results: weakref.WeakSet[Any] = weakref.WeakSet()
         if self._own is not None:
             parts = os.getpid(), self._results, self._executor, self._own
+            weakref.finalize(self._own, self._logs.close).atexit = False
             weakref.finalize(self, _forsake, *parts).atexit = False  # it is closed then anyway
             if initializer is not None:  # it may be all that they are to do
+                nothing = self._executor.prepared(int, counted=False)
                 for node in range(count):
-                    self._executor.submit_to(node, int, (), {})
-
-    def _counted(self, func: Call) -> Call:
-        return func if self._limit is None else _Counted(func, self._limit)
+                    self._executor.submit_to(node, nothing, (), {})
 
     def _submitter(self, func: Call) -> Callable[[list[Any]], Future[Any]]:
-        """What submits chunks of arguments. The globals of `func` may be large: they go once."""
-        prepared = self._executor.prepared(self._counted(Chunk(func)))
+        """Return a function that submits chunks. `func` and its globals are pickled once."""
+        prepared = self._executor.prepared(Chunk(func))
         return lambda chunk: self._executor.submit_to(-1, prepared, (chunk,), {})
 
     # ---- one call --------------------------------------------------------------------------------
 
     def apply(self, func: Call, args: Iterable[Any] = (), kwds: Kwds = None) -> Any:
-        """``func(*args, **kwds)`` on a worker. Blocks."""
+        """Run ``func(*args, **kwds)`` on a worker and return its result or raise its exception."""
         return self.apply_async(func, args, kwds).get()
 
     def apply_async(
@@ -97,16 +120,39 @@ class Pool:
         callback: Told = None,
         error_callback: Told = None,
     ) -> AsyncResult:
-        """The same without waiting; a thread calls `callback` or `error_callback`."""
+        """Start ``func(*args, **kwds)`` on a worker.
+
+        Args:
+            func: The function.
+            args: Its positional arguments.
+            kwds: Its keyword arguments.
+            callback: Called with the result, in another thread.
+            error_callback: Called with the exception, in another thread.
+
+        Returns:
+            The pending result.
+
+        Raises:
+            ValueError: If the pool is closed.
+        """
         self._check()
-        parts: Parts = [self._executor.submit(self._counted(func), *args, **(kwds or {}))]
+        parts: Parts = [self._executor.submit(func, *args, **(kwds or {}))]
         return self._noted(AsyncResult(parts, _only, callback, error_callback))
 
     # ---- many calls ------------------------------------------------------------------------------
 
     def map(self, func: Call, iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """[func(item) for item in iterable], in order. Blocks."""
-        return self._map(func, _rows(iterable), chunksize).get()  # type: ignore[no-any-return]
+        """Return ``[func(item) for item in iterable]``, computed by the workers.
+
+        Args:
+            func: The function.
+            iterable: The items.
+            chunksize: The number of items per task. Defaults to about four tasks per worker.
+
+        Raises:
+            ValueError: If the pool is closed.
+        """
+        return self.starmap(func, _rows(iterable), chunksize)
 
     def map_async(
         self,
@@ -116,14 +162,15 @@ class Pool:
         callback: Told = None,
         error_callback: Told = None,
     ) -> AsyncResult:
-        """The same without waiting."""
+        """Start `map` and return its pending result. Callbacks work as in `apply_async`."""
         return self._map(func, _rows(iterable), chunksize, callback, error_callback)
 
     def starmap(
         self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: int | None = None
     ) -> list[Any]:
-        """``[func(*item) for item in iterable]``, in order. Blocks."""
-        return self._map(func, iterable, chunksize).get()  # type: ignore[no-any-return]
+        """Return ``[func(*item) for item in iterable]``. `chunksize` works as in `map`."""
+        results: list[Any] = self._map(func, iterable, chunksize, blocking=True).get()
+        return results
 
     def starmap_async(
         self,
@@ -133,17 +180,23 @@ class Pool:
         callback: Told = None,
         error_callback: Told = None,
     ) -> AsyncResult:
-        """The same without waiting."""
+        """Start `starmap` and return its pending result. Callbacks work as in `apply_async`."""
         return self._map(func, iterable, chunksize, callback, error_callback)
 
     def imap(self, func: Call, iterable: Iterable[Any], chunksize: int = 1) -> ResultIterator:
-        """An iterator of the results in order, each as soon as it is there."""
+        """Return an iterator over ``func(item)`` for each item, in order.
+
+        The input is read at most 1,024 tasks or about 32 MiB ahead of the results that were taken.
+
+        Raises:
+            ValueError: If the pool is closed or `chunksize` is less than 1.
+        """
         return self._imap(func, iterable, chunksize, True)
 
     def imap_unordered(
         self, func: Call, iterable: Iterable[Any], chunksize: int = 1
     ) -> ResultIterator:
-        """An iterator of the results in the order in which they come."""
+        """Return an iterator like that of `imap`, with results in the order of completion."""
         return self._imap(func, iterable, chunksize, False)
 
     def _map(
@@ -153,12 +206,20 @@ class Pool:
         chunksize: int | None,
         callback: Told = None,
         error_callback: Told = None,
+        blocking: bool = False,
     ) -> AsyncResult:
         chunksize = None if chunksize is None else parse_count("chunksize", chunksize)
         self._check()
         rows = list(rows)
         size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
-        parts = [*map(self._submitter(func), _chunks(iter(rows), size))]
+        submit, ahead = self._submitter(func), ReadAhead(2 * self._processes)
+        parts: Parts = []
+        for chunk in _chunks(iter(rows), size):
+            parts.append(submit(chunk))
+            if blocking:
+                ahead.add(parts[-1])
+                while ahead.is_full(0):
+                    self._executor._backend.wait_until(ahead.has_finished, None)
         return self._noted(AsyncResult(parts, _all, callback, error_callback))
 
     def _imap(
@@ -168,7 +229,8 @@ class Pool:
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         submit = self._submitter(func)
-        return self._noted(ResultIterator(submit, _chunks(_rows(iterable), chunksize), ordered))
+        chunks = _chunks(_rows(iterable), chunksize)
+        return self._noted(ResultIterator(submit, chunks, ordered, self._processes))
 
     # ---- its end ---------------------------------------------------------------------------------
 
@@ -181,17 +243,22 @@ class Pool:
         return result
 
     def close(self) -> None:
-        """No more calls; those that were made go on."""
+        """Accept no more calls. Outstanding calls continue."""
         self._running = False
 
     def join(self) -> None:
-        """After close() or terminate(): waits for the calls, then ends the workers."""
+        """Wait for all calls, then end the workers.
+
+        Raises:
+            ValueError: If neither `close` nor `terminate` was called.
+        """
         if self._running:
             raise ValueError("Pool is still running")
         _end(self._results, self._executor, self._own)
+        self._logs.close()
 
     def terminate(self) -> None:
-        """Ends the calls that are not done, and the workers."""
+        """Cancel the outstanding calls and end the workers."""
         self._running = False
         for result in list(self._results):
             if isinstance(result, ResultIterator):
@@ -200,6 +267,7 @@ class Pool:
         self._executor.shutdown(wait=False)
         if self._own is not None:
             self._own.close()
+        self._logs.close()
 
     def __enter__(self) -> Pool:
         self._check()
@@ -209,11 +277,40 @@ class Pool:
         self.terminate()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _same_pool, (self._executor, self._processes, self._limit)
+        return _same_pool, (self._executor, self._processes)
+
+
+def _run_top_level(cluster: Cluster) -> GuardedScript | None:
+    """Run a guarded script's top level in all workers, and choose how tasks are pickled.
+
+    Returns:
+        The script, or None if there is none or its top level failed.
+    """
+    backend, guarded = cluster._backend(), find_guarded_script()
+    backend.payloads.extension = lambda: reduce_for_pool
+    if guarded is None:
+        return None
+    executor = ClusterExecutor(backend, 0, at_exit=False)
+    arguments = guarded, is_measuring_coverage()
+    nodes = range(cluster.node_count)
+    starts = [executor.submit_to(node, start_worker, arguments, {}) for node in nodes]
+    errors = [error for start in starts if (error := start.exception()) is not None]
+    if not errors:
+        backend.payloads.extension = partial(WithGlobals, guarded.names)
+        return guarded
+    if len(errors) < len(starts):
+        cluster.restart_nodes()  # all workers must treat the script's definitions alike
+    warnings.warn(
+        f"the top level of {guarded.file} raised {errors[0]!r} in a pool worker, so workers get "
+        f"only the globals that their functions use; move that statement under the main guard",
+        RuntimeWarning,
+        stacklevel=3,
+    )
+    return None
 
 
 def _end(results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster | None) -> None:
-    """Waits for all calls, then ends the workers."""
+    """Wait for all calls, then end the workers."""
     for result in list(results):
         result.read_done()
     executor.shutdown()
@@ -224,36 +321,19 @@ def _end(results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Clus
 def _forsake(
     pid: int, results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster
 ) -> None:
-    """Nobody has the pool any more: its calls go on, as those of `multiprocessing` do."""
+    """Finalize an unreferenced pool. Its calls continue, as in `multiprocessing`."""
     if pid != os.getpid() or cluster.closed or (executor.idle() and not results):
         cluster.close()
     else:
         threading.Thread(target=_end, args=(results, executor, cluster), daemon=True).start()
 
 
-def _same_pool(executor: Any, processes: int, limit: int | None) -> Pool:
-    """In another process: calls of its own on the same workers, which are not its own."""
+def _same_pool(executor: Any, processes: int, _limit: int | None = None) -> Pool:
+    """Unpickle a pool. It submits to the same workers but does not own them."""
     pool = Pool.__new__(Pool)
-    pool._own, pool._executor, pool._processes, pool._limit = None, executor, processes, limit
+    pool._own, pool._executor, pool._processes, pool._logs = None, executor, processes, LogServer()
     pool._running, pool._results = True, weakref.WeakSet()
     return pool
-
-
-_begun = itertools.count(1)  # tasks of this process, on a node
-
-
-class _Counted:
-    """A call after which its process makes room for another, if it was one too many."""
-
-    def __init__(self, function: Call, limit: int) -> None:
-        self.function, self._limit = function, limit
-
-    def __call__(self, /, *args: Any, **kwds: Any) -> Any:
-        try:
-            return self.function(*args, **kwds)
-        finally:
-            if next(_begun) >= self._limit:
-                leave_soon()
 
 
 def _rows(items: Iterable[Any]) -> Iterator[tuple[Any]]:

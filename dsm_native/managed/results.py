@@ -1,7 +1,7 @@
-"""What a pool's calls return: results to wait for, as `multiprocessing.pool` has them.
+"""The result objects of a pool's calls, as in `multiprocessing.pool`.
 
-A call is one task or several, each of which returns a list of results. `read_done` reads what is
-still to come, so that results outlive the pool's nodes.
+A call consists of one or more tasks. `read_done` waits for all outstanding results, so that they
+stay available after the pool's nodes have exited.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import deadline_of
+from dsm_native.tasks.read_ahead import ReadAhead
 
+POLL_S = 0.01
 AHEAD = 1024  # tasks of an iterator that are submitted before their results are taken
 
 Parts = list["Future[Any]"]
@@ -37,7 +39,7 @@ def _over(end: float | None) -> Iterator[None]:
 
 
 class AsyncResult:
-    """The result of a call that goes on: `get`, `wait`, `ready`, `successful`."""
+    """The pending result of a call on a `Pool`."""
 
     def __init__(
         self,
@@ -76,21 +78,25 @@ class AsyncResult:
         return self._join([part.result() for part in self._parts])
 
     def read_done(self) -> None:
-        """Reads all results, whatever they are."""
+        """Wait until all results have arrived, without raising their exceptions."""
         self.wait()
 
     def ready(self) -> bool:
-        """Whether the call has ended, and its callbacks have."""
+        """Return whether the call and its callbacks have finished."""
         return self._told.is_set() and all(part.done() for part in self._parts)
 
     def successful(self) -> bool:
-        """Whether it raised nothing. ValueError if it is not ready."""
+        """Return whether the call raised no exception.
+
+        Raises:
+            ValueError: If the result is not ready.
+        """
         if not self.ready():
             raise ValueError(f"{self!r} not ready")
         return all(not part.cancelled() and part.exception() is None for part in self._parts)
 
     def wait(self, timeout: float | None = None) -> None:
-        """Returns when the call has ended, or after `timeout` seconds."""
+        """Wait until the call has finished, or for at most `timeout` seconds."""
         end = deadline_of(timeout)
         with _over(end):
             for part in self._parts:
@@ -99,7 +105,11 @@ class AsyncResult:
             self._told.wait(time_left(end))
 
     def get(self, timeout: float | None = None) -> Any:
-        """The result, or what the call has raised; multiprocessing.TimeoutError."""
+        """Return the call's result or raise its exception.
+
+        Raises:
+            multiprocessing.TimeoutError: If it is not ready within `timeout` seconds.
+        """
         self.wait(timeout)
         if not self.ready():
             raise multiprocessing.TimeoutError
@@ -107,10 +117,10 @@ class AsyncResult:
 
 
 class ResultIterator:
-    """Results of `imap` and `imap_unordered`: an iterator whose `next` takes a time-out.
+    """The iterator of `imap` and `imap_unordered`. Its `next` method accepts a timeout.
 
-    A thread takes the arguments, which may wait for results or for the world outside. It stays a
-    little ahead of the results that are taken, so there may be any number of them.
+    A thread reads the input, which may block or depend on earlier results. That thread stays a
+    bounded distance ahead of the results that were taken, so the input may be infinite.
     """
 
     def __init__(
@@ -118,7 +128,10 @@ class ResultIterator:
         submit: Callable[[list[Any]], Future[Any]],
         chunks: Iterator[list[Any]],
         ordered: bool,
+        workers: int,
     ) -> None:
+        self._bytes = ReadAhead(2 * workers)
+        self._unmeasured = 2 * workers  # tasks to submit before the size of a result is known
         self._ordered = ordered
         self._changed = threading.Condition()
         self._submitting = threading.RLock()
@@ -137,18 +150,32 @@ class ResultIterator:
                     if not self._feeding:
                         return
                     future = submit(chunk)
-                    self._begun.add(future)
+                    with self._changed:
+                        self._begun.add(future)
+                        self._bytes.add(future)
                     if self._ordered:
                         self._offer(future)
                     else:
                         future.add_done_callback(self._offer)
-                if len(self._begun) >= self._ahead:
-                    with self._changed:
-                        self._changed.wait_for(self._has_room)
+                with self._changed:
+                    self._wait_for_capacity()
         except BaseException as error:
             self._end(error)
         else:
             self._end(None)
+
+    def _wait_for_capacity(self) -> None:
+        if len(self._begun) >= self._ahead:
+            self._changed.wait_for(self._has_room)
+        while self._feeding:
+            unread = 0 if self._ahead == math.inf else len(self._begun)
+            if self._bytes.is_full(unread):
+                self._changed.wait(POLL_S)  # a task that finishes in order notifies no thread
+            elif self._bytes.result_bytes is None and unread >= self._unmeasured:
+                if not self._changed.wait(SLICE_S):
+                    self._unmeasured += 1  # the first tasks may be waiting for later ones
+            else:
+                break
 
     def _has_room(self) -> bool:
         return len(self._begun) <= self._ahead / 2 or not self._feeding
@@ -165,12 +192,12 @@ class ResultIterator:
             self._changed.notify_all()
 
     def stop(self) -> None:
-        """No more arguments are submitted."""
+        """Submit no more items."""
         with self._submitting:
             self._end(ValueError("Pool not running"))
 
     def read_done(self) -> None:
-        """Reads all results, whatever they are."""
+        """Submit the remaining items and wait for all results, without raising exceptions."""
         with self._changed:
             self._ahead = math.inf
             self._changed.notify_all()
@@ -180,7 +207,11 @@ class ResultIterator:
                 future.exception()
 
     def next(self, timeout: float | None = None) -> Any:
-        """The next result, or what its call has raised; multiprocessing.TimeoutError."""
+        """Return the next result or raise its exception.
+
+        Raises:
+            multiprocessing.TimeoutError: If there is none within `timeout` seconds.
+        """
         end = deadline_of(timeout)
         while True:
             for value in self._ready:
@@ -191,6 +222,7 @@ class ResultIterator:
                     continue
                 self._begun.remove(future)
                 self._due.popleft()
+                self._bytes.settle(future)
                 if self._has_room():
                     self._changed.notify_all()
             self._ready = iter(future.result())

@@ -1,71 +1,77 @@
-"""What a pool's workers have from their parent beside what every node has: a name, and its log.
+"""Turns a node into a pool's worker: its name, coverage, the script's top level and logging.
 
-Forked workers write where the script has told `logging` to. Here go along the levels of all
-loggers, and the handlers for standard streams and files that the root's and the script's have.
-Others are left to their modules, which set them up again when a worker imports them.
+A worker that replaces another repeats these steps before it unpickles its first task.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import multiprocessing
-import pickle
-import sys
+import os
 from collections.abc import Callable
 from typing import Any
 
 from dsm_native.attached import current
-from dsm_native.tasks.pickling import pickled
+from dsm_native.managed.logs import LogSettings
+from dsm_native.nodes import script
+from dsm_native.nodes.top_level import GuardedScript
+from dsm_native.tasks import script_globals
 
-_STREAMS = ("stdout", "stderr")
+_started = False
 
 
-class Preparation:
-    """An initializer that makes the worker one of a pool, and then calls the user's."""
+def is_measuring_coverage() -> bool:
+    """Return whether coverage.py runs in this process with `concurrency = multiprocessing`."""
+    return hasattr(multiprocessing, "_coverage$patched") and "COVERAGE_RCFILE" in os.environ
 
-    def __init__(self, function: Callable[..., object] | None) -> None:
-        self.function = function
-        named = logging.root.manager.loggerDict.copy()
-        loggers = {name: one for name, one in named.items() if isinstance(one, logging.Logger)}
-        loggers[""] = logging.root
-        self._levels = {name: one.level for name, one in loggers.items() if one.level or not name}
-        self._handlers = {
-            name: (one.propagate, [*filter(None, map(_described, one.handlers))])
-            for name, one in loggers.items()
-            if name in ("", "__main__")
-        }
 
-    def __call__(self, /, *arguments: Any) -> None:
+def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
+    """Name this process, start coverage and run the script's top level. Each happens once."""
+    global _started
+    if not _started:
+        _started = True
         process: Any = multiprocessing.current_process()
         number = current()._handle.participant
         process.name, process._identity = f"PoolWorker-{number}", (number,)
-        for name, level in self._levels.items():
-            logging.getLogger(name).setLevel(level)
-        for name, (propagate, handlers) in self._handlers.items():
-            logger = logging.getLogger(name)
-            logger.propagate, logger.handlers = propagate, [*map(_made, handlers)]
+        if measure_coverage:
+            _start_coverage()
+    if guarded is not None:
+        guarded.run()
+
+
+def _start_coverage() -> None:
+    import coverage
+
+    if coverage.Coverage.current() is None:  # COVERAGE_PROCESS_START may have started it
+        measurement = coverage.Coverage(data_suffix=True, auto_data=True)  # saves at exit
+        measurement._warn_preimported_source = measurement._warn_no_data = False
+        measurement.start()
+
+
+class Preparation:
+    """An initializer that prepares the worker and then calls the user's initializer."""
+
+    def __init__(
+        self,
+        function: Callable[..., object] | None,
+        guarded: GuardedScript | None,
+        logs: LogSettings,
+    ) -> None:
+        self.function, self._logs = function, logs
+        self._start = guarded, is_measuring_coverage()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The top level must run before the initializer and its arguments are unpickled.
+        return _start_preparation, self._start, {"function": self.function, "_logs": self._logs}
+
+    def __call__(self, /, *arguments: Any) -> None:
+        self._logs.apply()
         if self.function is not None:
-            self.function(*arguments)
+            by_name = script.top_level is not None
+            with script_globals.initializing() if by_name else contextlib.nullcontext():
+                self.function(*arguments)
 
 
-def _described(handler: logging.Handler) -> bytes | None:
-    place: Any = None
-    if isinstance(handler, logging.FileHandler):
-        place = handler.baseFilename, "a", handler.encoding, True
-    elif type(handler) is logging.StreamHandler:
-        place = next((name for name in _STREAMS if handler.stream is getattr(sys, name)), None)
-    with contextlib.suppress(Exception):  # no pool fails for a formatter that cannot be pickled
-        return place and pickled((place, handler.level, handler.formatter, handler.filters))
-    return None
-
-
-def _made(described: bytes) -> logging.Handler:
-    place, level, formatter, filters = pickle.loads(described)
-    handler: logging.Handler
-    if place in _STREAMS:
-        handler = logging.StreamHandler(getattr(sys, place))
-    else:
-        handler = logging.FileHandler(*place)
-    handler.level, handler.formatter, handler.filters = level, formatter, filters
-    return handler
+def _start_preparation(guarded: GuardedScript | None, measure_coverage: bool) -> Preparation:
+    start_worker(guarded, measure_coverage)
+    return Preparation.__new__(Preparation)

@@ -1,13 +1,13 @@
-"""Modules that make a cluster at their top level, and what that means where they run again.
+"""Handles modules that create a cluster at their top level and are imported again elsewhere.
 
-Nodes import a module for the functions in it, and so do children that `multiprocessing` starts.
-They come to the same `Cluster(...)`, which must not start nodes that import it in their turn:
+Nodes and children of `multiprocessing` import a module to get its functions. They reach the same
+`Cluster(...)` call, which must not start more nodes that import the module again.
 
-- There it means the cluster that it has made: by its name, or without one by the *place* of the
-  call, which is part of such a cluster's name. On a node, another one is refused.
-- Clusters that tasks make for themselves stand at most `DEPTH_MAX` in each other.
+- The call returns the cluster that it created originally. That is found by name or, without one, by
+  the file and line of the call, which are part of a generated name. A node may not create another.
+- Clusters that tasks create for themselves are nested at most `DEPTH_MAX` deep.
 
-A module that even has tasks run while it is imported is not imported for them: see pickling.py.
+A module that runs tasks while it is imported is sent by value instead (tasks/pickling.py).
 """
 
 from __future__ import annotations

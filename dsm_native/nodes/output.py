@@ -1,7 +1,7 @@
-"""What tasks print on a node without an owner goes to the process that has asked for them.
+"""Forwards the output of tasks to their submitter, on a node without an owner.
 
-That one's standard output or error is opened for each line, and closed again: the node outlives it,
-and who reads its pipe must see the end. What cannot be written there is dropped.
+The submitter's standard output or error is opened for each line and closed again, because the node
+outlives the submitter and the reader of a pipe must see its end. Unwritable output is dropped.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What a node has from the process that starts it, as children of `multiprocessing` have theirs.
+"""The state that a node adopts from other processes, as a child of `multiprocessing` does.
 
-At its start: the interpreter with its options, environment and working directory as they are then,
-standard output and error; standard input is empty. By its first message, and again when a new
-function finds it changed: `sys.path`, `sys.argv`, whose `__main__` it is, `multiprocessing`'s key
-and start method, and which cluster is meant where none is named.
+At its start, a node gets the interpreter's options, the environment, the working directory, and
+standard output and error. Its standard input is empty. A submitter's first message adds `sys.path`,
+`sys.argv`, the identity of `__main__`, the key and start method of `multiprocessing`, the default
+cluster and the temporary file. The message is repeated if a new function finds them changed.
 
-A node is no child of `multiprocessing`, so its tasks may start processes and pools.
+A node is not a child of `multiprocessing`, so its tasks may start processes and pools.
 """
 
 # Annotations are not postponed here: NamedTuple would compile each one, which slows the import.
@@ -17,13 +17,16 @@ from dsm_native import attached
 from dsm_native._base.validation import processors
 from dsm_native.nodes import import_guard, script
 
-# What BLAS, OpenMP and NumExpr take for the number of their threads.
+# The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
 THREADS = (
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "MKL_NUM_THREADS",
     "BLIS_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+    "RAYON_NUM_THREADS",
+    "OPENCV_FOR_THREADS_NUM",
 )
 NUMBA = "NUMBA_NUM_THREADS"  # which numba does not want to see changed
 _FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -39,6 +42,7 @@ class Surroundings(NamedTuple):
     main: script.Script
     renewed: int  # see script.py
     cluster: str | None  # the one that is meant where none is named
+    spill: tuple[int, int, int] | None = None  # the address of the sender's SpillFile
 
 
 def interpreter() -> str:

@@ -1,4 +1,4 @@
-"""Whose `__main__` this is: on a node, that of the process that has asked for the task."""
+"""Identifies the script behind `__main__`. On a node, that is the submitter's script."""
 
 # Annotations are not postponed here: NamedTuple would compile each one, which slows the import.
 import os
@@ -18,6 +18,10 @@ class Script(NamedTuple):
 
 renewed = 0  # how often something was defined again here that nodes knew
 _served: Script | None = None
+# On a pool's worker that has run the script (top_level.py): its globals, and the names among them
+# that mean the same definition in the parent.
+top_level: dict[str, Any] | None = None
+top_level_names: frozenset[str] = frozenset()
 
 
 def served() -> Script:
@@ -52,6 +56,8 @@ class MainModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
+        if top_level is not None and name in top_level:
+            return top_level[name]
         found = self.__find__(name)
         if isinstance(found, type):  # functions may hold on to much, and are not kept
             self.__dict__[name] = found

@@ -1,8 +1,8 @@
-"""The node processes of a cluster as their owner starts, replaces and ends them.
+"""Starts, replaces and ends the node processes, in the cluster's owner.
 
-Which tasks go where, and what becomes of those of a node that ends, is the scheduler's, which asks
-here for what only a parent knows: how a process ended, and whether there will be another.
-All but start and end is for the collector's thread, which Ctrl-C does not reach.
+The scheduler assigns and retries tasks. It asks the supervisor for what only a parent knows: how a
+process exited and whether it will be replaced. Apart from start and end, only the collector thread
+calls these methods, so Ctrl-C does not interrupt them.
 """
 
 from __future__ import annotations

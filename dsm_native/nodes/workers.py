@@ -1,9 +1,9 @@
-"""The node processes: starting them, learning of their end, starting them again.
+"""One node's process: starting it, detecting its exit and starting it again.
 
-A node is started by executing our own module, so scripts without a main guard, notebooks and
-standard input work. Its socket tells it that we have gone; tasks go through shared memory. All
-methods but those of start and end are for the collector's thread (supervisor.py), which Ctrl-C
-does not reach, so that no replacement is left half done.
+A node runs dsm_native's own module, so scripts without a main guard, notebooks and standard input
+work. Its socket tells it when the owner has gone. Tasks pass through shared memory. Apart from
+start and end, only the collector thread calls these methods (supervisor.py), so Ctrl-C cannot leave
+a replacement half done.
 """
 
 from __future__ import annotations

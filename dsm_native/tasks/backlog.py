@@ -1,7 +1,8 @@
-"""Tasks that no node has: one queue for any, one of tasks of tasks, one per node that is asked for.
+"""The queues of tasks that have not been sent to a node.
 
-Each change is a single call on a deque, which no other thread and no interrupt sees half done. Any
-thread queues; who hands out takes from the queues (`WorkerChannel.offer`).
+There is one queue for any node, one per nesting depth, one per node and one per lane. Each change
+is a single call on a deque, so no thread or interrupt sees it half done. Any thread may add tasks,
+and `WorkerChannel.offer` removes them.
 """
 
 from __future__ import annotations
@@ -12,6 +13,15 @@ from collections import deque
 from dsm_native._native.worker_channel import Task
 
 
+class Lane:
+    """The tasks of an executor with `max_workers`. They run on the first `width` serving nodes."""
+
+    def __init__(self, width: int) -> None:
+        self.width = width
+        self.waiting: deque[Task] = deque()
+        self.latest: dict[int, Task] = {}  # by node; the next task follows when this one is done
+
+
 class Backlog:
     """The queues. `gone` has the ids of nodes that are being removed, or are no more."""
 
@@ -20,9 +30,12 @@ class Backlog:
         self.common: deque[Task] = deque()
         self._nested: dict[int, deque[Task]] = {}  # tasks of tasks, by depth
         self.bound: list[deque[Task]] = []  # by node id
+        self.lanes: dict[Lane, None] = {}  # those that may have waiting tasks
 
     def __bool__(self) -> bool:
-        return bool(self.common or any(self.bound) or (self._nested and self.nested()))
+        return bool(
+            self.common or any(self.bound) or self.lanes or (self._nested and self.nested())
+        )
 
     @property
     def has_nested(self) -> bool:
@@ -49,6 +62,27 @@ class Backlog:
         """Queues a task that is new."""
         self._queue_of(task).append(task)
 
+    def add_to_lane(self, lane: Lane, task: Task) -> None:
+        """Queue a new task behind the others of its lane."""
+        self.lanes[lane] = None  # first, in case of an interrupt
+        lane.waiting.append(task)
+        self.lanes[lane] = None  # again, because another thread may have found the lane empty
+
+    def advance_lanes(self, nodes: list[int]) -> None:
+        """Bind one waiting task to each free node of each lane. `nodes` are those that serve."""
+        for lane in list(self.lanes):
+            for node in nodes[: lane.width]:
+                with contextlib.suppress(IndexError):  # no task is waiting
+                    while node not in lane.latest or lane.latest[node].receiver is None:
+                        task = lane.latest[node] = lane.waiting[0]
+                        task.node = node
+                        # A single call, so that an interrupt cannot lose the task.
+                        self.bound[node].extend(map(deque.popleft, [lane.waiting]))
+            if not lane.waiting:
+                self.lanes.pop(lane, None)
+                if lane.waiting:
+                    self.lanes[lane] = None
+
     def put_back(self, task: Task) -> None:
         """Queues a task that a node had, before all others of its kind."""
         self._queue_of(task).appendleft(task)
@@ -60,13 +94,16 @@ class Backlog:
     def take_free(self) -> list[Task]:
         """Empties the queues of what may run on any node."""
         tasks = _emptied(self.common)
+        for lane in list(self.lanes):
+            tasks += _emptied(lane.waiting)
         while nested := self.nested():
             tasks += _emptied(nested)
         return tasks
 
     def queues(self) -> list[deque[Task]]:
         """Return all queues."""
-        return [self.common, *self._nested.values(), *self.bound]
+        lanes = [lane.waiting for lane in list(self.lanes)]
+        return [self.common, *self._nested.values(), *self.bound, *lanes]
 
     def queued(self) -> list[Task]:
         """What is in the queues."""

@@ -1,11 +1,11 @@
-"""Classes and functions of a script or notebook, where nodes find them.
+"""Publishes the classes and functions of a script or notebook for the nodes.
 
-Objects in regions, queues and caches are pickles that name their class: `__main__.Order`. Whoever
-stores one for the first time also puts the class itself, by value, into a region of our own. On a
-node `__main__` is that of the process that has asked for the task (nodes/script.py), and has there
-what this process has under that name now. So no script runs twice, and none needs a file.
+Objects in regions, queues and caches are pickles that name their class, such as `__main__.Order`.
+The first process that stores one also puts the class, by value, into a hidden region. On a node,
+`__main__` stands for the submitter's (nodes/script.py) and has its current definitions. The script
+therefore does not run again and needs no file.
 
-What came with a task's function is known by its name as well: there is one class of each name.
+Definitions that arrive with a task's function are also known by name. Each name means one class.
 """
 
 from __future__ import annotations

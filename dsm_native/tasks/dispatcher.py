@@ -1,8 +1,8 @@
-"""Which node is sent which task.
+"""Assigns queued tasks to nodes.
 
-Each node has a short window of tasks under way, which keeps it busy for a moment; when one runs
-dry, tasks that another has not begun are taken back for it. Other processes send tasks to the same
-nodes; of these only is known whether a node is busy.
+Each node has a short window of outstanding tasks that keeps it busy. When a node is idle, tasks
+that another node has not started move to it. Other processes send tasks to the same nodes, and the
+dispatcher sees only whether those keep a node busy.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ class Dispatcher:
         """Sends queued tasks: first one to each idle node, then up to the windows."""
         common, bound = self._backlog.common, self._backlog.bound
         serving = self._serving()
+        if self._backlog.lanes:
+            self._backlog.advance_lanes([channel.node for channel in serving])
         if self._backlog.has_nested:
             self._feed_nested(serving)
         if common and self._wakeup.others():

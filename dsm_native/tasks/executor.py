@@ -1,7 +1,6 @@
-"""`concurrent.futures.Executor` on the nodes of a cluster, and the maps under it.
+"""`concurrent.futures.Executor` on the nodes of a cluster.
 
-Several executors may use the same nodes at once; each has its own initializer, retries and time-out
-and its own end.
+Several executors may use the same nodes at once. Each has its own initializer, limits and shutdown.
 """
 
 from __future__ import annotations
@@ -18,15 +17,19 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
+from dsm_native._native.members import watching
 from dsm_native._native.parsing import deadline_of, parse_count
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
 from dsm_native.attached import reattach_scheduler
-from dsm_native.exceptions import ClosedError, InitializerError
+from dsm_native.exceptions import ClosedError, InitializerError, UsageError
+from dsm_native.health.detection import unpacked
 from dsm_native.regions.region import Region
+from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
-from dsm_native.tasks.maps import Chunk, Star, flat, results_of, start_map
+from dsm_native.tasks.maps import Chunk, Counted, Star, flat, results_of, start_map
 from dsm_native.tasks.pickling import tasks_are_submitted
+from dsm_native.tasks.read_ahead import ReadAhead
 
 if TYPE_CHECKING:
     from dsm_native.tasks.functions import Functions
@@ -39,12 +42,12 @@ _open: weakref.WeakSet[ClusterExecutor]
 
 
 class ClusterExecutor(futures.Executor):
-    """Runs calls on the nodes of a cluster. Made by `Cluster.executor`; a context manager.
+    """A `concurrent.futures.Executor` on a cluster's nodes. `Cluster.executor` creates it.
 
-    As the standard library's executors; large arrays in arguments and results travel in shared
-    memory and are copied when they are written to. Tasks of killed nodes run again, so they should
-    be idempotent unless `retries=0`. Safe from any number of threads. It can be pickled; there, and
-    in a forked child, it is one of that process's own, with the same settings.
+    Large arrays in arguments and results pass through shared memory, and the receiver may change
+    them. The tasks of a killed node run again, so make them idempotent or pass `retries=0`.
+    Any number of threads may use an executor. After unpickling or a fork, it is an independent
+    executor of that process with the same settings.
     """
 
     def __init__(
@@ -55,10 +58,26 @@ class ClusterExecutor(futures.Executor):
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         at_exit: bool = True,
+        max_workers: int | None = None,
+        max_tasks_per_child: int | None = None,
+        read_only_args: bool = False,
     ) -> None:
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
+        if max_workers is not None:
+            max_workers = check_count("max_workers", max_workers, 1, 1 << 62)
+        if max_tasks_per_child is not None:
+            max_tasks_per_child = check_count(
+                "max_tasks_per_child", max_tasks_per_child, 1, 1 << 62
+            )
+            if unpacked(watching(backend._handle))[1] == "none":
+                raise UsageError(
+                    f"cannot use max_tasks_per_child on cluster {backend.name!r}: with "
+                    "recovery='none' its nodes are not replaced; use another recovery setting"
+                )
         self._settings = retries, task_timeout, initializer, tuple(initargs), at_exit
+        self._width, self._task_limit = max_workers, max_tasks_per_child
+        self._read_only = read_only_args
         self._retries = check_count("retries", retries, 0, 1_000_000)
         self._timeout = 0.0 if task_timeout is None else check_seconds("task_timeout", task_timeout)
         self._lock = threading.RLock()  # of beginnings, which pickle the initializer
@@ -71,63 +90,83 @@ class ClusterExecutor(futures.Executor):
         self._futures: set[TaskFuture[Any]] = set()
         self._unfinished_maps: set[MapResults] = set()  # maps that are not done
         self.calls = Calls()  # of add_done_callback
+        self._lane = None if self._width is None else Lane(self._width)
+        self._payloads = backend.payloads.read_only() if self._read_only else backend.payloads
         if self._settings[-1]:
             _open.add(self)
         self._backend = backend  # last: by that, other threads know that all is there
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _reattach_object, (self._backend.name, *self._settings)
+        limits = self._width, self._task_limit, self._read_only
+        return _reattach_object, (self._backend.name, *self._settings, *limits)
+
+    @property
+    def _max_workers(self) -> int:
+        """The number of tasks that run at once. Dask reads this, as on the standard executors."""
+        nodes = max(1, len(self._backend.channels) - len(self._backend._backlog.gone))
+        return min(nodes, self._width or nodes)
 
     # ---- submitting ----------------------------------------------------------------------------
 
     def submit(
         self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> TaskFuture[Result]:
-        """Schedules `fn(*args, **kwargs)` on a node and returns its future.
+        """Schedule `fn(*args, **kwargs)` on a node, without blocking.
 
-        What cannot be pickled raises here. RuntimeError after shutdown(), InitializerError once
-        the initializer has failed, ClosedError after the cluster's end. Does not block.
+        Returns:
+            The task's future.
+
+        Raises:
+            RuntimeError: If `shutdown` was called.
+            InitializerError: If the initializer has failed.
+            ClosedError: If the cluster is closed.
+            Exception: Any error from pickling the function or its arguments.
         """
         return self.submit_to(-1, fn, args, kwargs)
 
     def submit_to(
         self, node: int, fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> TaskFuture[Any]:
-        """The same on one node, or with -1 on any. `fn` may be what `prepared` has returned."""
+        """Submit a call to one node, or to any with -1. `fn` may be a result of `prepared`."""
         self._check()
         backend = self._backend
         entry = self._entry(fn)
         body: Any
-        payloads = None
+        payloads, encoder = None, self._payloads
+        sent_before = encoder.sent_bytes
         if len(args) == 1 and not kwargs:
             body, codec = args[0], 0
             if not plain(backend._handle, body):
-                body, codec, payloads = backend.payloads.encode(body)
+                body, codec, payloads = encoder.encode(body)
         else:
-            body, codec, payloads = backend.payloads.encode_call(args, kwargs)
+            body, codec, payloads = encoder.encode_call(args, kwargs)
         future: TaskFuture[Any] = TaskFuture(backend, self)
         task = Task(entry, future, -1, body, codec, self._retries, node, self._timeout)
         task.payloads = payloads
         future._task = task
+        if type(body) in (bytes, str):
+            future._argument_bytes = encoder.sent_bytes - sent_before + len(body)
         try:
             self._futures.add(future)
-            backend.submit((task,))
+            backend.submit((task,), self._lane if node < 0 else None)
         except BaseException:  # nobody has the future, so nobody wants the task
             task.receiver = None
             self._futures.discard(future)
             raise
         return future
 
-    def prepared(self, fn: Callable[..., Any]) -> Function:
-        """The function as it is now, pickled once for many tasks."""
+    def prepared(self, fn: Callable[..., Any], counted: bool = True) -> Function:
+        """Pickle the function once for many tasks. `counted` applies `max_tasks_per_child`."""
         self._check()
-        return self._entry(fn)
+        return self._entry(fn, counted=counted)
 
-    def _entry(self, function: Any, mapped: bool = False) -> Function:
+    def _entry(self, function: Any, mapped: bool = False, counted: bool = True) -> Function:
         functions = self._functions
         if functions is None:
             with self._lock:
                 functions = self._functions = self._functions or self._own_functions()
+        if self._task_limit is not None and counted and type(function) is not Function:
+            function = Counted(function, self._task_limit)
         entry = function if type(function) is Function else functions.entry(function, mapped)
         self._backend.forget_surplus()
         self._backend.follow(entry)
@@ -154,14 +193,14 @@ class ClusterExecutor(futures.Executor):
         self._backend.check_open()
 
     def read(self, task: Outcome) -> tuple[bool, Any]:
-        """What an answered task came to; see `Payloads.read`."""
+        """Decode an answered task's outcome, as `Payloads.read` does."""
         good, value = self._backend.payloads.read(task)
         if not good and isinstance(value, InitializerError):
             self._broken = value
         return good, value
 
     def result_of(self, entry: Any) -> Any:
-        """What stands for a result in a MapResults, read; raises what its task has raised."""
+        """Return the result for an entry of a `MapResults`, or raise its exception."""
         if type(entry) is Outcome:
             good, entry = self.read(entry)
             if not good:
@@ -181,14 +220,22 @@ class ClusterExecutor(futures.Executor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[Result]:
-        """As the standard library's: an iterator of the results, in order.
+        """Return an iterator over the results of `fn` for the items, in order.
 
-        The iterables are consumed at once, and what is changed after this call arrives unchanged:
-        all arguments are stored, the same array once. With `buffersize`, so many are at a time, as
-        results are taken. When the iterator ends early, by an error, a time-out, Ctrl-C or because
-        nobody has it any more, its tasks end, too: those that run by KeyboardInterrupt.
-        `chunksize` items make one task; small tasks are sent together in any case. TimeoutError
-        `timeout` seconds after this call.
+        Each task gets its arguments as they were at submission. If the iterator ends early, by an
+        error, a timeout, Ctrl-C or garbage collection, its tasks end too. Running ones get a
+        KeyboardInterrupt.
+
+        Args:
+            fn: The function.
+            iterables: One iterable per parameter of `fn`.
+            timeout: Seconds from this call until the iterator raises TimeoutError.
+            chunksize: The number of items per task. Small tasks are batched in any case.
+            buffersize: The most tasks that are submitted before their results are taken. They are
+                also limited to about 32 MiB. By default, the iterables are consumed at once.
+
+        Raises:
+            ValueError: If `chunksize` or `buffersize` is less than 1.
         """
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -215,14 +262,22 @@ class ClusterExecutor(futures.Executor):
     ) -> Iterator[Any]:
         waiting: list[TaskFuture[Any]] = []
         rows = zip(*iterables, strict=False)
-        try:
-            for row in itertools.islice(rows, size):
+        ahead = ReadAhead(2 * self._max_workers)
+
+        def fill(count: int) -> None:
+            while len(waiting) < count and not ahead.is_full(len(waiting)):
+                if (row := next(rows, None)) is None:
+                    break
                 waiting.append(self.submit(fn, *row))
+                ahead.add(waiting[-1])
+
+        try:
+            fill(size)
             yield None
             while waiting:
                 waiting[0]._await(None if end is None else end - time.monotonic())
-                for row in itertools.islice(rows, 1):
-                    waiting.append(self.submit(fn, *row))
+                ahead.settle(waiting[0])
+                fill(size + 1)
                 yield waiting.pop(0).result()
         finally:
             for future in waiting:
@@ -231,9 +286,11 @@ class ClusterExecutor(futures.Executor):
     # ---- ending --------------------------------------------------------------------------------
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """No more tasks; with `cancel_futures`, those that have not begun are cancelled.
+        """Accept no more tasks. The nodes keep running.
 
-        With `wait`, returns when all others are done. The nodes stay.
+        Args:
+            wait: Whether to wait until the remaining tasks have finished.
+            cancel_futures: Whether to cancel the tasks that have not started.
         """
         self._shut = True
         if self._backend.foreign:
@@ -249,25 +306,25 @@ class ClusterExecutor(futures.Executor):
             self.calls.close()
 
     def abandon(self) -> None:
-        """Nobody wants what was submitted: what has not begun never will, what runs ends soon."""
+        """Cancel the tasks that have not started, and interrupt those that are running."""
         for receiver in [*self._futures, *self._unfinished_maps]:
             self._backend.abandon(receiver)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Ends as shutdown() does. Ctrl-C in the block ends its tasks, too."""
+        """Call `shutdown`. After Ctrl-C in the block, abandon the executor's tasks first."""
         if kind is not None and issubclass(kind, KeyboardInterrupt):
             self.abandon()
         self.shutdown()
 
     def hold(self) -> None:
-        """A map begins, which is to be done in the end, whether or not anybody has the executor."""
+        """Keep the executor alive until its maps have finished."""
         if self._settings[-1]:
             busy = self._backend.busy
             busy.difference_update([pool for pool in list(busy) if pool.idle()])
             busy.add(self)
 
     def idle(self) -> bool:
-        """Whether all that was submitted is done."""
+        """Return whether all submitted tasks have finished."""
         return not self._futures and not self._unfinished_maps
 
     # ---- placing -------------------------------------------------------------------------------
@@ -275,7 +332,13 @@ class ClusterExecutor(futures.Executor):
     def at(
         self, *, node: int | None = None, near: Any = None, region: Region | None = None
     ) -> Placed:
-        """Submits to one node: `node`, or the one that holds the primary of the key `near`."""
+        """Return an object whose `submit` runs calls on one node.
+
+        Args:
+            node: The id of the node.
+            near: A key. The node that holds its primary replica is used.
+            region: The region of that key.
+        """
         return Placed(self, self._backend.place(node, near, region))
 
 
@@ -284,7 +347,7 @@ def _reattach_object(cluster: str, *settings: Any) -> ClusterExecutor:
 
 
 class Placed:
-    """An executor's calls on one node; made by `ClusterExecutor.at`."""
+    """Submits an executor's calls to one node. `ClusterExecutor.at` creates it."""
 
     def __init__(self, pool: ClusterExecutor, node: int) -> None:
         self._pool = pool
@@ -293,7 +356,7 @@ class Placed:
     def submit(
         self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> TaskFuture[Result]:
-        """As the executor's, on this node."""
+        """Schedule `fn(*args, **kwargs)` on the node and return its future."""
         return self._pool.submit_to(self.node, fn, args, kwargs)
 
 

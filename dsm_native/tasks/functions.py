@@ -1,8 +1,8 @@
-"""Functions on their way to the nodes: numbered, sent to each node once, and never stale.
+"""Numbers and pickles task functions, so that each node receives a current copy once.
 
-What can be imported travels by name. Everything else travels by value (cloudpickle), together with
-the globals and the closure that it refers to. Those may change between two calls, so the bytes are
-made anew for each call, unless all that the function refers to is known not to change.
+An importable function is pickled by name. Any other is pickled by value (cloudpickle), with its
+globals and closure. Those may change between calls, so such a function is pickled for each call
+unless everything that it refers to is known to be constant.
 """
 
 from __future__ import annotations

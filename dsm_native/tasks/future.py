@@ -1,7 +1,7 @@
-"""The future of one task: `concurrent.futures.Future`, filled by who hands out results.
+"""The future of one task, which the thread that receives results completes.
 
-What the task came to stays as it came, until somebody asks for it. He unpickles it, in his thread,
-so that whatever the classes of users do then concerns him alone.
+The outcome stays serialized until a caller asks for it. That caller's thread unpickles it, so user
+code that runs during unpickling affects no other thread.
 """
 
 from __future__ import annotations
@@ -25,11 +25,14 @@ Result = TypeVar("Result")
 
 
 class TaskFuture(futures.Future[Result]):
-    """The future of one task. Waiting for it may take in the results of others as well.
+    """The `concurrent.futures.Future` of one task.
 
-    What the task came to is unpickled by the first who asks for it, in his thread. If that fails,
-    it fails for him, and again for the next who asks.
+    The first caller that asks for the outcome unpickles it in its own thread. If that fails, the
+    next caller tries again.
     """
+
+    _argument_bytes = 0  # that were encoded for the task
+    _read_bytes = 0
 
     def __init__(self, backend: Scheduler, pool: ClusterExecutor) -> None:
         # The base class's fields; its own constructor would make a condition only to drop it.
@@ -51,10 +54,7 @@ class TaskFuture(futures.Future[Result]):
         return f"<{type(self).__name__} at {id(self):#x} state=finished, {what} not read yet>"
 
     def complete(self, task: Task) -> bool:
-        """Takes the answered task; for the scheduler. Again is harmless, if it is interrupted.
-
-        False if somebody is just looking at this future.
-        """
+        """Store the answered task. Return False if the future is locked. Safe to repeat."""
         if self._waiters:
             tellings.begin()
         if not complete(self, task, tellings.calls, self._pool.calls.calls):
@@ -63,8 +63,18 @@ class TaskFuture(futures.Future[Result]):
         self._pool._futures.discard(self)
         return True
 
+    def _result_bytes(self) -> int:
+        """Return the encoded size of the outcome, or 0 if it has not arrived."""
+        unread = self._unread
+        if unread is None:
+            return self._read_bytes
+        outcome = unread.outcome
+        if type(outcome) is tuple and len(outcome) == 2 and type(outcome[1]) is list:
+            return sum(map(len, outcome[1]))
+        return len(outcome) if type(outcome) in (bytes, str) else 0
+
     def cancel(self) -> bool:
-        """Cancels the task if no node has begun it."""
+        """Cancel the task if no node has started it, and return whether it is cancelled."""
         task = self._task
         if not self.done():
             if task is None or not self._backend.withdraw(task):
@@ -77,20 +87,20 @@ class TaskFuture(futures.Future[Result]):
         return cancelled
 
     def running(self) -> bool:
-        """Whether a node has begun the task and it is not done."""
+        """Return whether a node has started the task and not finished it."""
         task = self._task
         return not self.done() and task is not None and self._backend.running(task)
 
     def add_done_callback(self, fn: Callable[[futures.Future[Any]], object]) -> None:
-        """Has fn(self) called when the task is done, by a thread of the executor's; now if it is.
+        """Call `fn(self)` in a thread of the executor when the task finishes, or now if it has.
 
-        The call may wait for other tasks. What it raises is told by `sys.unraisablehook`.
+        The callback may wait for other tasks. Its exceptions go to `sys.unraisablehook`.
         """
         self._pool.calls.begin()
         super().add_done_callback(fn)
 
     def call_back(self) -> None:
-        """Makes the calls of add_done_callback; for `complete`."""
+        """Run the callbacks of `add_done_callback`."""
         for call in self._done_callbacks:
             guarded(call, self)
 
@@ -107,12 +117,17 @@ class TaskFuture(futures.Future[Result]):
     def _read(self) -> None:
         unread = self._unread
         if unread is not None:
+            self._read_bytes = self._result_bytes()
             keep(self, unread, *self._pool.read(unread))
 
     def result(self, timeout: float | None = None) -> Result:
-        """The task's result. TimeoutError, CancelledError, or what the task raised.
+        """Return the task's result or raise its exception.
 
-        Ctrl-C while it waits ends the task, too; a time-out does not.
+        Ctrl-C during the wait also ends the task. A timeout does not.
+
+        Raises:
+            TimeoutError: If the task does not finish within `timeout` seconds.
+            CancelledError: If the task was cancelled.
         """
         try:
             self._await(timeout)
@@ -124,7 +139,7 @@ class TaskFuture(futures.Future[Result]):
             del self  # or the exception's traceback would refer to who refers to the exception
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """What the task raised, or None."""
+        """Return the task's exception or None. It waits as `result` does."""
         self._await(timeout)
         try:
             self._read()

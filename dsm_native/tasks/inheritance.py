@@ -1,8 +1,8 @@
-"""What `multiprocessing` lets a child inherit: locks, values, arrays, queues, events.
+"""Passes the locks, values, arrays, queues and events of `multiprocessing` to nodes.
 
-They may be among a function's globals and an initializer's arguments, as those of a spawned child.
-Their semaphores go by name, and their pipes and memory are opened through /proc, by any number of
-nodes and for as long as the sender has them. Semaphores of the start method "fork" have no name.
+They may be among a function's globals and an initializer's arguments, as for a spawned child.
+Semaphores are opened by name. Pipes and memory are opened through /proc, by any number of nodes,
+while the sender has them open. Semaphores of the "fork" start method have no name and are refused.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ def advise(error: Exception) -> None:
     """Notes what to do about such a refusal."""
     if is_refused(error):
         error.add_note(
-            "nodes inherit by initargs and by the globals of a task's function; elsewhere take the "
-            "Lock, Value, Array, Queue or Event of a dsm_native.Manager(), which go anywhere"
+            "nodes inherit such objects only through initargs and the globals of a task's "
+            "function; as an argument, use the Lock, Value, Array, Queue or Event of a "
+            "dsm_native.Manager()"
         )
 
 
-class _Descriptor:
+class Descriptor:
     """One of this process, which `detach` opens anew in another."""
 
     def __init__(self, descriptor: int) -> None:
@@ -44,7 +45,10 @@ class _Descriptor:
         opened = os.open(self._path, self._flags)
         if os.fstat(opened).st_ino != self._inode:
             os.close(opened)
-            raise UsageError(f"{self._path} was closed before a node could open it")
+            raise UsageError(
+                f"cannot open {self._path} on a node: the sender has closed it; keep the object "
+                "alive until its tasks have finished"
+            )
         return opened
 
 
@@ -56,7 +60,7 @@ class _Spawning(list[Any]):
 
     def DupFd(self, descriptor: int) -> Any:  # noqa: N802 - its name there
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-            return _Descriptor(descriptor)
+            return Descriptor(descriptor)
         from multiprocessing import resource_sharer
 
         return resource_sharer.DupFd(descriptor)  # for one node alone
@@ -81,8 +85,8 @@ def note(value: Any) -> None:
         return
     if type(value).__module__ == "multiprocessing.synchronize" and _has_no_name(value):
         raise UsageError(
-            'a Lock, Value, Array, Queue or Event of multiprocessing\'s start method "fork" is for '
-            "forked children, and nodes are none: import it from dsm_native.multiprocessing"
+            "cannot send a Lock, Value, Array, Queue or Event to a node: it was created for the "
+            '"fork" start method; import it from dsm_native.multiprocessing'
         )
     child.append(value)
 

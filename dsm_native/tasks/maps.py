@@ -1,16 +1,19 @@
-"""Maps: a task per item, the results in their order, and nothing kept that the caller has.
+"""Maps: one task per item, with the results in order.
 
-A map's results are kept by index (`MapResults`); who waits for them is the thread that asked.
+`MapResults` stores results by index, and the calling thread waits for them. A map holds no
+reference to a result that it has yielded.
 """
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator
 from operator import length_hint
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.worker_channel import MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
@@ -57,7 +60,7 @@ def _supply(pool: ClusterExecutor, function: Any, items: Iterable[Any], at_once:
     limits = (ALL, ALL) if at_once else (AHEAD_LEAST * nodes, AHEAD_MOST * nodes)
     map_results = MapResults(*limits, pool._unfinished_maps)
     entry = pool._entry(function, mapped=True)
-    return Supply(entry, map_results, iter(items), backend.payloads, pool._retries, pool._timeout)
+    return Supply(entry, map_results, iter(items), pool._payloads, pool._retries, pool._timeout)
 
 
 def start_map(pool: ClusterExecutor, function: Any, items: Iterable[Any]) -> MapResults:
@@ -66,7 +69,7 @@ def start_map(pool: ClusterExecutor, function: Any, items: Iterable[Any]) -> Map
     pool.hold()
     try:
         while supply.more:
-            pool._backend.submit(supply)
+            pool._backend.submit(supply, pool._lane)
     except BaseException:
         pool._backend.abandon(supply.receiver)
         pool._unfinished_maps.discard(supply.receiver)  # an interrupt may have cut it
@@ -131,6 +134,23 @@ class Chunk(Star):
         return [function(*row) for row in rows]
 
 
+_counted_tasks = itertools.count(1)  # of this process, on a node
+
+
+class Counted:
+    """A call after which the node's process is replaced, once it has run `limit` such calls."""
+
+    def __init__(self, function: Callable[..., Any], limit: int) -> None:
+        self.function, self._limit = function, limit
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return self.function(*args, **kwargs)
+        finally:
+            if next(_counted_tasks) >= self._limit:
+                leave_soon()
+
+
 def flat(lists: Iterator[list[Any]]) -> Iterator[Any]:
     """The items of the lists, each let go of as it is passed on."""
     for items in lists:
@@ -180,7 +200,7 @@ def _run(
 
     while supply.more or read < len(results):
         if supply.more and map_results.hungry():
-            backend.submit(supply)
+            backend.submit(supply, pool._lane)
         else:
             backend.wait_until(news, TOLD_S)
         if map_results.failure is not None:

@@ -1,12 +1,13 @@
-"""What the script's globals and classes hold on a node, for the task that runs.
+"""The values of the script's globals and class attributes on a node, for the running task.
 
-A function that comes by value has a copy of its globals to itself, so no task would find what an
-initializer has left in its own. Here they share one namespace, as in a child of `multiprocessing`.
-Globals and classes that the initializer uses or sets are the worker's from then on; the others are
-as they were when the task was submitted.
+A function that is pickled by value has its own copy of the globals, so a task would not see what an
+initializer has stored. Here they share one namespace, as in a child of `multiprocessing`. Globals
+and classes that the initializer uses or sets belong to the worker from then on. The others have the
+value that they had at submission.
 
-A class exists once in a process, while functions are kept that have brought it along in different
-states: each has its own restored when it is called. A thread is within one `Namespaces` at most.
+A class exists once per process, but cached functions may have brought it in different states. Each
+function's state is restored when it is called. A thread is in at most one `Namespaces`.
+Workers that have run the script's top level use script_globals.py instead.
 """
 
 from __future__ import annotations
@@ -215,6 +216,12 @@ def name_function(made: FunctionType, arrive: Callable[[], None]) -> None:
     arrive()
     if _here.loading is not None:
         _here.named.arrivals[made] = arrive
+
+
+def restore_before_calls(restore: Callable[[], None]) -> None:
+    """Have the function that is being unpickled call `restore` before each of its tasks."""
+    if _here.loading is not None:
+        _here.brought.append(restore)
 
 
 def take_globals(namespace: Globals, values: Globals) -> Globals:

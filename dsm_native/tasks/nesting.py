@@ -1,15 +1,15 @@
-"""Tasks of tasks begin on a node although it is inside a task, since that one may wait for them.
+"""Starts nested tasks on a node that is running a task, because that task may wait for them.
 
-A task never runs on the stack of another: who waits may hold locks, and what he waits for may want
-them. So each gets a thread of its own. There are about as many as tasks are nested deep: the next
-one begins only when every task here
+A task never runs on the stack of another, which may hold locks that it needs. Each nested task gets
+its own thread. There are about as many threads as nesting levels, because the next task starts only
+when every running task is in one of these states:
 
-  - waits for tasks that it has asked for, however it does that, or
-  - has stood still for a while: it may wait for a child of its own, or for a lock that somebody
-    holds who waits for a task that has not begun.
+  - It waits for tasks that it has submitted, by any means.
+  - It has used no CPU for a while. It may be waiting for a child process, or for a lock whose
+    holder waits for a task that has not started.
 
-The deepest is begun first, for it others wait. The endpoint's main thread takes no part while it is
-inside a task; the thread that begins the others reads the node's mailboxes in its place.
+The deepest task starts first, since the others wait for it. While the main thread runs a task, the
+thread that starts nested tasks reads the node's mailboxes.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""How a task's exception travels: itself if it survives pickling, as text otherwise, and its trace.
+"""Serializes a task's exception and traceback.
 
-One whose class wants other arguments than its `args` is made again without its `__init__`.
+An exception that does not survive pickling is sent as text. If its class cannot be called with its
+`args`, it is recreated without `__init__`.
 
-The trace arrives as the exception's cause, as with the standard library's process pool. It begins
-with the user's function; lines of a notebook's cell, which only its own process knows, are put in
-where it arrives.
+The traceback becomes the exception's cause, as with the standard process pool. It starts at the
+user's function. The submitter adds the source lines of notebook cells, which only it knows.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any
 
-from dsm_native.tasks.pickling import pickled
+from dsm_native.tasks.pickling import Extension, pickled
 
 _CALLERS = {
     "node.py",
@@ -59,12 +59,12 @@ def _made(kind: type[BaseException], args: tuple[Any, ...], state: dict[str, Any
     return error
 
 
-def failure(error: BaseException) -> tuple[bytes, str]:
+def failure(error: BaseException, extension: Extension | None = None) -> tuple[bytes, str]:
     """The pickled exception, and its traceback as text. Whatever the exception is, never raises."""
     trace = "".join(_told(_formatted, error))
     for form in (error, _Made(error)):
         try:
-            data = pickled(form)
+            data = pickled(form, extension=extension)
             if isinstance(pickle.loads(data), BaseException):
                 return data, trace
         except BaseException:  # it runs code of the exception's own, which may even want to exit

@@ -1,11 +1,15 @@
-"""Arguments and results as bytes: small ones in the record, large buffers in shared memory.
+"""Encodes arguments and results: small ones in the mailbox record, large buffers outside it.
 
-Buffers over 32 KiB are left out of the pickle (protocol 5) and stored as one object of a region of
-our own. They are the receiver's to change: large ones are shared until he writes to them, and then
-copied page by page (view.pyx).
-The pickle itself stays in the record, whose checksum is compared before it is loaded, or carries
-one. Arrays of numbers that stand alone or as arguments of a call need no pickle at all
-(payload.pyx).
+Buffers over 32 KiB are left out of the pickle (protocol 5) and stored in a hidden region. If shared
+memory is short, they go to the submitter's temporary file (spill.py). The pickle itself is part of
+the record, which has a checksum, or it is stored with its own checksum. Numeric arrays that are
+direct arguments or results skip pickle (payload.pyx).
+
+The receiver may change what it gets. A node maps large arguments copy-on-write (view.pyx). The
+submitter copies each result into private memory on arrival, so no result keeps a segment alive.
+
+A key is `PLACE-PID>RECEIVER.NUMBER`. The number is `@OFFSET` for a record in the temporary file,
+and `r.` precedes it if the receiver gets read-only buffers.
 """
 
 from __future__ import annotations
@@ -15,9 +19,10 @@ import itertools
 import os
 import pickle
 import struct
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
+from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import (
     ARRAY,
@@ -42,11 +47,18 @@ from dsm_native._native.payload import (
 from dsm_native._native.region import RegionCore
 from dsm_native._native.view import private
 from dsm_native._native.worker_channel import Outcome, Task
-from dsm_native.exceptions import CorruptError, InitializerError, KeyNotFoundError
+from dsm_native.exceptions import (
+    CorruptError,
+    InitializerError,
+    KeyNotFoundError,
+    LimitError,
+    StoreFullError,
+)
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import handed
 from dsm_native.tasks.outcomes import failure_of
-from dsm_native.tasks.pickling import pickled
+from dsm_native.tasks.pickling import Extension, pickled
+from dsm_native.tasks.spill import SpillFile, allocate, folder
 
 REGION = "\0payloads"  # no user's region begins with a zero
 LARGE_BYTES = 32768
@@ -55,6 +67,9 @@ INLINE_BYTES = RECORD_BYTES_MAX - 2048  # what a record holds beside a payload's
 # buffers and the pickle, follows the keys; if it is too long for a record, it is stored first.
 _HEAD = struct.Struct("<HIQQ")
 _ALIGNMENT = 64
+SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
+READ_ONLY = "r."
+_READ_ONLY_MARK = f".{READ_ONLY}".encode()
 # Codecs whose payload begins with the bytes of a key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
@@ -131,11 +146,26 @@ def _padded(size: int) -> int:
     return size + -size % _ALIGNMENT
 
 
+def spill_offset(key: bytes) -> int | None:
+    """Return the offset in the temporary file, or None for a key of the hidden region."""
+    return int(key.rpartition(b"@")[2], 16) if b"@" in key else None
+
+
+def _copy(view: memoryview) -> memoryview:
+    if view.nbytes < 1 << 22:
+        return memoryview(bytearray(view))
+    copy = allocate(view.nbytes)
+    copy[:] = view
+    return copy
+
+
 class Payloads:
     """Encodes and decodes on behalf of one process; opens the region when it is first needed.
 
     to: the participant that results are for; None: what is sent are tasks, for any node.
     """
+
+    shares_tensors = False  # a node cannot keep a result alive until the submitter has mapped it
 
     def __init__(self, handle: Handle, to: int | None = None) -> None:
         self._handle = handle
@@ -144,6 +174,9 @@ class Payloads:
         self._sender = f"{self._place}-{os.getpid()}>{'' if to is None else to}."
         self.stored_bytes = 0  # ever
         self._region: RegionCore | None = None
+        self._is_shm_small: bool | None = None
+        self.spill: SpillFile | None = None  # the submitter's file
+        self.extension: Callable[[], Extension] | None = None  # creates one for each pickle
 
     @property
     def region(self) -> RegionCore:
@@ -171,9 +204,9 @@ class Payloads:
             return self._encode(taken_along, CALL, SPLIT_CALL)
         arrays = arrays_among(args, LARGE_BYTES)
         if arrays is not None:
-            rest, large = self._pickled((arrays.without(args), kwargs))
+            rest, large, shared = self._pickled((arrays.without(args), kwargs))
             # One of them may be among what is large in the rest, and must not become two.
-            if not large and len(rest) <= INLINE_BYTES:
+            if not large and not shared and len(rest) <= INLINE_BYTES:
                 return self._store(arrays, args, rest, CALL_ARRAYS)
         return self._encode(call, CALL, SPLIT_CALL)
 
@@ -186,26 +219,58 @@ class Payloads:
 
         Here as one object, which stays until somebody deletes it: the receiver.
         """
-        key = self.new_key()
-        self.store_together(key, parts)
+        key = self.store_together(self.new_key(), parts)
         return key, (key,)
 
-    def store_together(self, key: bytes, parts: list[Any]) -> None:
-        """Stores buffers as one object."""
+    def store_together(self, key: bytes, parts: list[Any]) -> bytes:
+        """Store buffers as one object, each at a multiple of 64 bytes, and return its key."""
         padded: list[Any] = []
         for part in parts:
             padded += [part, bytes(-len(part) % _ALIGNMENT)]
-            self.stored_bytes += len(part)
-        store(self._handle, self.region.index, key, padded)
+        return self.store(key, padded)
+
+    def store(self, key: bytes, parts: list[Any]) -> bytes:
+        """Store buffers under the key, or else in the temporary file. Return the key in use."""
+        size = sum(map(len, parts))
+        self.stored_bytes += size
+        if self.spill is not None and self._is_shm_short(size):
+            with contextlib.suppress(OSError):
+                return self._spill(self.spill, parts)
+        try:
+            store(self._handle, self.region.index, key, parts)
+        except (StoreFullError, LimitError) as error:
+            try:
+                if self.spill is not None:
+                    return self._spill(self.spill, parts)
+                cause = "the directory is not writable"
+            except OSError as failure:
+                cause = str(failure)
+            error.add_note(
+                f"the task's data does not fit into a temporary file in {folder()} either "
+                f"({cause}); set TMPDIR to a directory with free space"
+            )
+            raise
+        return key
+
+    def _spill(self, file: SpillFile, parts: list[Any]) -> bytes:
+        return f"{self._sender}@{file.write(parts):x}".encode()
+
+    def _is_shm_short(self, size: int) -> bool:
+        if self._is_shm_small is False:
+            return False
+        space = os.statvfs(FOLDER)
+        total, free = space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize
+        self._is_shm_small = 0 < total <= SMALL_SHM_BYTES
+        return self._is_shm_small and free - size < total // 4
 
     def new_key(self) -> bytes:
         """A key that is never used again."""
         return f"{self._sender}{next(_numbers)}".encode()
 
-    @staticmethod
-    def _pickled(value: Any) -> tuple[bytes, list[memoryview]]:
-        """The value's pickle, and the large buffers that it does not hold."""
+    def _pickled(self, value: Any) -> tuple[bytes, list[memoryview], list[Any] | None]:
+        """Return the pickle, the large buffers that it lacks, and the objects to keep alive."""
         buffers: list[memoryview] = []
+        shared: list[Any] | None = [] if self.shares_tensors else None
 
         def keep(buffer: pickle.PickleBuffer) -> bool:
             raw = buffer.raw()
@@ -214,10 +279,14 @@ class Payloads:
             buffers.append(raw)
             return False
 
-        return pickled(value, keep, buffers.clear), buffers
+        extension = None if self.extension is None else self.extension()
+        data = pickled(value, keep, buffers.clear, extension=extension, shared=shared)
+        return data, buffers, shared
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:
-        return self.pack(*self._pickled(value), small, large)
+        data, buffers, shared = self._pickled(value)
+        payload, codec, held = self.pack(data, buffers, small, large)
+        return payload, codec, (held, shared) if shared else held
 
     def pack(self, data: bytes, buffers: list[memoryview], small: int, large: int) -> Encoded:
         """A pickle and what was left out of it: `small` if it is all in a record, else `large`."""
@@ -230,13 +299,16 @@ class Payloads:
         return head + place + (body if inline else b""), large, held
 
     def open(self, task: Task) -> tuple[bytes, ...]:
-        """Looks at an answered task's outcome where it lies, so that it stays though its keys,
-        which are returned, be deleted and the cluster closed. Runs no code of users."""
+        """Copy an answered task's buffers into private memory and return their keys.
+
+        The caller may then delete the keys. No user code runs.
+        """
         keys: tuple[bytes, ...] = ()
-        if type(task.outcome) is bytes and task.outcome_codec in STORED:
-            keys = self.keys_of(task.outcome_codec, task.outcome)
+        payload = task.outcome
+        if type(payload) is bytes and task.outcome_codec in STORED:
+            keys = self.keys_of(task.outcome_codec, payload)
             try:
-                task.outcome = (task.outcome, self._views(keys))
+                task.outcome = (payload, [self._load(key, self.spill, _copy) for key in keys])
             except Exception as error:
                 if type(task.outcome) is bytes:  # otherwise another thread was faster
                     task.end(error)
@@ -261,19 +333,27 @@ class Payloads:
             return False, InitializerError(why)
         return False, failure_of(*value)
 
-    def _views(self, keys: tuple[bytes, ...]) -> list[memoryview]:
-        return [memoryview(self.region.view(key)) for key in keys]
+    def _load(
+        self, key: bytes, file: SpillFile | None, own: Callable[[memoryview], memoryview]
+    ) -> memoryview:
+        offset = spill_offset(key)
+        if offset is None:
+            view = memoryview(self.region.view(key))
+            return view if _READ_ONLY_MARK in key else own(view)
+        if file is None:
+            raise CorruptError(f"cannot read task data {key!r}: its sender has no temporary file")
+        return file.read(offset).toreadonly() if _READ_ONLY_MARK in key else file.read(offset)
 
     def decode(self, codec: int, payload: bytes) -> Any:
-        """The value again. May raise anything."""
+        """Return the decoded value. Unpickling may raise any exception."""
         if codec in (PICKLE, CALL):
             return pickle.loads(payload)
         if codec not in STORED:
             raise CorruptError(f"a payload of unknown codec {codec}")
-        return self._decode(codec, payload, self._views(self.keys_of(codec, payload)))
+        stored = [self._load(key, self.spill, private) for key in self.keys_of(codec, payload)]
+        return self._decode(codec, payload, stored)
 
-    def _decode(self, codec: int, payload: bytes, views: list[memoryview]) -> Any:
-        stored = [*map(private, views)]
+    def _decode(self, codec: int, payload: bytes, stored: list[memoryview]) -> Any:
         if codec in (ARRAY, CALL_ARRAYS):
             arrays, rest = arrays_again(payload, stored)
             if codec == ARRAY:
@@ -307,8 +387,12 @@ class Payloads:
     def drop(self, keys: Iterable[bytes]) -> None:
         """Deletes payloads; whoever looks at them keeps his view."""
         for key in keys:
-            with contextlib.suppress(KeyNotFoundError):
-                self.region.delete(key)
+            offset = spill_offset(key)
+            if offset is None:
+                with contextlib.suppress(KeyNotFoundError):
+                    self.region.delete(key)
+            elif self.spill is not None:
+                self.spill.free(offset)
 
     def forget_predecessors(self) -> None:
         """Deletes what was of, or for, whoever had this place before: perhaps this very process."""

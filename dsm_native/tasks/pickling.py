@@ -1,14 +1,15 @@
-"""Values as pickles: what goes by name, and what by value because nodes cannot import it.
+"""Pickles values for nodes, by name where a node can import them and otherwise by value.
 
-By value (cloudpickle) go `__main__`, whatever a child of `multiprocessing` calls it, and modules
-that had tasks run while they were imported: a node that imported them would run these in its turn.
-Everything else goes by name, by the C pickler.
+cloudpickle sends `__main__` (or `__mp_main__`) by value. It also does so for modules that ran tasks
+while they were imported, because a node that imported them would run those tasks again.
+The C pickler handles everything else.
 
-Safe from any thread: what is noted of a module is never taken back.
+Safe from any thread. A module that is marked as unimportable stays so.
 """
 
 from __future__ import annotations
 
+import copyreg
 import enum
 import functools
 import io
@@ -24,10 +25,19 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle  # type: ignore[import-untyped]
 
-from dsm_native._native.pickles import is_read_only, needs_reducers, reducers
+from dsm_native._native import containers
+from dsm_native._native.pickles import (
+    is_read_only,
+    needs_reducers,
+    plain_pickle_may_copy,
+    reducers,
+)
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.import_guard import being_imported
-from dsm_native.tasks import inheritance, namespaces
+from dsm_native.tasks import inheritance, libraries, namespaces
+
+# Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
+Extension = Callable[[Any, Callable[[Any], Any]], Any]
 
 MAIN = ("__main__", "__mp_main__")
 _unimportable: set[str] = set()
@@ -47,12 +57,20 @@ def pickled(
     begin_again: Callable[[], None] = lambda: None,
     arrays: Callable[[Any], Any] | None = None,
     by_value: list[Any] | None = None,
+    extension: Extension | None = None,
+    shared: list[Any] | None = None,
 ) -> bytes:
-    """The value's pickle; `keep` is asked for each buffer whether it stays in (true) or not.
+    """Pickle a value for another process.
 
-    `begin_again` is called when what was kept so far is void. `arrays` is asked first how each
-    array of numpy is reduced, and may return None. `by_value` gets the classes and functions that
-    go so.
+    Args:
+        value: The value.
+        keep: Called with each buffer. It returns True to keep the buffer inside the pickle.
+        begin_again: Called when pickling restarts, which voids the buffers passed so far.
+        arrays: Returns the reduction of a numpy array, or None for the default.
+        by_value: Receives the classes and functions that are pickled by value.
+        extension: Gets the first chance to reduce each object.
+        shared: Receives the tensors in shared memory, which the caller must keep alive until they
+            are unpickled. Without this list, such tensors are copied.
     """
 
     def keep_plain(buffer: pickle.PickleBuffer) -> Any:
@@ -62,8 +80,12 @@ def pickled(
 
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            data = pickle.dumps(value, 5, buffer_callback=keep_plain)
+            if plain_pickle_may_copy():
+                data = _dump_with_containers(value, keep_plain, shared)
+            else:
+                data = pickle.dumps(value, 5, buffer_callback=keep_plain)
             special = b"main__" in data or b"multiprocessing" in data or needs_reducers(data)
+            special = special or (extension is not None and (b"loguru" in data or b"tqdm" in data))
             if not special and not (_marks and any(mark in data for mark in _marks)):
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
@@ -79,6 +101,8 @@ def pickled(
         try:
             pickler = _Pickler(file, 5, buffer_callback=keep)
             pickler.arrays, pickler.by_value = arrays, by_value
+            pickler.extension, pickler.shared = extension, shared
+            pickler.containers = containers.reducers(False)
             pickler.dump(value)
         except Exception as error:
             if not isinstance(error, UsageError) and not inheritance.is_refused(error):
@@ -92,6 +116,26 @@ def pickled(
                 )
             raise
         return file.getvalue()
+
+
+def _dump_with_containers(value: Any, keep: Any, shared: list[Any] | None) -> bytes:
+    """Pickle with the C pickler, without copying tensors and frames into the stream."""
+    table = containers.reducers(False)
+    tensor = getattr(sys.modules.get("torch"), "Tensor", None)
+    if tensor is not None:
+        table = {**table, tensor: functools.partial(_reduce_container, table[tensor], shared)}
+    with io.BytesIO() as file:
+        pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+        pickler.dispatch_table = {**table, **copyreg.dispatch_table}
+        pickler.dump(value)
+        return file.getvalue()
+
+
+def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any:
+    if shared is not None and (reduction := libraries.reduce_shared_tensor(value)):
+        shared.append(value)
+        return reduction
+    return reducer(value)
 
 
 class Pickled:
@@ -185,11 +229,18 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     arrays: Callable[[Any], Any] | None
     by_value: list[Any] | None
+    extension: Extension | None
+    shared: list[Any] | None
+    containers: containers.Reducers
     dispatch_table = ChainMap(
         {**MADE_OF_FUNCTIONS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
     )
 
     def reducer_override(self, value: Any) -> Any:
+        if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
+            return _reduce_container(self.containers[type(value)], self.shared, value)
+        if self.extension and (extended := self.extension(value, super().reducer_override)):
+            return extended
         if type(value) is FunctionType and value.__code__ is _DISPATCH and not is_importable(value):
             return _dispatching, (dict(vars(value)["registry"]),)
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
@@ -322,7 +373,7 @@ class _Finder:
         frame = sys._getframe(1)
         while frame.f_back and frame.f_globals.get("__name__") == "importlib._bootstrap":
             frame = frame.f_back
-        if frame.f_code is pickled.__code__:
+        if frame.f_code in (pickled.__code__, _dump_with_containers.__code__):
             raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
         if name not in _AMENDED:
             return None

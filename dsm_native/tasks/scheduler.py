@@ -1,18 +1,16 @@
-"""Which task goes to which node, and what becomes of its outcome, for each process that has tasks.
+"""Schedules the tasks of one process and delivers their outcomes.
 
-Every process of a cluster may send tasks to every node, by mailboxes of its own (csrc/mem/
-mailbox.h): whoever made the cluster, whoever attached to it, a forked child, a task. Its tasks wait
-in the backlog until the dispatcher sends them.
+Every process of a cluster may send tasks to every node through its own mailboxes
+(csrc/mem/mailbox.h). Its tasks wait in the backlog until the dispatcher sends them.
 
-Threads. Whoever waits for a result takes from the rings what comes, for all, if nobody does so yet
-(result_pump.py). When nobody waits, the collector's thread does; it alone deals with nodes that end
-and come. Queues and channels change by single calls that no other thread and no interrupt can see
-half done. Nothing here runs code of users: who asks for a result unpickles it, and callbacks have
-threads of their own. A signal's handler may come between any two calls, and may submit and wait
-itself: no lock that others need is held.
+One waiting thread receives results for all threads (result_pump.py). If no thread is waiting, the
+collector thread does. Only the collector handles nodes that exit or join. Queues and channels
+change by single calls, which no other thread or interrupt sees half done. No user code runs here.
+The caller unpickles its result, and callbacks have their own threads. A signal handler may run
+between any two calls and may itself submit and wait, because no shared lock is held.
 
-Who starts the nodes' processes is another matter (`processes`): the owner (supervisor.py), or
-nobody here (observer.py).
+`processes` starts the node processes in the owner (supervisor.py), and watches them elsewhere
+(observer.py).
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ from dsm_native.nodes.ended import given_up, lost
 from dsm_native.nodes.preparation import Surroundings, Watch, surroundings
 from dsm_native.regions.region import Region
 from dsm_native.tasks.affinity import node_of
-from dsm_native.tasks.backlog import Backlog
+from dsm_native.tasks.backlog import Backlog, Lane
 from dsm_native.tasks.cancellation import Cancellation
 from dsm_native.tasks.definitions import renew
 from dsm_native.tasks.dispatcher import Dispatcher
@@ -72,6 +70,7 @@ _schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 def _disown() -> None:
     for scheduler in list(_schedulers):
         scheduler.foreign = True
+        scheduler.payloads.close()
 
 
 os.register_at_fork(after_in_child=_disown)
@@ -103,8 +102,8 @@ class Scheduler:
         self.name = handle.name
         self.foreign = False  # in a forked child: the mailboxes are the parent's alone
         self.gave_up = False
-        _schedulers.add(self)
         self.payloads = TaskPayloads(handle)
+        _schedulers.add(self)
         self.payloads.forget_predecessors()
         self.functions = Functions(self.payloads.encode_function)
         self.processes = processes
@@ -151,6 +150,7 @@ class Scheduler:
         self.functions.rest()
         with contextlib.suppress(DSMError):  # the cluster may have stopped
             self.payloads.sweep()
+        self.payloads.close()
 
     def _everything(self) -> list[Task]:
         under_way = [task for channel in self.channels for task in channel.under_way()]
@@ -185,11 +185,15 @@ class Scheduler:
             self.processes.try_again()
             self._wakeup.wake_second()
 
-    def submit(self, tasks: Iterable[Task]) -> None:
-        """Queues tasks and sends what the windows admit."""
+    def submit(self, tasks: Iterable[Task], lane: Lane | None = None) -> None:
+        """Queue tasks and send as many as the windows admit. A lane limits their nodes."""
         if self._subtasks is not None:
             tasks = self._subtasks.ask(tasks)
-        if type(tasks) is Supply and not self._depth:  # for any node; they are made here
+        if lane is not None:
+            for task in tasks:
+                task.depth = task.depth or self._depth
+                self._backlog.add_to_lane(lane, task)
+        elif type(tasks) is Supply and not self._depth:  # for any node; they are made here
             self._backlog.common.extend(tasks)
         else:
             for task in tasks:
@@ -253,8 +257,14 @@ class Scheduler:
         self.payloads.drop(keys)
         return True
 
-    def _tell(self, channel: WorkerChannel, now: Surroundings) -> bool:
+    def _encode_settings(self, now: Surroundings) -> tuple[bytes, int]:
+        spill = self.payloads.spill
+        now = now._replace(spill=None if spill is None else spill.address)
         payload, codec, self._lent = self.payloads.encode(now)
+        return payload, codec
+
+    def _tell(self, channel: WorkerChannel, now: Surroundings) -> bool:
+        payload, codec = self._encode_settings(now)
         return channel.tell(SETTING, codec, 0, 0, payload)
 
     def follow(self, function: Function) -> None:
@@ -343,7 +353,7 @@ class Scheduler:
             self._wakeup.wake_first()
 
     def _open(self, channel: WorkerChannel, serving: int) -> bool:
-        payload, codec, self._lent = self.payloads.encode(surroundings())
+        payload, codec = self._encode_settings(surroundings())
         return channel.open(serving, codec, payload)
 
     def _reap(self, channel: WorkerChannel) -> None:

@@ -1,22 +1,24 @@
-"""What tasks get: arguments and functions, stored once for all that need them.
+"""Stores the arguments and functions of tasks, once for all tasks that use them.
 
-A buffer is one object of the payloads' region. It lives as long as tasks or functions refer to it,
-so whatever becomes of a task (done, cancelled, lost, never sent), its arguments go with it, and if
-it runs again they are still there. One that is sent again is stored again only if its owner has
-changed it meanwhile, which its checksum tells: each task gets what was there when it was submitted.
+Each buffer is one stored object, which lives as long as a task or function refers to it. Arguments
+are therefore deleted with their task, however it ends, and are still there for a retry. A buffer
+that is sent again is stored again only if its checksum has changed. Each task gets the contents at
+the time of its submission.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
-from dsm_native._native.payload import StoredBuffer, address, checksum, living, store
+from dsm_native._native.payload import StoredBuffer, address, checksum, living
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks import inheritance
-from dsm_native.tasks.payloads import Encoded, Payloads, place_of
+from dsm_native.tasks.payloads import READ_ONLY, Encoded, Payloads, place_of, spill_offset
+from dsm_native.tasks.spill import SpillFile
 
 BUFFERS_MAX = 64  # of one call that are shared; more are stored together, for this call alone
 _ENDS_BYTES = 1024  # compared first: a buffer that is filled anew mostly differs there
@@ -25,10 +27,25 @@ _ENDS_BYTES = 1024  # compared first: a buffer that is filled anew mostly differ
 class TaskPayloads(Payloads):
     """Encodes what tasks get. For any thread; the scheduler's calls `sweep`."""
 
+    shares_tensors = True
+
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, handle.participant)
         self._known: dict[Any, int] = {}  # see Noted
         self._gone: list[bytes] = []  # keys of what nobody needs any more
+        self.sent_bytes = 0  # ever, including buffers that were stored already
+        self.spill = SpillFile.create()
+
+    def read_only(self) -> TaskPayloads:
+        """Return an encoder whose buffers the nodes use in place, without write access."""
+        other = copy.copy(self)
+        other._sender, other._known = self._sender + READ_ONLY, {}
+        return other
+
+    def close(self) -> None:
+        """Close the temporary file."""
+        if self.spill is not None:
+            self.spill.close()
 
     def encode_function(self, function: Any) -> Encoded:
         """A function, or an initializer with its arguments."""
@@ -43,9 +60,12 @@ class TaskPayloads(Payloads):
 
     def keep(self, parts: list[Any]) -> tuple[bytes, Any]:
         """Stores what is not stored yet; see Payloads.keep."""
+        self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
-            entry = StoredBuffer(self.new_key(), self._gone)
-            self.store_together(entry.key, parts)
+            entry = StoredBuffer(self.new_key(), self._gone)  # first, in case of an interrupt
+            key = self.store_together(entry.key, parts)
+            if key != entry.key:
+                entry = StoredBuffer(key, self._gone)
             return entry.key, entry
         entries = [self._store_once(part) for part in parts]
         return place_of([entry.key for entry in entries]), entries
@@ -57,11 +77,15 @@ class TaskPayloads(Payloads):
         entry: StoredBuffer | None = living(self._known, place)
         if entry is None or not self._has_now(entry, part):
             entry = StoredBuffer(self.new_key(), self._gone, self._known, place)
-            store(self._handle, self.region.index, entry.key, [part])
-            self.stored_bytes += len(part)
+            key = self.store(entry.key, [part])
+            if key != entry.key:
+                entry = StoredBuffer(key, self._gone, self._known, place)
+                entry.check = checksum(part)
         return entry
 
     def _has_now(self, entry: StoredBuffer, part: Any) -> bool:
+        if spill_offset(entry.key) is not None:
+            return bool(entry.check == checksum(part))
         try:
             stored = memoryview(self.region.view(entry.key))
         except DSMError:

@@ -103,7 +103,7 @@ def test_a_forked_child_has_the_result_for_itself(shared):
     assert (array == 5).all()
 
 
-def test_memory_comes_back_with_the_last_part_of_a_result(shared):
+def test_a_kept_result_pins_no_shared_memory(shared):
     def pins():
         participants = shared.stats()["participants"]
         return sum(entry["pins"] for entry in participants if entry["kind"] != "node")
@@ -112,10 +112,8 @@ def test_memory_comes_back_with_the_last_part_of_a_result(shared):
     part = array[5:10]
     part += 1
     del array
-    assert pins() >= 1
+    eventually(lambda: pins() == 0, "the stored result is released")
     assert part[0] == 2
-    del part
-    eventually(lambda: pins() == 0, "the result is let go of")
 
 
 def test_what_a_task_does_to_its_callable_no_other_call_sees(shared):

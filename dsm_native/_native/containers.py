@@ -1,0 +1,248 @@
+"""Pickle reducers for the containers of PyTorch, polars, Arrow and SciPy.
+
+Each reducer puts the elements into out-of-band buffers, so that a view uses them in place, and
+leaves out the elements that lie outside a slice. No library is imported until one of its objects
+is pickled or unpickled. An object that a reducer does not support uses its own pickle format.
+
+Stored values name `rebuild_tensor`, `rebuild_frame` and `rebuild_series`. These functions must keep
+their module, names and parameters.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from pickle import PickleBuffer
+from typing import Any
+from weakref import WeakValueDictionary
+
+from dsm_native._native.view import PinnedBuffer, offset_of, private
+
+COPIED_BYTES_MAX = 32768  # a smaller tensor or frame is copied faster than it is shared
+SLACK_BYTES = 4096  # unused bytes that are not worth compacting an Arrow array
+
+Reducers = dict[type, Callable[[Any], Any]]
+
+
+def reducers(stored: bool) -> Reducers:
+    """Return the reducers of the imported libraries. The caller must not change the result.
+
+    Args:
+        stored: True for a value in a region, which may be opened read-only. False for task data.
+    """
+    modules = sys.modules
+    return _build_reducers(
+        # A module that is still being imported lacks its classes.
+        getattr(modules.get("torch"), "Tensor", None),
+        getattr(modules.get("polars"), "DataFrame", None),
+        getattr(modules.get("polars"), "Series", None),
+        getattr(modules.get("pyarrow"), "Array", None),
+        stored and hasattr(modules.get("scipy.sparse"), "issparse"),
+    )
+
+
+@lru_cache(maxsize=4)
+def _build_reducers(tensor: Any, frame: Any, series: Any, array: Any, sparse: bool) -> Reducers:
+    table: Reducers = {tensor: _reduce_tensor, frame: _reduce_frame, series: _reduce_series}
+    if array is not None:
+        table |= dict.fromkeys(_with_subclasses(array), _reduce_arrow)
+    if sparse:
+        for name in [f"{form}_{kind}" for form in ("csr", "csc", "bsr") for kind in _SPARSE_KINDS]:
+            table[getattr(sys.modules["scipy.sparse"], name, None)] = _reduce_sparse  # type: ignore[index]
+    return {kind: reducer for kind, reducer in table.items() if kind is not None}
+
+
+def _with_subclasses(kind: Any) -> Iterator[type]:
+    yield kind
+    for subclass in kind.__subclasses__():
+        yield from _with_subclasses(subclass)
+
+
+# ---- PyTorch -----------------------------------------------------------------------------------
+
+
+class _Elements:
+    """The bytes of a tensor. Tied weights share one instance, so a pickle holds them once."""
+
+    def __init__(self, array: Any) -> None:
+        self.array = array
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return memoryview, (PickleBuffer(self.array),)
+
+
+# An entry lives as long as the memo of a pickler refers to it. The key is address and length.
+_elements: WeakValueDictionary[tuple[int, int], _Elements] = WeakValueDictionary()
+# The copy-on-write mapping of each open view, by the identity of its PinnedBuffer.
+_mappings: WeakValueDictionary[int, Any] = WeakValueDictionary()
+
+
+def _reduce_tensor(tensor: Any) -> Any:
+    torch = sys.modules["torch"]
+    if (
+        not tensor.is_cpu
+        or tensor.layout is not torch.strided
+        or tensor.is_quantized
+        or tensor.is_nested
+        or vars(tensor)
+        or any(getattr(tensor, "names", ()))
+    ):
+        return tensor.__reduce_ex__(5)
+    # Dimensions go in memory order, so that a transposed or channels-last tensor keeps its layout.
+    order = sorted(range(tensor.dim()), key=lambda dimension: -tensor.stride(dimension))
+    if tensor.is_contiguous():
+        order.sort()
+    dense = tensor.detach().resolve_conj().resolve_neg()
+    for dimension, stride in enumerate(tensor.stride()):
+        if stride == 0 and tensor.shape[dimension] > 1:  # an expanded tensor repeats its elements
+            dense = dense.narrow(dimension, 0, 1)
+    dense = dense.permute(order).contiguous()
+    elements: Any = b""
+    if dense.numel():
+        array = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+        # DLPack, unlike numpy(), leaves the sender's storage resizable.
+        import numpy
+
+        key = array.data_ptr(), array.numel()
+        elements = _elements.setdefault(key, _Elements(_as_writable(numpy.from_dlpack(array))))
+    layout = tuple(dense.shape), tuple(order), tuple(tensor.shape)
+    return rebuild_tensor, (elements, tensor.dtype, *layout, tensor.requires_grad)
+
+
+def _as_writable(array: Any) -> Any:
+    """Older numpy marks DLPack arrays read-only. The pickler only reads them."""
+    if array.flags.writeable:
+        return array
+    import ctypes
+
+    writable: Any = (ctypes.c_ubyte * array.nbytes).from_address(array.ctypes.data)
+    writable.owner = array
+    return memoryview(writable).cast("B")
+
+
+def rebuild_tensor(
+    elements: Any,
+    dtype: Any,
+    dense_shape: tuple[int, ...],
+    order: tuple[int, ...],
+    shape: tuple[int, ...],
+    requires_grad: bool,
+) -> Any:
+    """Unpickle a tensor. PyTorch has no read-only tensors, so a view is mapped copy-on-write."""
+    import torch
+
+    if len(elements) > COPIED_BYTES_MAX:
+        dense = torch.frombuffer(_map_privately(elements), dtype=dtype).view(dense_shape)
+    elif len(elements):
+        dense = torch.frombuffer(bytearray(elements), dtype=dtype).view(dense_shape).clone()
+    else:
+        dense = torch.empty(dense_shape, dtype=dtype)
+    if order != tuple(range(len(order))):
+        dense = dense.permute([order.index(dimension) for dimension in range(len(order))])
+    if shape != dense.shape:
+        dense = dense.expand(shape)
+    return dense.detach().requires_grad_(requires_grad)
+
+
+def _map_privately(view: memoryview) -> Any:
+    if not view.readonly:
+        return view
+    pinned = view.obj
+    if type(pinned) is not PinnedBuffer:
+        return bytearray(view)
+    import numpy
+
+    mapping = _mappings.get(id(pinned))
+    if mapping is None:
+        whole = private(memoryview(pinned), 0)
+        mapping = numpy.frombuffer(whole, "u1")
+        if type(whole.obj) is not bytearray:  # a mapping keeps `pinned`, and so its identity
+            _mappings[id(pinned)] = mapping
+    start = offset_of(view)
+    return mapping[start : start + view.nbytes]
+
+
+# ---- Arrow and polars --------------------------------------------------------------------------
+
+
+def _reduce_arrow(array: Any) -> Any:
+    """Tables, batches and chunked arrays are pickled as their arrays, so this covers them too."""
+    pyarrow = sys.modules["pyarrow"]
+    try:
+        total = array.get_total_buffer_size()
+        if total > SLACK_BYTES:
+            flat_type = _without_views(array.type)
+            if flat_type == array.type:
+                if total > array.nbytes * 9 // 8 + SLACK_BYTES:
+                    array = pyarrow.concat_arrays([array])
+            else:  # concatenation would keep the complete data buffers of string views
+                flat = array.cast(flat_type)
+                if total > 2 * flat.nbytes + 16 * len(array) + SLACK_BYTES:
+                    array = pyarrow.concat_arrays([flat]).cast(array.type)
+    except pyarrow.ArrowException:  # Arrow cannot compact every type
+        pass
+    return array.__reduce__()
+
+
+def _without_views(kind: Any) -> Any:
+    """Return the Arrow type with ordinary strings in place of string views."""
+    pyarrow, name = sys.modules["pyarrow"], str(kind)
+    if "_view" not in name:
+        return kind
+    if name in ("string_view", "binary_view"):
+        return pyarrow.large_string() if name == "string_view" else pyarrow.large_binary()
+    if pyarrow.types.is_struct(kind):
+        return pyarrow.struct([field.with_type(_without_views(field.type)) for field in kind])
+    if pyarrow.types.is_large_list(kind) or pyarrow.types.is_list(kind):
+        return pyarrow.large_list(kind.value_field.with_type(_without_views(kind.value_type)))
+    return kind
+
+
+def _to_arrow(frame: Any) -> Any:
+    """Return a table that shares the frame's memory, or None if the frame cannot go as one."""
+    polars = sys.modules["polars"]
+    if frame.estimated_size() <= COPIED_BYTES_MAX or polars.Object in frame.dtypes:
+        return None
+    try:
+        table = frame.to_arrow(compat_level=polars.CompatLevel.newest())
+        return table if rebuild_frame(table.slice(0, 1)).schema == frame.schema else None
+    except Exception:  # pyarrow is not installed, or lacks one of the types
+        return None
+
+
+def _reduce_frame(frame: Any) -> Any:
+    table = _to_arrow(frame)
+    return frame.__reduce_ex__(5) if table is None else (rebuild_frame, (table,))
+
+
+def _reduce_series(series: Any) -> Any:
+    table = _to_arrow(series.to_frame("values"))
+    return series.__reduce_ex__(5) if table is None else (rebuild_series, (table, series.name))
+
+
+def rebuild_frame(table: Any) -> Any:
+    """Unpickle a polars frame."""
+    import polars
+
+    return polars.from_arrow(table, rechunk=False)
+
+
+def rebuild_series(table: Any, name: str) -> Any:
+    """Unpickle a polars series."""
+    return rebuild_frame(table).to_series().alias(name)
+
+
+# ---- SciPy -------------------------------------------------------------------------------------
+
+_SPARSE_KINDS = ("matrix", "array")
+
+
+def _reduce_sparse(matrix: Any) -> Any:
+    """Store the canonical form, which SciPy would otherwise create in place on the first read."""
+    if not matrix.has_canonical_format:
+        attributes = vars(matrix)
+        matrix = matrix.copy()
+        matrix.sum_duplicates()
+        vars(matrix).update({name: attributes[name] for name in attributes.keys() - vars(matrix)})
+    return matrix.__reduce_ex__(5)

@@ -1,0 +1,131 @@
+"""The top level of a guarded script, which each worker of a `Pool` runs once.
+
+A script is guarded if it creates its pools while an `if __name__ == "__main__":` block is running.
+A worker runs such a script as `__mp_main__`, as a spawned child of `multiprocessing` does. Nodes of
+other clusters never run a script.
+"""
+
+from __future__ import annotations
+
+import ast
+import multiprocessing
+import sys
+import threading
+import tokenize
+from collections.abc import Iterator
+from functools import lru_cache
+from types import FrameType, ModuleType
+
+from dsm_native.nodes import script
+
+_Spans = list[range]  # line numbers
+
+_unguarded = False  # whether the script has created a pool outside a guard
+
+
+class GuardedScript:
+    """The source of the running script, and the definitions that a worker gets by running it."""
+
+    def __init__(self, file: str, package: str | None, source: str, names: frozenset[str]) -> None:
+        self.file, self.package, self.source, self.names = file, package, source, names
+
+    def run(self) -> None:
+        """Run the top level in this worker, unless it has run already."""
+        if script.top_level is not None:
+            return
+        module, main = ModuleType("__mp_main__"), sys.modules["__main__"]
+        module.__file__, module.__package__ = self.file, self.package
+        method = multiprocessing.get_start_method(allow_none=True)
+        multiprocessing.set_start_method(None, force=True)  # the script may set it again
+        sys.modules["__mp_main__"], script.top_level = module, vars(module)
+        script.top_level_names = self.names
+        try:
+            exec(compile(self.source, self.file, "exec", dont_inherit=True), vars(module))
+        except BaseException:
+            sys.modules["__mp_main__"], script.top_level = main, None
+            raise
+        finally:
+            if method is not None:
+                multiprocessing.set_start_method(method, force=True)
+
+
+def find_guarded_script() -> GuardedScript | None:
+    """Return the running script if its main guard is executing, and None otherwise."""
+    global _unguarded
+    main = sys.modules["__main__"]
+    file, spec = vars(main).get("__file__"), vars(main).get("__spec__")
+    frame = _find_top_frame(main)
+    # A package's __main__.py needs no guard, so `multiprocessing` does not run it either.
+    if _unguarded or not file or frame is None or (spec and spec.name.endswith("__main__")):
+        return None
+    try:
+        source, guards, names = _analyze(frame.f_code.co_filename)
+    except (OSError, SyntaxError, ValueError):  # standard input, an archive or a deleted file
+        return None
+    if not any(frame.f_lineno in lines for lines in guards):
+        _unguarded = True
+        return None
+    return GuardedScript(frame.f_code.co_filename, main.__package__, source, names)
+
+
+def _find_top_frame(main: ModuleType) -> FrameType | None:
+    found, frame = None, sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None:
+        if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
+            found = frame
+        frame = frame.f_back
+    return found
+
+
+@lru_cache(maxsize=1)
+def _analyze(file: str) -> tuple[str, _Spans, frozenset[str]]:
+    """Return the source, the guarded lines, and the names that only the top level binds."""
+    with tokenize.open(file) as stream:
+        source = stream.read()
+    tree = ast.parse(source, file)
+    statements = list(_walk_scope(tree))
+    blocks = [block for node in statements if (block := _guarded_block(node))]
+    guards = [range(block[0].lineno, (block[-1].end_lineno or 0) + 1) for block in blocks]
+    outside: set[str] = set()
+    rebound = {name for node in ast.walk(tree) if type(node) is ast.Global for name in node.names}
+    for node in statements:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            name = node.name
+        elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
+            name = node.id
+        else:
+            continue
+        # A worker also runs the lines after the guard, which the script itself has yet to reach.
+        is_early = bool(guards) and not any(node.lineno in lines for lines in guards)
+        (outside if is_early and node.lineno < guards[-1].start else rebound).add(name)
+    return source, guards, frozenset(outside - rebound)
+
+
+def _walk_scope(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes of one scope, without the bodies of functions and classes."""
+    for child in ast.iter_child_nodes(node):
+        yield child
+        if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield from _walk_scope(child)
+
+
+def _guarded_block(node: ast.AST) -> list[ast.stmt]:
+    """Return the statements of an `if` that run in `__main__` and not in a worker."""
+    if not isinstance(node, ast.If):
+        return []
+    test = node.test
+    is_and = isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)
+    for term in test.values if is_and else [test]:  # type: ignore[attr-defined]
+        text = ast.unparse(term)
+        if text in _IS_MAIN:
+            return node.body
+        if text in _IS_NOT_MAIN and not is_and:
+            return node.orelse
+    return []
+
+
+_IS_MAIN = {
+    *("__name__ == '__main__'", "'__main__' == __name__", "__name__ in '__main__'"),
+    *("__name__ in ('__main__',)", "__name__ in ['__main__']", "__name__ in {'__main__'}"),
+}
+_IS_NOT_MAIN = {"__name__ != '__main__'", "'__main__' != __name__"}

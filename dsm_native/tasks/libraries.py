@@ -1,0 +1,95 @@
+"""Reducers for library objects that a worker must share with its parent instead of copying.
+
+No library is imported here until one of its objects is pickled or unpickled.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+from dsm_native.tasks.inheritance import Descriptor
+
+
+def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:
+    """Return the reduction of a loguru logger or of tqdm's lock, or None for other values."""
+    kind = type(value)
+    if kind.__name__ == "Logger" and kind.__module__ == "loguru._logger":
+        if value._core is sys.modules["loguru"].logger._core:
+            return _rebuild_logger, (value._options,)
+    elif kind.__name__ == "TqdmDefaultWriteLock" and kind.__module__ == "tqdm.std":
+        return _rebuild_tqdm_lock, (_add_named_lock(value),)
+    return None
+
+
+def _rebuild_logger(options: Any) -> Any:
+    """Return the worker's logger with the sender's bound context. Sinks are not copied."""
+    from loguru import logger
+
+    own: Any = logger
+    return own if own._options == options else type(own)(own._core, *options)
+
+
+def _add_named_lock(lock: Any) -> Any:
+    """Extend tqdm's lock, whose own semaphore serves only forked children, with a named one."""
+    import multiprocessing
+
+    with lock:
+        if "named_lock" not in vars(lock):
+            lock.named_lock = multiprocessing.get_context("spawn").RLock()
+            lock.named_lock.acquire()  # the end of the block releases all listed locks
+            lock.locks.append(lock.named_lock)
+    return lock.named_lock
+
+
+def _rebuild_tqdm_lock(named_lock: Any) -> Any:
+    from tqdm.std import TqdmDefaultWriteLock
+
+    lock: Any = TqdmDefaultWriteLock.__new__(TqdmDefaultWriteLock)
+    lock.named_lock, lock.locks = named_lock, [named_lock]
+    return lock
+
+
+def is_shared_tensor(value: Any) -> bool:
+    """Return whether the value is a dense CPU tensor after `share_memory_()`."""
+    torch = sys.modules.get("torch")
+    if torch is None or type(value) is not getattr(torch, "Tensor", None):
+        return False
+    is_dense = value.layout is torch.strided and not (value.is_nested or value.is_quantized)
+    return bool(is_dense and value.is_cpu and value.numel() and value.is_shared())
+
+
+def reduce_shared_tensor(value: Any) -> Any:
+    """Return a reduction that maps a shared tensor's memory, or None for other values.
+
+    Any number of workers can unpickle it while the sender keeps the tensor alive.
+    """
+    if not is_shared_tensor(value):
+        return None
+    storage = value.untyped_storage()
+    try:
+        descriptor = storage._get_shared_fd()
+    except RuntimeError:  # the "file_system" sharing strategy
+        source = storage._share_filename_cpu_()
+    else:
+        if descriptor < 0:  # a mapped file
+            return None
+        source = Descriptor(descriptor), storage.nbytes()
+    layout = value.storage_offset(), tuple(value.shape), value.stride()
+    return _rebuild_shared_tensor, (source, value.dtype, layout, value.requires_grad)
+
+
+def _rebuild_shared_tensor(source: Any, dtype: Any, layout: Any, requires_grad: bool) -> Any:
+    import torch
+
+    storages: Any = torch.UntypedStorage
+    if isinstance(source[0], Descriptor):
+        descriptor = source[0].detach()
+        try:
+            storage = storages._new_shared_fd_cpu(descriptor, source[1])
+        finally:
+            os.close(descriptor)
+    else:
+        storage = storages._new_shared_filename_cpu(*source)
+    return torch.empty(0, dtype=dtype).set_(storage, *layout).requires_grad_(requires_grad)

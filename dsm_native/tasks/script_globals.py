@@ -1,0 +1,264 @@
+"""Pickling for pools whose workers have run the script's top level (nodes/top_level.py).
+
+Both sides have the script's top-level functions and classes, so those are pickled by name. Every
+other function of the script is pickled by value and uses the receiver's globals.
+
+A function or class takes along the globals that it uses, each with a digest of its pickle. So a
+worker also sees values that the script set under its guard, as a forked worker does. The worker
+keeps its own object in these cases:
+
+- The value cannot be pickled.
+- Its own object has the same digest. Sentinels and registries then keep their identity.
+- The digest has not changed since the last task. Caches and counters then persist.
+- The initializer uses or sets the global.
+
+Results take no globals along.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import pickle
+import sys
+from collections.abc import Iterator, Mapping
+from functools import cached_property, partial, partialmethod, singledispatchmethod
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, cast
+
+from cloudpickle.cloudpickle import _find_imported_submodules  # type: ignore[import-untyped]
+
+from dsm_native._native.payload import checksum
+from dsm_native.exceptions import UsageError
+from dsm_native.nodes import script
+from dsm_native.tasks import inheritance, libraries, namespaces
+from dsm_native.tasks.pickling import MADE_OF_FUNCTIONS, MAIN, Pickled, pickled
+
+_DEFINITIONS = (type, FunctionType, *MADE_OF_FUNCTIONS)
+_ABSENT = object()
+# Attributes through which a decorator or descriptor refers to a function.
+_WRAPPERS: dict[type, tuple[str, ...]] = {
+    property: ("fget", "fset", "fdel"),
+    classmethod: ("__func__",),
+    staticmethod: ("__func__",),
+    cached_property: ("func",),
+    partialmethod: ("func",),
+    singledispatchmethod: ("dispatcher",),
+}
+
+# Owner (None for a global, or a class), name, digest, value. Without a digest, the value is a
+# string that says why it could not be pickled.
+_Binding = tuple[type | None, str, int | None, Any]
+
+# On a worker, by owner and name:
+_digests: dict[tuple[type | None, str], int] = {}  # of the value that arrived last
+_owned: set[tuple[type | None, str]] = set()  # by the initializer
+_unpicklable: dict[str, str] = {}  # the reason, by the name of the global
+
+
+def _script_namespace() -> dict[str, Any]:
+    return vars(sys.modules["__main__"]) if script.top_level is None else script.top_level
+
+
+def _look_up(qualname: str) -> Any:
+    first, *rest = qualname.split(".")
+    found = _script_namespace().get(first, _ABSENT)
+    if found is _ABSENT:
+        found = getattr(sys.modules["__main__"], first)
+    for name in rest:
+        found = getattr(found, name)
+    return found
+
+
+def _make_function(make: Any, code: CodeType, _globals: Any, *more: Any) -> Any:
+    return make(code, _script_namespace(), *more)
+
+
+class ByName:
+    """A pickler extension that sends the script's definitions without their globals.
+
+    Args:
+        names: The globals that mean the same definition in the script and in its workers.
+    """
+
+    def __init__(self, names: frozenset[str]) -> None:
+        self.names = names
+
+    def __call__(self, value: Any, by_value: Any) -> Any:
+        """Return the value's reduction or None. `by_value(value)` returns cloudpickle's."""
+        if not isinstance(value, _DEFINITIONS):
+            return libraries.reduce_for_pool(value)
+        if self._has_name(value):
+            return _look_up, (cast(Any, value).__qualname__,)
+        if type(value) is not FunctionType or value.__globals__ is not _script_namespace():
+            return None
+        reduction = by_value(value)
+        if reduction is NotImplemented:  # functools.wraps has given it an importable name
+            return None
+        make, arguments, state, *rest = reduction
+        state[1]["__globals__"] = {}
+        return _make_function, (make, arguments[0], None, *arguments[2:]), state, *rest
+
+    def _has_name(self, value: Any) -> bool:
+        qualname = getattr(value, "__qualname__", "")
+        if getattr(value, "__module__", "") in MAIN and qualname.partition(".")[0] in self.names:
+            with contextlib.suppress(AttributeError):
+                return _look_up(qualname) is value
+        return False
+
+
+class WithGlobals(ByName):
+    """A pickler extension for one pickle of tasks. It adds the globals that definitions use."""
+
+    def __init__(self, names: frozenset[str]) -> None:
+        super().__init__(names)
+        self._bindings: dict[tuple[type | None, str], _Binding] = {}
+
+    def __call__(self, value: Any, by_value: Any) -> Any:
+        reduction = super().__call__(value, by_value)
+        if reduction is None or not isinstance(value, _DEFINITIONS):
+            return reduction
+        namespace = _script_namespace()
+        codes: list[CodeType] = []
+        related: list[Any] = []
+        attributes: list[tuple[type, str]] = []
+        self._collect(value, codes, related, attributes, set())
+        names = sorted({name for code in codes for name in namespaces.globals_of(code)})
+        used = {name: namespace[name] for name in names if name in namespace}
+        modules = [one for one in used.values() if isinstance(one, ModuleType)]
+        related += [one for code in codes for one in _find_imported_submodules(code, modules)]
+        bindings = [self._bind(None, name, one) for name, one in used.items() if name[:2] != "__"]
+        bindings += [self._bind(owner, name, vars(owner)[name]) for owner, name in attributes]
+        if not related and not bindings:
+            return reduction
+        make, arguments, state, _, _, set_state = (*reduction, None, None, None, None)[:6]
+        return make, arguments, (set_state, state, related, bindings), None, None, _set_state
+
+    def _collect(
+        self,
+        value: Any,
+        codes: list[CodeType],
+        related: list[Any],
+        attributes: list[tuple[type, str]],
+        seen: set[int],
+    ) -> None:
+        """Find the script's code and class attributes within one definition."""
+        if id(value) in seen:
+            return
+        if seen and isinstance(value, _DEFINITIONS) and self._has_name(value):
+            related.append(value)  # it takes its own globals along
+            return
+        seen.add(id(value))
+        parts: list[Any] = []
+        if isinstance(value, type):
+            if value.__module__ in MAIN:
+                parts = [*value.__bases__, type(value), *vars(value).values()]
+                if self._has_name(value):
+                    attributes += [(value, name) for name in _data_attributes(value)]
+        elif type(value) is FunctionType:
+            if value.__globals__ is _script_namespace():
+                codes.append(value.__code__)
+            parts = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
+            parts += vars(value).get("registry", {}).values() if "dispatch" in vars(value) else ()
+            for cell in value.__closure__ or ():
+                with contextlib.suppress(ValueError):  # an empty cell
+                    parts.append(cell.cell_contents)
+        elif type(value) in MADE_OF_FUNCTIONS and type(value) is not cached_property:
+            parts = [getattr(value, "__wrapped__", None)]
+        else:
+            parts = [getattr(value, name) for name in _WRAPPERS.get(type(value), ())]
+        for part in parts:
+            self._collect(part, codes, related, attributes, seen)
+
+    def _bind(self, owner: type | None, name: str, value: Any) -> _Binding:
+        binding = self._bindings.get((owner, name))
+        if binding is None:
+            try:
+                binding = owner, name, *_digest(value, self.names)
+            except Exception as error:
+                # A lock or queue that each worker created for itself would silently not work.
+                module = str(type(value).__module__)
+                if isinstance(error, UsageError) and module.startswith("multiprocessing."):
+                    raise
+                binding = owner, name, None, f"{type(error).__name__}: {error}"
+            self._bindings[owner, name] = binding
+        return binding
+
+
+def _data_attributes(kind: type) -> list[str]:
+    """Return the attributes that the script may have set after it defined the class."""
+    if issubclass(kind, enum.Enum):
+        return []
+    return [
+        name
+        for name, value in vars(kind).items()
+        if not name.startswith(("__", "_abc_")) and not hasattr(type(value), "__get__")
+    ]
+
+
+def _digest(value: Any, names: frozenset[str]) -> tuple[int, Any]:
+    """Return a checksum of the value's pickle, and the object to pickle in its place."""
+    buffers: list[pickle.PickleBuffer] = []
+    with inheritance.spawning() as inherited:
+        data = pickled(value, buffers.append, buffers.clear, extension=ByName(names), shared=[])
+    digest = hash((checksum(data), *(checksum(buffer.raw()) for buffer in buffers)))
+    # Locks, queues and shared values can be pickled only while a child is being spawned.
+    if inherited:
+        return digest, Pickled(data, *buffers)
+    return digest, value
+
+
+# ---- on a worker -------------------------------------------------------------------------------
+
+
+def _set_state(definition: Any, packed: tuple[Any, Any, Any, list[_Binding]]) -> None:
+    set_state, state, _, bindings = packed
+    if set_state is not None:
+        set_state(definition, state)
+    if bindings:
+        # A worker caches functions, and another task may change the globals in between.
+        namespaces.restore_before_calls(partial(_apply, bindings))
+        _apply(bindings)
+
+
+def _apply(bindings: list[_Binding]) -> None:
+    for owner, name, digest, value in bindings:
+        key = owner, name
+        if digest is None:
+            _unpicklable[name] = value
+        elif _digests.get(key) != digest and key not in _owned:
+            holder: Mapping[str, Any] = _script_namespace() if owner is None else vars(owner)
+            own = holder.get(name, _ABSENT)
+            if own is not value and (key in _digests or not _has_digest(own, digest)):
+                if owner is None:
+                    _script_namespace()[name] = value
+                else:
+                    setattr(owner, name, value)
+            _digests[key] = digest
+
+
+def _has_digest(value: Any, digest: int) -> bool:
+    try:
+        return value is not _ABSENT and _digest(value, script.top_level_names)[0] == digest
+    except Exception:
+        return False
+
+
+@contextlib.contextmanager
+def initializing() -> Iterator[None]:
+    """Give the worker the globals that the initializer, which runs in the block, uses or sets."""
+    before = dict(_script_namespace())
+    yield
+    _owned.update(_digests)
+    for name, value in [*_script_namespace().items()]:
+        if before.get(name, _ABSENT) is not value:
+            _owned.add((None, name))
+
+
+def explain(error: BaseException) -> None:
+    """Add the cause to a NameError for a global that could not be sent."""
+    if isinstance(error, NameError) and error.name in _unpicklable:
+        error.add_note(
+            f"the global {error.name!r} is set under the script's main guard and cannot be pickled "
+            f"({_unpicklable[error.name]}); create it at the top level or in the pool's initializer"
+        )

@@ -1,0 +1,155 @@
+"""Task data that does not fit into shared memory, in one temporary file per submitting process.
+
+The file has no name, so the kernel frees it when the submitter exits for any reason. It holds the
+submitter's arguments and the results for it. Nodes open it through /proc.
+
+Records are appended at page boundaries, and an offset is never reused. Freeing a record punches a
+hole. Each record starts with its length and checksum, so a reader detects a freed record. A node
+that is killed while it writes leaves unused space until the submitter closes the cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import mmap
+import os
+import struct
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from dsm_native._native.payload import checksum
+from dsm_native.exceptions import CorruptError
+
+_HEADER = struct.Struct("<QQ")  # length, checksum
+_HUGE_PAGE_BYTES = 1 << 21
+
+
+def folder() -> str:
+    """Return the directory of the temporary files."""
+    chosen = os.environ.get("TMPDIR", "")
+    return chosen if os.path.isdir(chosen) else "/tmp"
+
+
+def allocate(size: int) -> memoryview:
+    """Return writable private memory. Large blocks use huge pages, which fill much faster."""
+    if size < 2 * _HUGE_PAGE_BYTES:
+        return memoryview(bytearray(size))
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memoryview(memory)
+
+
+class SpillFile:
+    """The file that a process has open as a descriptor. Safe for any process and thread."""
+
+    def __init__(self, pid: int, descriptor: int, inode: int) -> None:
+        self.address = pid, descriptor, inode
+        self._close: Callable[[], object] | None = None
+
+    @classmethod
+    def create(cls) -> SpillFile | None:
+        """Create this process's file. Return None if the directory is not writable."""
+        try:
+            try:
+                descriptor = os.open(folder(), os.O_TMPFILE | os.O_RDWR, 0o600)
+            except OSError:  # some file systems lack O_TMPFILE
+                path = os.path.join(folder(), f"dsm-spill-{os.urandom(8).hex()}")
+                descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
+                os.unlink(path)
+        except OSError:
+            return None
+        file = cls(os.getpid(), descriptor, os.fstat(descriptor).st_ino)
+        finalizer = weakref.finalize(file, _close_if_same, *file.address[1:])
+        finalizer.atexit = False  # tasks may still run at exit
+        file._close = finalizer
+        return file
+
+    def close(self) -> None:
+        """Close the descriptor, in the creator or in a child that it has forked."""
+        if self._close is not None:
+            self._close()
+
+    def _open(self) -> Any:
+        pid, descriptor, inode = self.address
+        path = f"/proc/{pid}/fd/{descriptor}"
+        # The number may belong to another file by now, which must not even be opened.
+        if os.stat(path).st_ino == inode:
+            file = open(path, "r+b", buffering=0)  # noqa: SIM115
+            info = os.fstat(file.fileno())
+            if info.st_ino == inode and not info.st_nlink:
+                return file
+            file.close()
+        raise FileNotFoundError(f"process {pid} has closed its temporary file")
+
+    def write(self, parts: list[Any]) -> int:
+        """Append the buffers as one record and return its offset. Raises OSError."""
+        length = sum(map(len, parts))
+        with self._open() as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            try:
+                offset: int = file.seek(0, os.SEEK_END)
+                file.truncate(offset + _round_up(_HEADER.size + length))
+            finally:
+                fcntl.flock(file, fcntl.LOCK_UN)
+            try:
+                file.seek(offset + _HEADER.size)
+                for buffer in parts:
+                    part = memoryview(buffer)
+                    while part.nbytes:
+                        part = part[file.write(part) :]
+                with _map(file, offset, length) as record:
+                    with memoryview(record) as view:
+                        header = _HEADER.pack(length, checksum(view[_HEADER.size :]))
+                    os.pwrite(file.fileno(), header, offset)
+            except BaseException:
+                _punch(file, offset, length)
+                raise
+        return offset
+
+    def read(self, offset: int) -> memoryview:
+        """Return a private copy of a record. Raises OSError or CorruptError."""
+        with self._open() as file:
+            length, expected = _read_header(file, offset)
+            data = rest = allocate(length)
+            file.seek(offset + _HEADER.size)
+            while rest.nbytes and (count := file.readinto(rest)):
+                rest = rest[count:]
+        if not length or checksum(data) != expected:
+            raise CorruptError(
+                "cannot read task data from its temporary file: the record was freed or corrupted; "
+                "submit the task again"
+            )
+        return data
+
+    def free(self, offset: int) -> None:
+        """Release a record's disk space. Doing so twice is harmless."""
+        with contextlib.suppress(OSError), self._open() as file:
+            _punch(file, offset, _read_header(file, offset)[0])
+
+
+def _close_if_same(descriptor: int, inode: int) -> None:
+    with contextlib.suppress(OSError):
+        if os.fstat(descriptor).st_ino == inode:
+            os.close(descriptor)
+
+
+def _round_up(size: int) -> int:
+    return size + -size % mmap.PAGESIZE
+
+
+def _read_header(file: Any, offset: int) -> tuple[int, int]:
+    header = os.pread(file.fileno(), _HEADER.size, offset)
+    length, expected = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
+    return (length, expected) if offset + length < os.fstat(file.fileno()).st_size else (0, 0)
+
+
+def _map(file: Any, offset: int, length: int) -> mmap.mmap:
+    return mmap.mmap(file.fileno(), _HEADER.size + length, offset=offset)
+
+
+def _punch(file: Any, offset: int, length: int) -> None:
+    with contextlib.suppress(OSError), _map(file, offset, length) as record:
+        record.madvise(mmap.MADV_REMOVE)

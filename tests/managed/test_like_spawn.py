@@ -1,0 +1,310 @@
+"""The same scripts print the same lines with a standard pool and with ours."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+from processes import environment
+
+STANDARD = "import multiprocessing\nPool = multiprocessing.get_context({!r}).Pool\n"
+OURS = "from dsm_native.multiprocessing import Pool\n"
+
+
+def run(folder, source, *command):
+    folder.mkdir(exist_ok=True)
+    (folder / "script.py").write_text(source)
+    done = subprocess.run(
+        [sys.executable, *(command or ["script.py"])],
+        cwd=folder,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def compare(tmp_path, source, method):
+    expected = run(tmp_path / "standard", STANDARD.format(method) + source).stdout
+    found = run(tmp_path / "ours", OURS + source)
+    assert expected
+    assert (found.stdout, found.stderr) == (expected, "")
+
+
+TOP_LEVEL = """
+import codecs, collections, copyreg, dataclasses, decimal, enum, functools
+import sqlite3, threading, warnings
+decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+warnings.simplefilter("error", UserWarning)
+codecs.register_error("star", lambda error: ("*", error.end))
+MISSING, local, calls = object(), threading.local(), []
+database = sqlite3.connect(":memory:")
+Point = collections.namedtuple("Point", "x y")
+connection = None
+
+class Color(enum.Enum):
+    RED = 1
+
+class Refused(Exception):
+    pass
+
+class Plugin:
+    known, lock = {}, threading.Lock()
+    def __init_subclass__(cls):
+        Plugin.known[cls.__name__] = cls
+
+@dataclasses.dataclass
+class Csv(Plugin):
+    name: str
+
+def locked(function):
+    lock = threading.Lock()
+    @functools.wraps(function)
+    def call(*args):
+        with lock:
+            return function(*args)
+    return call
+
+@functools.singledispatch
+def describe(value):
+    return "other"
+
+@describe.register
+def _(value: Csv):
+    return "csv"
+
+def options(_):
+    try:
+        warnings.warn("careful")
+    except UserWarning:
+        rounded = decimal.Decimal("2.665").quantize(decimal.Decimal("0.01"))
+        return rounded, "\\xe9".encode("ascii", "star")
+
+@locked
+def unpicklable(_):
+    local.seen = True
+    return database.execute("select 7").fetchone()
+
+def identity(value, default=MISSING):
+    return default is MISSING, type(value) is Plugin.known["Csv"], describe(value), eval("Color(1)")
+
+def count(number):
+    calls.append(number)
+    return len(calls)
+
+def connect():
+    global connection
+    connection = "open"
+
+def echo(value):
+    return value, connection
+
+def refuse(_):
+    raise Refused("no")
+
+if __name__ == "__main__":
+    with Pool(1, connect) as pool:
+        print(pool.map(options, [0]), pool.map(unpicklable, [0]), pool.apply(identity, [Csv("a")]))
+        print(pool.map(count, [1, 2]), pool.apply(count, [3]), [*pool.imap(count, [4])])
+        values = [Point(1, 2), Color.RED, Csv("b")]
+        print([value for value, _ in pool.map(echo, values)] == values, pool.apply(echo, [1]))
+        try:
+            pool.map(refuse, [0])
+        except Refused as error:
+            print("refused", error)
+    with Pool(1, maxtasksperchild=1) as pool:
+        print(pool.map(options, [0, 1], 1), pool.map(count, [1, 2], 1))
+"""
+
+UNDER_THE_GUARD = """
+import functools
+from multiprocessing import current_process
+settings, SCALE = {}, 1
+
+class Model:
+    bias = 0
+    def predict(self, x):
+        return x * SCALE + self.bias + settings["offset"]
+
+@functools.lru_cache
+def helper():
+    return late
+
+def work(x):
+    return Model().predict(x), helper()
+
+if __name__ == "__main__":
+    settings["offset"], SCALE, Model.bias, late = 100, 2, 10, "late"
+    class Inner(Model):
+        pass
+    def inner(model):
+        return model.predict(1), Inner(), current_process().name != "MainProcess"
+    with Pool(1) as pool:
+        print(pool.map(work, [1, 2]), pool.map(Model().predict, [3]))
+        value, model, elsewhere = pool.apply(inner, [Inner()])
+        print(value, type(model) is Inner, elsewhere)
+"""
+
+LOGS = """
+import logging, logging.handlers, sys
+log = logging.getLogger(__name__)
+top = logging.getLogger("top.level")
+top.addHandler(logging.FileHandler("top.log"))
+
+def work(number):
+    log.info("script %d", number)
+    top.error("top %d", number)
+    logging.getLogger("app.part").debug("part %d", number)
+    try:
+        1 / 0
+    except ZeroDivisionError:
+        logging.getLogger("app").exception("failed")
+
+if __name__ == "__main__":
+    log.setLevel("INFO")
+    log.addHandler(logging.FileHandler("script.log"))
+    logging.getLogger("app").setLevel("DEBUG")
+    logging.getLogger("app").addHandler(logging.handlers.RotatingFileHandler("app.log"))
+    with Pool(1) as pool:
+        pool.map(work, range(2))
+    for name in ("script", "top", "app"):
+        print([line for line in open(name + ".log") if not line.startswith(" ")])
+"""
+
+LOGURU = """
+from loguru import logger
+bound = logger.bind(job="a")
+
+def work(number):
+    logger.debug("hidden")
+    bound.log("NOTE", "item {} {{}}", number)
+
+if __name__ == "__main__":
+    logger.remove()
+    logger.level("NOTE", 25)
+    logger.add("out.log", level="INFO", format="{name} {function} {level} {extra} {message}")
+    with Pool(1) as pool:
+        pool.map(work, range(2))
+    print(open("out.log").read())
+"""
+
+TQDM = """
+from tqdm import tqdm
+
+def is_free(_):
+    lock = tqdm.get_lock().locks[0]
+    return lock.acquire(False) and not lock.release()
+
+if __name__ == "__main__":
+    with Pool(1, tqdm.set_lock, [tqdm.get_lock()]) as pool:
+        print(pool.map(is_free, [0]))
+        with tqdm.get_lock():
+            print(pool.map(is_free, [0]))
+"""
+
+TORCH = """
+import torch
+
+def fill(output, private, index):
+    output[index] = index + 1
+    private += 1
+
+def train(_):
+    with torch.no_grad():
+        model.weight += 1
+
+if __name__ == "__main__":
+    output, private = torch.zeros(2, 3).share_memory_(), torch.zeros(1)
+    model = torch.nn.Linear(1, 1)
+    model.share_memory().weight.data.zero_()
+    with Pool(1) as pool:
+        pool.starmap(fill, [(output[1], private.numpy(), index) for index in range(3)])
+        pool.map(train, range(2))
+    print(output.tolist(), private.tolist(), model.weight.tolist())
+"""
+
+
+def needs(module, *values, marks=()):
+    skip = pytest.mark.skipif(not find_spec(module), reason=f"{module} is not installed")
+    return pytest.param(*values, marks=[skip, *marks], id=module)
+
+
+@pytest.mark.parametrize(
+    ("source", "method"),
+    [
+        pytest.param(TOP_LEVEL, "spawn", id="top level"),
+        pytest.param(UNDER_THE_GUARD, "fork", id="under the guard"),
+        pytest.param(LOGS, "fork", id="logging"),
+        needs("loguru", LOGURU, "fork"),
+        needs("tqdm", TQDM, "fork"),
+        needs("torch", TORCH, "fork", marks=[pytest.mark.long]),
+    ],
+)
+def test_a_script_prints_the_same(tmp_path, source, method):
+    compare(tmp_path, source, method)
+
+
+CHANGES = """
+import threading
+factor = 1
+def scale(x):
+    return x * factor
+def guarded(_):
+    return lock
+if __name__ == "__main__":
+    lock = threading.Lock()
+    with Pool(1) as pool:
+        for factor in (2, 3, 2):
+            print(pool.apply(scale, [1]), pool.apply(lambda: scale(10)))
+        print(pool.apply(lambda: lambda: factor)())
+        try:
+            pool.apply(guarded, [0])
+        except NameError as error:
+            print("cannot be pickled" in error.__notes__[0])
+"""
+
+
+def test_workers_follow_changes_of_globals(tmp_path):
+    assert run(tmp_path, OURS + CHANGES).stdout.split() == [
+        "2",
+        "20",
+        "3",
+        "30",
+        "2",
+        "20",
+        "2",
+        "True",
+    ]
+
+
+ONCE = """
+import os
+os.mkdir("output")
+def work(x):
+    return x + 1
+if {}:
+    with Pool(1) as pool:
+        print(pool.map(work, [1]))
+"""
+
+
+@pytest.mark.parametrize("guard", ["__name__ == '__main__'", "True"])
+def test_a_top_level_that_cannot_run_twice_still_works(tmp_path, guard):
+    done = run(tmp_path, OURS + ONCE.format(guard))
+    assert done.stdout == "[2]\n"
+    assert ("FileExistsError" in done.stderr) == (guard != "True")
+
+
+def test_coverage_counts_the_lines_that_workers_run(tmp_path):
+    pytest.importorskip("coverage")
+    (tmp_path / ".coveragerc").write_text(
+        "[run]\nconcurrency=multiprocessing\ninclude=./script.py\n"
+    )
+    source = OURS + ONCE.replace('os.mkdir("output")', "").format("__name__ == '__main__'")
+    for words in (["run", "script.py"], ["combine"], ["report", "--format=total"]):
+        done = run(tmp_path, source, "-m", "coverage", *words)
+    assert done.stdout == "100\n"

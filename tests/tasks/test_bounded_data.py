@@ -1,0 +1,138 @@
+"""Task data stays bounded: read-ahead, temporary files, and results with their own memory."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import numpy as np
+import psutil
+import pytest
+from processes import PATIENCE_S, eventually
+
+import dsm_native as dsm
+from dsm_native.tasks.read_ahead import AHEAD_BYTES
+from dsm_native.tasks.spill import SpillFile
+
+MIB = 1 << 20
+
+
+def render(number):
+    return np.full(4 * MIB, number, "u1")
+
+
+def increment(array):
+    array += 1
+    return array
+
+
+def wait_for(flag, _data=None):
+    deadline = time.monotonic() + PATIENCE_S
+    while not os.path.exists(flag) and time.monotonic() < deadline:
+        time.sleep(0.005)
+    return os.getpid()
+
+
+def spilled_bytes(cluster):
+    return os.fstat(cluster._backend().payloads.spill.address[1]).st_blocks * 512
+
+
+def test_data_that_does_not_fit_goes_through_a_file_without_a_name(tmp_path, monkeypatch):
+    folder, flag = tmp_path / "spill", tmp_path / "go"
+    folder.mkdir()
+    monkeypatch.setenv("TMPDIR", str(folder))
+    with dsm.Cluster(nodes=1, segment_bytes=32 * MIB) as cluster, cluster.executor() as executor:
+        blocked = executor.submit(wait_for, flag)
+        results = executor.map(increment, map(render, range(16)))
+        assert spilled_bytes(cluster) >= 32 * MIB
+        assert not os.listdir(folder)
+        flag.touch()
+        assert [(one.min(), one.max()) for one in results] == [(n, n) for n in range(1, 17)]
+        assert executor.submit(increment, np.zeros(40 * MIB, "u1")).result().all()
+        del blocked
+        eventually(lambda: spilled_bytes(cluster) < MIB, "the file's space is released")
+    assert not any(str(folder) in file.path for file in psutil.Process().open_files())
+
+
+def test_a_freed_record_is_an_error_and_not_zeros():
+    file = SpillFile.create()
+    first, second = file.write([b"a" * 5000, b"b"]), file.write([b"c"])
+    assert file.read(first) == b"a" * 5000 + b"b"
+    file.free(first)
+    file.free(first)
+    with pytest.raises(dsm.CorruptError):
+        file.read(first)
+    assert file.read(second) == b"c"
+    file.close()
+
+
+def test_kept_results_map_no_segment():
+    with dsm.Cluster(nodes=1) as cluster:
+        name, read = cluster.name, cluster.submit(np.ones, MIB).result()
+        unread = cluster.submit(np.ones, MIB)
+        eventually(unread.done, "the result has arrived")
+    with open("/proc/self/maps") as maps:
+        assert name not in maps.read()
+    assert read.sum() == unread.result().sum() == MIB
+
+
+@pytest.mark.parametrize("large", ["arguments", "results"])
+@pytest.mark.parametrize("kind", ["imap", "imap_unordered", "buffersize"])
+def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
+    taken = 0
+
+    def items():
+        nonlocal taken
+        for taken in range(1, 61):
+            yield render(taken // 30) if large == "arguments" else 0
+
+    function = len if large == "arguments" else render
+    with dsm.Pool(cluster=shared) as pool, shared.executor() as executor:
+        if kind == "buffersize":
+            results = executor.map(function, items(), buffersize=20 if function is render else 50)
+        else:
+            results = getattr(pool, kind)(function, items())
+        ahead = []
+        for count, _ in enumerate(results, 1):
+            unfinished = len(executor._futures) + len(pool._executor._futures)
+            ahead.append(unfinished if large == "arguments" else taken - count)
+    assert count == 60
+    # Until the first result arrives, its size is unknown.
+    assert max(ahead[30:] if large == "results" else ahead) <= AHEAD_BYTES // (4 * MIB) + 2
+
+
+def test_max_workers_limits_the_processes(shared, tmp_path):
+    with shared.executor(2) as executor:
+        futures = [executor.submit(wait_for, tmp_path / "go") for _ in range(9)]
+        eventually(lambda: sum(future.running() for future in futures) == 2, "two tasks run")
+        assert futures.pop(4).cancel()
+        (tmp_path / "go").touch()
+        pids = {future.result() for future in futures}
+        assert pids >= set(executor.map(wait_for, [tmp_path / "go"] * 50))
+        assert len(pids) == executor._max_workers == 2
+    with pytest.raises(ValueError, match="max_workers"):
+        shared.executor(max_workers=0)
+
+
+def test_max_tasks_per_child_replaces_the_process():
+    with dsm.Cluster(nodes=1) as cluster, cluster.executor(max_tasks_per_child=2) as executor:
+        pids = [executor.submit(os.getpid).result() for _ in range(2)]
+        pids += executor.map(lambda _: os.getpid(), range(3))
+    assert [pids.count(pid) for pid in pids] == [2, 2, 2, 2, 1]
+
+
+def test_arguments_are_read_only_on_request_only(shared):
+    array = np.zeros(MIB // 8)
+    with shared.executor(read_only_args=True) as executor, shared.executor() as usual:
+        assert executor.submit(np.sum, a=array + 1).result() == len(array)
+        with pytest.raises(ValueError, match="read-only"):
+            executor.submit(increment, array).result()
+        assert usual.submit(increment, array).result().all()
+    assert not array.any()
+
+
+def test_dask_accepts_the_executor_as_its_pool(shared):
+    dask = pytest.importorskip("dask")
+    total = dask.delayed(sum)([dask.delayed(abs)(-number) for number in range(4)])
+    with shared.executor() as executor:
+        assert total.compute(scheduler="processes", pool=executor) == 6
