@@ -22,6 +22,7 @@ from anti_entropy import anti_entropy
 from arrays import arrays
 from caches import caches
 from checkpoint import checkpoints
+from compute import compute
 from data_set import data_set
 from everyday import everyday_calls
 from executor import tasks
@@ -50,7 +51,7 @@ RESULTS = Path(__file__).parent / "results"
 PARTS = (
     *("ratios", "scaling", "kill", "transactions", "replicas", "agreement", "sync", "scale_out"),
     *("vector_clocks", "anti_entropy"),
-    *("caches", "tasks"),
+    *("caches", "tasks", "compute"),
     *(
         "arrays",
         "frames",
@@ -99,6 +100,7 @@ class Effort:
     array_steps: int = 5
     array_bytes: int = 256 << 20
     task_rounds: int = 4
+    compute: tuple[int, float] = (5, 1.0)
     rebuild: tuple[int, int, int, int] = (1 << 30, 5, 200_000, 100_000)
     rebalance: tuple[int, ...] = (20_000, 3, 100_000, 50_000, 9)
     checkpoint_bytes: int = 1 << 30
@@ -131,6 +133,7 @@ QUICK = Effort(
     array_steps=2,
     array_bytes=4 << 20,
     task_rounds=2,
+    compute=(2, 0.02),
     membership=(3, 3, 2, 0.5),
     rebuild=(4 << 20, 2, 500, 500),
     rebalance=(500, 1, 500, 500, 2, 1 << 20),
@@ -239,6 +242,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "frames": lambda effort: frames(*effort.frames),
         "data_set": lambda effort: data_set(*effort.data_set),
         "tasks": many_tasks,
+        "compute": lambda effort: compute(*effort.compute),
         "membership": lambda effort: membership(*effort.membership),
         "checkpoint": saved_clusters,
     }

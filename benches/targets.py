@@ -297,6 +297,20 @@ TARGETS = (
     Target(
         "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
     ),
+    Target("task_grid_search", "GridSearchCV, 120 fits on 40 MB: dsm_native / loky", 1.0, 0.85),
+    Target("task_frame_groups", "200 groups of 2,000,000 rows: dsm_native / forked Pool", 0.6, 0.3),
+    Target(
+        "task_read_only_array",
+        "task with a read-only 1 MiB array: dsm_native / ProcessPoolExecutor",
+        1 / 30,
+        1 / 60,
+    ),
+    Target(
+        "task_state_dict",
+        "4 workers open a 400 MB state_dict: dsm_native / torch.load(mmap=True)",
+        1.0,
+        0.5,
+    ),
     Target("frame_view", "view of a 480 MB DataFrame, 4 workers at once", 2.0, 1.0, "ms"),
     Target(
         "frame_joblib",
