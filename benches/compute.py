@@ -81,18 +81,18 @@ def first_of(array: np.ndarray) -> float:
 
 
 def read_only_array(rounds: int, _scale: float) -> Seconds:
-    """Run 20 tasks in a row, each with a 1 MiB array that it may not change."""
+    """Run 100 tasks in a row, each with a 1 MiB array that it may not change."""
     array = np.ones(1 << 17)
 
     def submit_all(executor) -> None:
-        for number in range(20):
+        for number in range(100):
             array[0] = number  # so that each call has to send the array
             executor.submit(first_of, array).result()
 
     with ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork")) as peer:
         submit_all(peer)
         with dsm.Cluster(nodes=WORKERS) as cluster, cluster.executor(read_only_args=True) as ours:
-            return alternate(lambda: submit_all(ours), lambda: submit_all(peer), 5 * rounds)
+            return alternate(lambda: submit_all(ours), lambda: submit_all(peer), 2 * rounds)
 
 
 def open_weights(path: str | None) -> float:

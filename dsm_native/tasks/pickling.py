@@ -30,6 +30,7 @@ from dsm_native._native.pickles import (
     is_read_only,
     needs_reducers,
     plain_pickle_may_copy,
+    reduce_array,
     reducers,
 )
 from dsm_native.exceptions import UsageError
@@ -43,6 +44,7 @@ MAIN = ("__main__", "__mp_main__")
 _unimportable: set[str] = set()
 _marks: list[bytes] = []  # their names, as pickles have them
 _on_node = False
+_uses_reducers = False  # whether a plain pickle has ever had to be redone
 _arrive: Callable[[str, Any, int], None]
 _numbers: WeakKeyDictionary[Any, int] = (
     WeakKeyDictionary()
@@ -75,16 +77,13 @@ def pickled(
 
     def keep_plain(buffer: pickle.PickleBuffer) -> Any:
         if is_read_only(buffer):
-            raise pickle.PicklingError  # it needs the reducers
+            raise _NeedsReducersError
         return keep is None or keep(buffer)
 
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            if plain_pickle_may_copy():
-                data = _dump_with_containers(value, keep_plain, shared)
-            else:
-                data = pickle.dumps(value, 5, buffer_callback=keep_plain)
-            special = b"main__" in data or b"multiprocessing" in data or needs_reducers(data)
+            data = _dump_by_name(value, keep_plain, begin_again, shared)
+            special = b"main__" in data or b"multiprocessing" in data
             special = special or (extension is not None and (b"loguru" in data or b"tqdm" in data))
             if not special and not (_marks and any(mark in data for mark in _marks)):
                 return data
@@ -118,9 +117,27 @@ def pickled(
         return file.getvalue()
 
 
-def _dump_with_containers(value: Any, keep: Any, shared: list[Any] | None) -> bytes:
-    """Pickle with the C pickler, without copying tensors and frames into the stream."""
+class _NeedsReducersError(pickle.PicklingError):
+    """An array would be unpickled read-only."""
+
+
+def _dump_by_name(
+    value: Any, keep: Any, begin_again: Callable[[], None], shared: list[Any] | None
+) -> bytes:
+    """Pickle with the C pickler. The reducers cost microseconds, so they are used once needed."""
+    global _uses_reducers
+    if not _uses_reducers and not plain_pickle_may_copy():
+        try:
+            data = pickle.dumps(value, 5, buffer_callback=keep)
+            if not needs_reducers(data):
+                return data
+        except _NeedsReducersError:
+            pass
+        _uses_reducers = True
+        begin_again()
     table = containers.reducers(False)
+    if "numpy" in sys.modules:
+        table = table | {kind: one for kind, one in reducers().items() if one is reduce_array}
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if tensor is not None:
         table = {**table, tensor: functools.partial(_reduce_container, table[tensor], shared)}
@@ -373,7 +390,7 @@ class _Finder:
         frame = sys._getframe(1)
         while frame.f_back and frame.f_globals.get("__name__") == "importlib._bootstrap":
             frame = frame.f_back
-        if frame.f_code in (pickled.__code__, _dump_with_containers.__code__):
+        if frame.f_code in (pickled.__code__, _dump_by_name.__code__):
             raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
         if name not in _AMENDED:
             return None
