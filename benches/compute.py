@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -95,16 +96,16 @@ def read_only_array(rounds: int, _scale: float) -> Seconds:
             return alternate(lambda: submit_all(ours), lambda: submit_all(peer), 2 * rounds)
 
 
-def open_weights(path: str | None) -> float:
-    """Open the weights from the file or the cluster, and read one element of every page."""
+def open_weights(path: str | None, step: int) -> float:
+    """Open the weights from the file or the cluster, and read every `step`-th element."""
     import torch
 
     state = torch.load(path, mmap=True) if path else dsm.current().default.view("weights")
-    return sum(float(tensor.view(-1)[::1024].sum()) for tensor in state.values())
+    return sum(float(tensor.view(-1)[::step].sum()) for tensor in state.values())
 
 
-def state_dict(rounds: int, scale: float) -> Seconds:
-    """Have four workers each open a state_dict of 400 MB."""
+def state_dict(rounds: int, scale: float, step: int) -> Seconds:
+    """Have four workers each open a state_dict of 400 MB and read every `step`-th element."""
     import torch
 
     state = {f"layer{n}": torch.ones(1000, int(1000 * scale)) for n in range(100)}
@@ -114,7 +115,8 @@ def state_dict(rounds: int, scale: float) -> Seconds:
         cluster["weights"] = state
 
         def open_all(source: str | None) -> None:
-            for future in [cluster.submit(open_weights, source, node=n) for n in range(LOADERS)]:
+            futures = [cluster.submit(open_weights, source, step, node=n) for n in range(LOADERS)]
+            for future in futures:
                 future.result()
 
         return alternate(lambda: open_all(None), lambda: open_all(path), 2 * rounds)
@@ -125,7 +127,8 @@ WORKLOADS = {
     "task_grid_search": (grid_search, ("sklearn", "joblib")),
     "task_frame_groups": (frame_groups, ("pandas",)),
     "task_read_only_array": (read_only_array, ()),
-    "task_state_dict": (state_dict, ("torch",)),
+    "task_state_dict": (partial(state_dict, step=1 << 30), ("torch",)),
+    "task_state_dict_read": (partial(state_dict, step=1024), ("torch",)),
 }
 
 

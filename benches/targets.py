@@ -311,6 +311,12 @@ TARGETS = (
         1.0,
         0.5,
     ),
+    Target(
+        "task_state_dict_read",
+        "4 workers open a state_dict and read every page: dsm_native / torch.load(mmap=True)",
+        None,
+        None,
+    ),
     Target("frame_view", "view of a 480 MB DataFrame, 4 workers at once", 2.0, 1.0, "ms"),
     Target(
         "frame_joblib",

@@ -30,7 +30,7 @@ MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "hosts_dask", "memoize_diskc
 MAY_BE_ABSENT |= {"ring_lookup", "near_get", "near_seen", "etcd_put", "etcd_get"}
 MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 MAY_BE_ABSENT |= {"cache_bounded", "cache_evict", "memoize_miss", "cache_write_back"}
-MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict"}
+MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict", "task_state_dict_read"}
 BRIEF_PARTS = ["ratios", "scaling", "kill", "rebalance", "ring", "memory", "latency"]
 LMDB_ROWS = {name for name in targets.BY_NAME if "lmdb" in name or name.startswith("view")}
 

@@ -81,7 +81,8 @@ class Pool:
             count = min(processes or processors(), NODES_MAX)
             cluster = self._own = Cluster(count, 1, stripes=STRIPES, _private=True)
             try:
-                first = Preparation(initializer, _run_top_level(cluster), LogSettings(self._logs))
+                guarded = _run_top_level(cluster)
+                first = Preparation(initializer, guarded, LogSettings(self._logs), cluster.name)
             except BaseException:
                 self._logs.close()
                 cluster.close()

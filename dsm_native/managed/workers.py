@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from dsm_native.attached import current
+from dsm_native.attached import current, own
 from dsm_native.managed.logs import LogSettings
 from dsm_native.nodes import script
 from dsm_native.nodes.top_level import GuardedScript
@@ -56,13 +56,14 @@ class Preparation:
         function: Callable[..., object] | None,
         guarded: GuardedScript | None,
         logs: LogSettings,
+        cluster: str,
     ) -> None:
         self.function, self._logs = function, logs
-        self._start = guarded, is_measuring_coverage()
+        self._start = cluster, guarded, is_measuring_coverage()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The top level must run before the initializer and its arguments are unpickled.
-        return _start_preparation, self._start, {"function": self.function, "_logs": self._logs}
+        return _start_preparation, self._start, vars(self)
 
     def __call__(self, /, *arguments: Any) -> None:
         self._logs.apply()
@@ -72,6 +73,10 @@ class Preparation:
                 self.function(*arguments)
 
 
-def _start_preparation(guarded: GuardedScript | None, measure_coverage: bool) -> Preparation:
-    start_worker(guarded, measure_coverage)
+def _start_preparation(
+    cluster: str, guarded: GuardedScript | None, measure_coverage: bool
+) -> Preparation:
+    node = own()
+    if node is not None and node.name == cluster:  # any process may unpickle the pool itself
+        start_worker(guarded, measure_coverage)
     return Preparation.__new__(Preparation)

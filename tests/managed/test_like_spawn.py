@@ -281,6 +281,32 @@ def test_workers_follow_changes_of_globals(tmp_path):
     ]
 
 
+ELSEWHERE = """
+import multiprocessing, pickle
+class Item:
+    pass
+def echo(item):
+    return item
+def use(pool):
+    print(type(pool.apply(echo, [Item()])) is Item, multiprocessing.current_process().name)
+def nested(item):
+    with multiprocessing.get_context("fork").Pool(1) as inner:
+        return inner.apply(echo, [item])
+if __name__ == "__main__":
+    with Pool(1) as pool:
+        use(pickle.loads(pickle.dumps(pool)))
+        child = multiprocessing.get_context("spawn").Process(target=use, args=[pool], name="child")
+        child.start()
+        child.join()
+        print(type(pool.apply(nested, [Item()])) is Item)
+"""
+
+
+def test_other_processes_can_use_the_pool_of_a_guarded_script(tmp_path):
+    printed = run(tmp_path, OURS + ELSEWHERE).stdout.splitlines()
+    assert sorted(printed) == ["True", "True MainProcess", "True child"]
+
+
 ONCE = """
 import os
 os.mkdir("output")
