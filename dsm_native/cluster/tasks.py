@@ -13,6 +13,8 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from dsm_native._base.threads import importing
+from dsm_native._base.validation import check_seconds
+from dsm_native._native.parsing import parse_count
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes.import_guard import enclosing
@@ -190,6 +192,10 @@ class Tasks(Data):
             errors.append(error)
 
     def _pool(self, retries: int, task_timeout: float | None) -> ClusterExecutor:
+        if type(retries) is not int:
+            retries = parse_count("retries", retries)
+        if task_timeout is not None:
+            task_timeout = check_seconds("task_timeout", task_timeout)
         scheduler = self._backend()
         executor = self._executors.get((retries, task_timeout))
         if executor is None:
