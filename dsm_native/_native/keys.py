@@ -112,7 +112,7 @@ def encoded(key: Any) -> tuple[int, Any]:
 
 
 def _equals_as(kind: type, base: type) -> bool:
-    """Whether its objects equal others as those of the base do, from which it is derived."""
+    """Whether the class's instances compare for equality as those of its base class do."""
     return kind.__eq__ is base.__eq__ and kind.__hash__ is base.__hash__
 
 
@@ -123,7 +123,7 @@ def _real(key: float) -> tuple[int, Any]:
 
 
 def _time(key: Any) -> tuple[int, Any]:
-    """Of numpy: the same whatever its unit, and that of `datetime` where this can tell it."""
+    """Normalize a numpy time regardless of its unit, to match `datetime` where possible."""
     kind, unit = key.dtype.kind, sys.modules["numpy"].datetime_data(key.dtype)[0]
     if kind == "M" or unit not in ("Y", "M", "generic"):  # such spans have no length
         with contextlib.suppress(OverflowError):  # older versions of numpy wrap around instead

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class _Block:
-    """`with` of one array block: takes tiles on entry, gives them back on exit."""
+    """The context manager of an array block. It locks tiles on entry and releases them on exit."""
 
     def __init__(self, array: Array, index: Any, timeout: float | None) -> None:
         self._array = array

@@ -130,7 +130,7 @@ class LevelSession:
             self.close()
 
     def _may_delete(self, key: str) -> bool:
-        """Whether nobody has tried to delete that key of this round yet."""
+        """Whether no session has tried to delete this key in this round."""
         tried = self._folder.with_name(f"{self._level} deletes")
         tried.mkdir(exist_ok=True)
         try:

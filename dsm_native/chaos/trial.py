@@ -169,7 +169,7 @@ class _Trial:
                 self._repair(victim)
 
     def _wait(self, victim: Victim, seconds: float) -> None:
-        """Sleeps, and lets the paused go on whose time is over."""
+        """Sleep, and resume the processes whose pause has expired."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             time.sleep(min(left, POLL_S))
@@ -194,7 +194,7 @@ class _Trial:
         return len(victim.alive()) == len(self.cluster.nodes) and not victim.paused
 
     def _repair(self, victim: Victim) -> None:
-        """Damage that nobody met is found and repaired by a check; a second finds nothing."""
+        """Repair undetected corruption with one check. A second check must find none."""
         self.report.repaired += self.cluster.check(repair=True).repaired
         report = self.cluster.check()
         for text in report.messages[:PROBLEMS_SHOWN]:
@@ -247,7 +247,7 @@ class _Trial:
                 self.report.violations.append(f"{level}: {wrong}")
 
     def _last_words(self, history: list[Operation]) -> list[tuple[object, ...]]:
-        """A read of every key after everything."""
+        """Read every key at the end of the run."""
         now = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
         region = self.cluster.region(load.REGION)
         words: list[tuple[object, ...]] = []

@@ -252,7 +252,7 @@ class Region(MutableMapping[Key, Value]):
         raise self._unsupported("view")
 
     def _at_level(self, consistency: str) -> Region:
-        """What to read from now on, so that it is no older than a read at that level."""
+        """Return a source of reads that is at least as recent as a read at the given level."""
         self.get_many((), consistency=consistency)
         return self
 

@@ -93,9 +93,9 @@ def check_causal(
 
 
 def _leave_out(items: list[Operation], chunk: Sequence[Operation]) -> list[Operation]:
-    """Without a stretch and without the reads that return what it wrote; see ``shrink``.
+    """Remove a chunk and the reads of its writes. See ``shrink``.
 
-    Leaving out a read, or a write that nobody reads, removes edges and adds none.
+    Removing a read or an unread write only removes edges.
     """
     chosen = set(map(id, chunk))
     gone = {(item.key, item.value) for item in chunk if item.kind in ("put", "delete")}
@@ -142,10 +142,10 @@ def _refute(
 def _narrow(
     items: Sequence[Operation], rest: frozenset[Session], candidates: dict[int, list[int]]
 ) -> int | None:
-    """Strike candidates that happens-before rules out, the likeliest of the rest first.
+    """Drop the candidates that happens-before excludes, and put the most likely one first.
 
-    Returns a read that has none left, if there is one. What is certain already adds to
-    happens-before, which may rule out more, and so on.
+    Returns a read with no candidates left, if there is one. Each certain source extends
+    happens-before, which may exclude further candidates.
     """
     writes: dict[Plain, list[int]] = {}
     for number, item in enumerate(items):
@@ -187,7 +187,7 @@ def _repair_guess(
     candidates: dict[int, list[int]],
     open_reads: list[int],
 ) -> bool:
-    """Whether the likeliest deletes, changed where they stand in the way, make it causal."""
+    """Whether the most likely deletes, adjusted on conflict, make the history causal."""
     choice = dict.fromkeys(open_reads, 0)
     sources = {number: found[0] for number, found in candidates.items()}
     for _ in range(_REPAIRS_MAX):

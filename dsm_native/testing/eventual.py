@@ -177,9 +177,9 @@ def _survivors(items: list[Operation], initial: Mapping[Plain, Plain]) -> list[O
 def _possible_survivors(
     survivors: list[Operation], items: list[Operation]
 ) -> Iterator[list[Operation]]:
-    """The survivors with each choice of the deletes that a read of absence may have passed on.
+    """Return the survivors for each choice of the deletes that reads of absent keys observed.
 
-    Absence does not tell which delete was read, nor whether one was read at all.
+    Such a read does not identify the delete that it observed, and may have observed none.
     """
     absent_seen = any(item.kind == "get" and item.value is None for item in items)
     doubtful = [item for item in survivors if item.kind == "delete" and absent_seen]

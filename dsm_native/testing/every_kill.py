@@ -93,7 +93,7 @@ def every_kill(
 
 
 def _run(function: Callable[[], object], step: int) -> tuple[bool, str]:
-    """Whether the child was killed before that call, and which it was, or what it has raised."""
+    """Run one child. Return whether it was killed, and the interrupted call or its error."""
     ours, theirs = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # threads of ours bear it
@@ -124,7 +124,7 @@ def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
 
 
 def _count_calls(last: int, pipe: int) -> None:
-    """From now on this process is killed before that call of any method of the public classes."""
+    """Arrange for this process to be killed before public method call number `last`."""
     count, pid = 0, os.getpid()
 
     def counted(method: Any, label: str) -> Any:
@@ -145,7 +145,7 @@ def _count_calls(last: int, pipe: int) -> None:
 
 
 def _classes() -> list[tuple[type, str]]:
-    """The public classes and what is made of them, each with its public name."""
+    """Return the public classes and their subclasses, each with its public name."""
     package = sys.modules[_PACKAGE]  # which this module, standing below it, does not import
     known: dict[type, str] = {}
     for name in package.__all__:
@@ -160,7 +160,7 @@ def _classes() -> list[tuple[type, str]]:
 
 
 def _methods(kind: type) -> list[tuple[str, Any]]:
-    """What objects of the class can do, but for what every object can."""
+    """Return the methods of a class, except those that every object has."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith(_PACKAGE)]
     names = {name for base in ours for name in vars(base)}
     found = [(name, inspect.getattr_static(kind, name)) for name in sorted(names)]
@@ -180,7 +180,7 @@ def _told(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
 
 
 def _line() -> str:
-    """Where the user's program is."""
+    """Return the current location in the user's program."""
     frame = sys._getframe(1)
     while frame.f_back and frame.f_code.co_filename.startswith(_FOLDER):
         frame = frame.f_back

@@ -142,7 +142,7 @@ def history(operations: Iterable[Sequence[Plain] | Mapping[str, Plain]]) -> list
 
 
 def _check_plain(operation: Operation) -> None:
-    """Times are numbers, and what is compared can be hashed."""
+    """Check that times are numbers and compared values are hashable."""
     returned = operation.returned
     if not isinstance(operation.invoked, int | float) or not isinstance(
         operation.invoked if returned is None else returned, int | float

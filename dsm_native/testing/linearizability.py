@@ -107,7 +107,7 @@ def _judge_key(items: list[Operation], initial: Plain, effort_max: int) -> Viola
 
 
 def _shortest_prefix(items: list[Operation], is_refuted: Predicate) -> list[Operation]:
-    """The history as far as it takes to refute it: once refuted, it stays so (bisection)."""
+    """Find the shortest refuted prefix by bisection. Every longer prefix is also refuted."""
     instants = sorted(item.returned for item in items if item.returned is not None)
     low, high = 0, len(instants) - 1
     while low < high:
@@ -120,7 +120,7 @@ def _shortest_prefix(items: list[Operation], is_refuted: Predicate) -> list[Oper
 
 
 def _known_at(items: list[Operation], instant: int) -> list[Operation]:
-    """What an observer knows at ``instant``: whatever returns later is still open."""
+    """Return the history as of ``instant``, in which later returns are still open."""
     known = []
     for item in items:
         if item.invoked > instant:
@@ -228,7 +228,7 @@ def find_obstacle(
 
 
 def _accumulate(asked: list[tuple[float, int]]) -> None:
-    """Turn (number, event of an asker) into (number, last event of who asks for it or less)."""
+    """Convert (number, event that needs it) to (number, last event that needs it or less)."""
     asked.sort()
     last = -1
     for position, (number, event) in enumerate(asked):
@@ -359,7 +359,7 @@ def _successors(search: _Search, configuration: _Configuration) -> list[_Configu
 
 
 def _take_reads(search: _Search, token: int, done: int, used: int) -> _Configuration:
-    """Let every pending operation take effect that only looks and likes what it sees."""
+    """Apply every pending read-only operation whose condition holds."""
     if search.looks_ahead and search.register.is_plain:
         done, used = _hide(search, done, used)
     for bit, step in search.waiting:
@@ -369,7 +369,7 @@ def _take_reads(search: _Search, token: int, done: int, used: int) -> _Configura
 
 
 def _hide(search: _Search, done: int, used: int) -> tuple[int, int]:
-    """Put the pending puts that nobody will ask for again directly before the last write."""
+    """Place the pending puts that no later operation needs directly before the last write."""
     hidden = set()
     for _, bit, step in search.pending:
         token = step.writes

@@ -178,7 +178,7 @@ class Recorder:
         return pending
 
     def _tick(self) -> int:
-        """Now, and strictly later than the last answer: a session's times never tie."""
+        """Return the current time, strictly later than the previous result."""
         self._last_ns = max(time.monotonic_ns(), self._last_ns + 1)
         return self._last_ns
 
@@ -242,10 +242,11 @@ def _announced(session: Session | None, record: dict[str, Plain]) -> Operation:
 
 
 def _split_at_open(operations: list[Operation]) -> list[Operation]:
-    """Let a session that went on after an open operation go on under a new name.
+    """Rename the part of a session that follows an open operation.
 
-    That drops the order between the two parts, which can only excuse more; the open operation
-    itself may take effect after later ones of its thread, so keeping it would accuse falsely.
+    This drops the order between the two parts, so the check can only become more lenient. The open
+    operation may take effect after later ones, so retaining the order would report false
+    violations.
     """
     part = 1
     renamed = []

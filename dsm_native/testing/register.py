@@ -187,7 +187,7 @@ def _compile_condition(register: Register, step: Step, asked: int) -> None:
 
 
 def _assign_unreported(register: Register, of_version: dict[int, Plain]) -> None:
-    """Let who succeeded on an unreported version find any value whose version is unreported."""
+    """Let a write that succeeded on an unreported version match any such value."""
     reported = {register.token(value) for value in of_version.values()} | {ABSENT}
     written = {step.writes for step in register.steps if step.writes >= 0} | {register.initial}
     has_open_sum = any(step.writes == SUM for step in register.steps)
@@ -245,7 +245,7 @@ def _values_by_version(
 
 
 def _check_versions_usable(register: Register) -> None:
-    """A version is followed by the value it names, so that value must tell the write."""
+    """Check that each value identifies its write, because versions are tracked by value."""
     for step in register.steps:
         operation = step.operation
         if operation.kind == "put_if_version" and operation.expected != 0:

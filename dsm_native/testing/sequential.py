@@ -129,7 +129,7 @@ def _compile(
 def _leave_out(
     items: list[Operation], chunk: Sequence[Operation], initial: Mapping[Plain, Plain]
 ) -> list[Operation]:
-    """Without a stretch and without all that may have seen what it wrote; see ``shrink``."""
+    """Remove a chunk and the operations that may have seen its writes. See ``shrink``."""
     chosen = set(map(id, chunk))
     _, steps = _compile(items, initial, merges_unseen=False)
     conditional: dict[Plain, list[tuple[int, Step]]] = {}
@@ -216,7 +216,7 @@ class _Search:
         return False
 
     def _place(self) -> tuple[tuple[int, ...], frozenset[tuple[Plain, int]]]:
-        """All that decides whether the rest can be ordered."""
+        """Return the state that determines whether the remaining operations can be ordered."""
         live = [
             (key, token)
             for key, token in self.tokens.items()

@@ -70,14 +70,14 @@ class _ContradictionError(Exception):
 
 
 def _happened(transactions: Sequence[TransactionRecord]) -> list[TransactionRecord]:
-    """Those that returned, and of the open ones those from which one that counts has read."""
+    """Return the completed transactions and the open ones that they transitively read from."""
     seen = {writer for item in transactions if item.returned is not None
             for _version, writer in item.reads.values()}  # fmt: skip
     return [item for item in transactions if item.returned is not None or item.name in seen]
 
 
 def _writers(transactions: Sequence[TransactionRecord]) -> dict[Key, dict[int, str]]:
-    """key → version → who wrote it, from what writers and readers say."""
+    """Map key and version to the writer, using the records of writers and readers."""
     known: dict[Key, dict[int, str]] = {}
     wrote = {(item.name, key): version for item in transactions
              for key, version in item.writes.items()}  # fmt: skip
@@ -106,7 +106,7 @@ def _writers(transactions: Sequence[TransactionRecord]) -> dict[Key, dict[int, s
 
 
 def _real_time(transactions: Sequence[TransactionRecord], edges: dict[Node, set[Node]]) -> None:
-    """Instants of returns as a chain: who returned leads into it, who began after leads out."""
+    """Chain the return times, with edges from finished transactions and to later ones."""
     returns = sorted({item.returned for item in transactions if item.returned is not None})
     number = {at: place for place, at in enumerate(returns)}
     for place in range(1, len(returns)):
@@ -154,7 +154,7 @@ def _dependencies(
 
 
 def _cycle(edges: Mapping[Node, set[Node]]) -> list[Node]:
-    """Nodes that lead round in a circle; none if there are none."""
+    """Return the nodes of a cycle, if there is one."""
     nodes = list({*edges}.union(*edges.values()))
     number = {node: place for place, node in enumerate(nodes)}
     before: list[list[int]] = [[] for _ in nodes]

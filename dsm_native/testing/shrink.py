@@ -185,9 +185,9 @@ class _Observers:
                 self._of_any.append(step)
 
     def take(self, step: Step) -> list[Step]:
-        """The steps that may have seen what ``step`` wrote; each is given once.
+        """Return the steps that may have seen the write of ``step``, each only once.
 
-        Whoever asks for a value that was written once counts even if another write hides it.
+        A step that needs a value written once counts even if another write hides that value.
         """
         hidden_from = _NEVER
         if step.writes not in self._written_once:

@@ -197,7 +197,7 @@ class Simulation:
         self._plan_at(self.now + self._tick_us, _TICK, machine, incarnation)
 
     def _input(self, machine: Machine, message: Any) -> None:
-        """One input, and then what the node says to itself."""
+        """Handle one input and then the messages that the node sends to itself."""
         local = self._local
         counts = self._counts
         now = machine.clock.read(self.now)

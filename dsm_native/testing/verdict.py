@@ -67,7 +67,7 @@ class Verdict:
 
 
 def _lanes(operations: Sequence[Operation]) -> list[str]:
-    """One line per session; every instant has one column, so overlap is what it looks like."""
+    """Format one line per session and one column per instant, so that overlaps are visible."""
     if not operations:
         return []
     instants = [(item.invoked, 0, number) for number, item in enumerate(operations)]
