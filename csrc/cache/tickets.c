@@ -99,6 +99,15 @@ static void move(const locked *self, dsm_queue queue, uint32_t number) {
   append(self, queue, number);
 }
 
+/* A dirty entry that alone exceeds max_bytes weighs nothing. It is deleted as soon as it is saved,
+ * and evicting the others could not make it fit. */
+static inline uint64_t weight_in(dsm_queue queue, dsm_bound bound, uint64_t bytes) {
+  bool oversized =
+      dsm_queue_is_dirty(queue) && bound.kind == DSM_BOUND_BYTES && bytes > bound.limit;
+  if (queue == DSM_QUEUE_FREE || queue == DSM_QUEUE_LOADING || oversized) return 0;
+  return dsm_bound_weight(bound, bytes);
+}
+
 /* Derives links and sums from the tickets. The order within each queue is lost. */
 static void rebuild(const locked *self) {
   dsm_bound bound = dsm_cache_bound(self->space, self->cache);
@@ -114,8 +123,7 @@ static void rebuild(const locked *self) {
       queue = DSM_QUEUE_FREE;
     else if (queue == DSM_QUEUE_FREE || queue == DSM_QUEUE_VICTIMS)
       queue = DSM_QUEUE_SMALL;
-    bool weighs = queue != DSM_QUEUE_FREE && queue != DSM_QUEUE_LOADING;
-    uint64_t weight = weighs ? dsm_bound_weight(bound, dsm_size_unpack(&ticket->bytes)) : 0;
+    uint64_t weight = weight_in(queue, bound, dsm_size_unpack(&ticket->bytes));
     dsm_store_relaxed_u32(&ticket->weight, dsm_size_pack(weight));
     append(self, queue, i);
   }
@@ -321,8 +329,7 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
                                bool is_ghost) {
   dsm_bound bound = dsm_cache_bound(self->space, self->cache);
   uint32_t number = placement->ticket, spare = placement->spare;
-  uint64_t weight =
-      placement->queue == DSM_QUEUE_LOADING ? 0 : dsm_bound_weight(bound, placement->bytes);
+  uint64_t weight = weight_in(placement->queue, bound, placement->bytes);
   if (spare && (number || !is_dead(at(self, spare)))) {
     free_if_dead(self, spare);
     placement->spare = spare = 0;
@@ -370,9 +377,9 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
 static bool suits(const dsm_space *space, const dsm_cache *cache, const dsm_ticket_shm *ticket,
                   const dsm_placement *placement) {
   dsm_queue from = dsm_ticket_queue(ticket);
-  uint64_t weight = dsm_bound_weight(dsm_cache_bound(space, cache), placement->bytes);
+  uint64_t weight = weight_in(placement->queue, dsm_cache_bound(space, cache), placement->bytes);
   return from == destination(from, placement->queue, false) && from != DSM_QUEUE_RETRY &&
-         dsm_size_unpack(&ticket->weight) == (from == DSM_QUEUE_LOADING ? 0 : weight);
+         dsm_size_unpack(&ticket->weight) == weight;
 }
 
 /* Hands the reserved spare ticket to a new key, if it is in SMALL and has the right weight. */

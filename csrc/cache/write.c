@@ -92,7 +92,8 @@ static dsm_status store(writer *self, draft *next) {
   dsm_space *space = call->space;
   dsm_placement wanted = dsm_access_placement(access, &next->trailer, next->length);
   dsm_bound bound = dsm_cache_bound(space, cache);
-  if (wanted.queue == DSM_QUEUE_SMALL && !next->trailer.holder_count && !self->overdraw &&
+  bool may_drop = !self->overdraw || self->request->operation == DSM_CACHE_MARK_SAVED;
+  if (wanted.queue == DSM_QUEUE_SMALL && !next->trailer.holder_count && may_drop &&
       dsm_bound_weight(bound, wanted.bytes) > bound.limit) {
     if (found_of(self)->offset) DSM_TRY(delete_entry(self));
     self->request->version = 0;

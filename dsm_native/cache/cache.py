@@ -61,7 +61,8 @@ class _Items(ItemsView[Any, Any]):
         for key in cache._stored_keys():
             entry = cache._entry(key)
             if entry.state == PRESENT and cache._usable(entry):
-                yield key, cache.get(key, entry.value) if cache._live else entry.value
+                value = cache._cached(key) if cache._live else NO_VALUE
+                yield key, entry.value if value is NO_VALUE else value
 
 
 class _Values(ValuesView[Any]):

@@ -22,12 +22,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._native.cache import Calls, call_key
-from dsm_native._native.parsing import as_text
 from dsm_native._native.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
-from dsm_native.cache.settings import CacheSettings
+from dsm_native.cache.settings import CacheSettings, check_cache_name, optional_seconds
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 if TYPE_CHECKING:
@@ -234,10 +233,12 @@ def memoize(
     if key is not None and not callable(key):
         raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
     place = (
-        as_text(name),
+        check_cache_name(name),
         None if cluster is None else check_name(cluster),
-        CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live),
+        CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live).validated(),
     )
+    optional_seconds("ttl", ttl)
+    optional_seconds("fresh", fresh)
     return lambda function: _memoized(function, _Place(*place), ttl, fresh, key)
 
 

@@ -82,6 +82,11 @@ def _functions_of(store: Any) -> dict[str, Any]:
         from dsm_native.stores import Redis
 
         store = Redis(store)  # by itself, redis-py would give back bytes for whatever it took
+    if isinstance(store, (str, bytes)):
+        raise UsageError(
+            "store must be a mapping, not a path or URL; "
+            "pass stores.SQLite(path, table) or stores.Redis(url)"
+        )
     if not hasattr(store, "__getitem__"):
         raise UsageError(f"store must be a mapping, not {store!r}")
     methods = {"load_many": "load_many", "save": "__setitem__", "save_many": "update"}

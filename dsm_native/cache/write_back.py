@@ -84,6 +84,8 @@ class WriteBackCache(Cache[Key, Value]):
 
     def parked(self) -> dict[Key, str]:
         """Return the keys that the backing store has refused repeatedly. See `Cache.parked`."""
+        if not len(self._failures):  # iterating scans the tables that all regions share
+            return {}
         failures = {key: self._failure(key, self._entry(key)) for key in self._failures}
         return {key: found.error for key, found in failures.items() if found.attempts >= ATTEMPTS}
 

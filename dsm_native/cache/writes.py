@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._native.cache import UNKNOWN, Entry
 from dsm_native.cache.entry import LOAD, PURPOSE, Holder, writers_of
-from dsm_native.exceptions import KeyNotFoundError, StoreFullError, VersionConflictError
+from dsm_native.exceptions import (
+    KeyNotFoundError,
+    KeyTypeError,
+    StoreFullError,
+    VersionConflictError,
+)
 
 if TYPE_CHECKING:
     from dsm_native.cache.base import CacheBase
@@ -85,4 +91,5 @@ def release(cache: CacheBase, key: Any, holder: Holder, timeout: float) -> None:
             except StoreFullError:
                 drop(cache, key, entry, timeout)
 
-    until_unchanged(attempt)
+    with contextlib.suppress(KeyTypeError):  # the call failed on its key, so it holds nothing
+        until_unchanged(attempt)

@@ -134,3 +134,52 @@ def test_threads_count_exactly(shared, label):
     for thread in threads:
         thread.join()
     assert cache["hits"] == 8000
+
+
+def test_a_call_with_an_invalid_key_leaves_nothing_to_retry(shared, label):
+    cache = shared.cache(label, store={})
+    with pytest.raises(dsm.KeyTypeError):
+        cache[[1]] = 1
+    with pytest.raises(dsm.KeyTypeError), cache.changing(1, [2], 3):
+        pass
+    assert not cache._abandoned
+    assert not cache.cache_info().currsize
+
+
+def test_an_oversized_write_back_value_is_saved_and_evicts_nothing(shared, label):
+    store = {}
+    cache = shared.cache(label, store=store, write="back", max_bytes=10_000, flush_delay=600)
+    cache.put_many(dict.fromkeys(range(10)))
+    cache.flush()
+    weight = cache._weight()
+    cache["large"] = cache["shrinks"] = bytes(20_000)
+    cache["shrinks"] = b""
+    assert cache["large"] == bytes(20_000)
+    assert cache._weight() == weight + 256
+    assert cache.flush() == {}
+    assert store["large"] == bytes(20_000)
+    assert set(cache) == {*range(10), "shrinks"}
+    assert cache._check_tickets() == (True, 11)
+
+
+def test_iterating_over_stale_live_values_loads_nothing(shared, label):
+    loads = []
+    cache = shared.cache(label, live=True, fresh=60, load=loads.append)
+    cache[1] = ["old"]
+    assert next(iter(cache.values())) is cache[1]
+    cache._shift -= 60
+    assert list(cache.items()) == [(1, ["old"])]
+    assert not loads
+
+
+def test_a_path_is_not_a_backing_store(shared, label):
+    with pytest.raises(dsm.UsageError, match="SQLite"):
+        shared.cache(label, store="app.db")
+
+
+@pytest.mark.parametrize(
+    "settings", [{"ttl": -1}, {"fresh": 0}, {"maxsize": -1}, {"max_bytes": "many"}, {"name": ""}]
+)
+def test_memoize_checks_its_settings_before_the_first_call(settings):
+    with pytest.raises(dsm.UsageError):
+        dsm.memoize(**{"name": "results"} | settings)
