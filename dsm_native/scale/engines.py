@@ -1,8 +1,7 @@
-"""The engines between hosts: each runs a function with some bytes on one of the hosts.
+"""Adapters for Dask and Ray, which run a function with serialized arguments on one of the hosts.
 
-Which host that is, and what becomes of the workers, is theirs to decide. How often a call begins
-again because its worker was lost is not: whoever says `retries=0` has work that must not be done
-twice.
+The engine chooses the host and manages its workers. The adapter limits how often a call restarts
+after its worker is lost, because work submitted with `retries=0` must not run twice.
 """
 
 from __future__ import annotations
@@ -122,12 +121,15 @@ class RayEngine:
 
     def __init__(self, ray: Any) -> None:
         self._ray = ray
+        self._exported: dict[Run, Any] = {}  # Ray exports each remote function to all workers
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         where = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
-        remote = self._ray.remote(num_cpus=1, max_retries=retries, scheduling_strategy=where)(run)
+        if run not in self._exported:
+            self._exported[run] = self._ray.remote(num_cpus=1)(run)
+        remote = self._exported[run].options(max_retries=retries, scheduling_strategy=where)
         call = remote.remote(*arguments)
         future: futures.Future[bytes] = call.future()
         future.add_done_callback(lambda done: done.cancelled() and self._ray.cancel(call))
@@ -148,7 +150,9 @@ class RayEngine:
 
     def is_loss(self, error: BaseException) -> bool:
         errors = self._ray.exceptions
-        return isinstance(error, errors.WorkerCrashedError | errors.NodeDiedError)
+        return isinstance(
+            error, errors.WorkerCrashedError | errors.NodeDiedError | errors.OutOfMemoryError
+        )
 
 
 def engine_of(client: Any) -> Engine:
