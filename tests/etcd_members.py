@@ -50,6 +50,8 @@ class Members:
             "initial-cluster": members, "initial-cluster-state": "new", "logger": "zap",
             "log-outputs": str(self._folder / f"m{number}.log"),
         }  # fmt: skip
+        if len(self.peers) == 1:  # a single member cannot lose an election, so it need not wait
+            settings |= {"heartbeat-interval": "20", "election-timeout": "200"}
         assert ETCD is not None
         return subprocess.Popen(
             [ETCD, *(f"--{name}={value}" for name, value in settings.items())],

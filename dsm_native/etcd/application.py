@@ -1,7 +1,7 @@
-"""What `dsm.open("etcd://a:2379,b:2379/shop")` returns: an application on many machines.
+"""The application that `dsm.open("etcd://a:2379,b:2379/shop")` returns.
 
-Its regions live in etcd. Everything that needs shared memory stays on a host, and is done by the
-host's own cluster, which is opened when it is first needed.
+Its regions are stored in etcd and shared by all machines. Features that need shared memory use the
+host's own cluster, which is opened on first use.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.validation import OWN_REGIONS, check_level, check_name, check_region_name
 from dsm_native._native.parsing import as_choice
+from dsm_native.etcd.access import Access, redact
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix
@@ -52,12 +53,22 @@ def parse(url: str) -> tuple[tuple[str, ...], str]:
 
     `urlsplit` cannot be used, because recent Pythons refuse several hosts if one has brackets.
     """
+    return _split(url)[:2]
+
+
+def _split(url: str) -> tuple[tuple[str, ...], str, Access]:
     scheme, _, rest = url.strip().partition("://")
-    hosts, _, name = rest.partition("#")[0].partition("/")
-    members = tuple(_parse_member(text.strip(), url) for text in hosts.split(",") if text.strip())
-    if scheme.lower() != SCHEME or not members or not name.strip("/") or "?" in name:
-        raise UsageError(f'an address is "etcd://host:port,host:port/name", not {url!r}')
-    return members, check_name(name.strip("/"))
+    rest, _, query = rest.partition("#")[0].partition("?")
+    authority, _, name = rest.partition("/")
+    userinfo, _, hosts = authority.rpartition("@")
+    if scheme.lower() != SCHEME or not hosts.strip(", ") or not name.strip("/") or "@" in name:
+        raise UsageError(
+            f'cannot open {redact(url)!r}: an address is "etcd://host:port,host:port/name", with '
+            f"any special characters in a password percent-encoded"
+        )
+    texts = filter(None, map(str.strip, hosts.split(",")))
+    members = tuple(_parse_member(text, redact(url)) for text in texts)
+    return members, check_name(name.strip("/")), Access(userinfo, query)
 
 
 def _parse_member(text: str, url: str) -> str:
@@ -71,16 +82,18 @@ def _parse_member(text: str, url: str) -> str:
 
 
 class Application:
-    """Regions that many machines share, and what this host does. Made by `dsm.open`.
+    """Regions that many machines share, and this host's own cluster. Created by `dsm.open`.
 
-    `map`, `submit` and `executor` run on this host's nodes (`dsm_native.scale` on all hosts).
+    `map`, `submit` and `executor` use this host's nodes. `dsm_native.scale` uses all hosts.
     """
 
     def __init__(self, url: str, patience_s: float, host_name: str, open_host: OpenHost) -> None:
-        members, self.name = parse(url)
+        members, self.name, access = _split(url)
+        if access.tls:
+            access.load_context()  # report unreadable files now
         self.url, self.host_name = url, host_name
         self.prefix = application_prefix(self.name)
-        self.gateway = Gateway(members, patience_s)
+        self.gateway = Gateway(members, patience_s, access)
         self.leases = Leases(self.gateway)
         self.held = threading.local()  # locks
         self._open_host = open_host
@@ -108,16 +121,28 @@ class Application:
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> EtcdRegion:
-        """The region of that name, which need not be made.
+        """Return the region with this name. Regions do not need to be created.
 
-        consistency: "strong" (default) asks etcd for each read, in about a millisecond; at
-        "sequential", "causal" and "eventual" the copy that this host has is read, within a
-        microsecond (see `NearRegion`). Each handle has its own. allow_pickle: whether values of
-        other types than `None`, `bool`, `int`, `float`, `str`, `bytes` and arrays are written and
-        read (default False: who can write to etcd could run code here). The other settings of
-        `Cluster.region` have no effect: each member has a copy, and Raft gives all one order.
-        `ttl` and `max_bytes` are refused.
+        Args:
+            name: The region's name.
+            consistency: The level of this handle. "strong", the default, asks etcd for each read.
+                "sequential", "causal" and "eventual" read this host's replica (see `NearRegion`).
+            replication_factor: Ignored, because each etcd member has a replica.
+            allow_pickle: Whether to read and write values other than `None`, `bool`, `int`,
+                `float`, `str`, `bytes` and arrays. Defaults to False, because any client that can
+                write to etcd could then run code here.
+            conflict: Only "last_write_wins" is supported.
+            protocol: Ignored, because Raft orders all writes.
+            learners: Ignored.
+            ttl: Not supported. Use `put(ttl=)`.
+            max_bytes: Not supported.
+
+        Raises:
+            UsageError: If a setting is invalid or not supported.
+            LimitError: If the level needs a replica and the host has reached its region limit.
+            ClosedError: If the application is closed.
         """
+        self.gateway.check_open()
         name, consistency = check_region_name(name), check_level(consistency)
         if ttl is not None or max_bytes is not None:
             raise UsageError("etcd evicts nothing, and its values expire one by one: put(ttl=…)")
@@ -132,7 +157,7 @@ class Application:
     def near(
         self, name: str, consistency: str = "sequential", allow_pickle: bool = False
     ) -> NearRegion:
-        """The region as this host's copy has it."""
+        """Return a handle that reads the region from this host's replica."""
         key = name, consistency, allow_pickle
         region = self._near.get(key)
         if region is None or region.handle.closed:
@@ -165,21 +190,21 @@ class Application:
     __iter__ = None  # item access alone would make it look iterable
 
     def lock(self, name: str) -> EtcdLock:
-        """The lock of that name, for all machines; see `EtcdLock`."""
+        """Return the `EtcdLock` with this name, which all machines share."""
         return EtcdLock(self.locks, name)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
-        """One over `default` and, by its `region(other)`, over all."""
+        """Start a transaction on `default`. Its `region(other)` adds other regions."""
         return self.default.transaction(timeout=timeout)
 
     def transact(self, function: Callable[[Any], Any], **options: Any) -> Any:
-        """Runs function(transaction) and commits, again if it must. See Region.transact."""
+        """Call `function(transaction)` and commit, retrying on conflicts like `Region.transact`."""
         return self.default.transact(function, **options)
 
     # ---- sessions ------------------------------------------------------------------------------
 
     def see(self, revision: int, own: bool = False) -> None:
-        """What this process reads from now on is no older."""
+        """Make later reads of this process return nothing older than a revision."""
         self._seen = max(self._seen, revision)  # the host's cluster, and its mark, may be replaced
         follower = self._follower
         if follower is not None:
@@ -193,10 +218,14 @@ class Application:
         )
 
     def session(self, *, after: bytes | None = None) -> EtcdSession:
-        """Calls that see what came before them, as all of this process do.
+        """Return a session, whose reads see all earlier calls of this process.
 
-        after: the token of another session: from now on this process reads nothing older than that
-        one has seen. Regions and applications that are pickled take such a token along.
+        Args:
+            after: The token of another session. This process then reads nothing older than that
+                session has seen. Pickled regions and applications carry such a token.
+
+        Raises:
+            UsageError: If `after` is not a token.
         """
         if after is not None:
             try:
@@ -209,11 +238,11 @@ class Application:
 
     @property
     def host(self) -> Any:
-        """This host's own cluster, for arrays, queues and all else that shared memory is for."""
+        """This host's own cluster, for arrays, queues and other shared-memory objects."""
         with self._making:
             if self._host is None or self._host.closed:
                 if not self._uses:
-                    raise ClosedError(f"{self.url} is closed")
+                    raise ClosedError(f"cannot use {redact(self.url)}: it is closed; open it again")
                 # A task is on a host already, whatever that is called.
                 self._host = attached.own() or self._open_host(self.host_name)
             return self._host
@@ -253,13 +282,14 @@ class Application:
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed here as often as it was opened."""
+        """Whether this process has called `close` as often as `open`."""
         return self._uses == 0
 
     def close(self) -> None:
-        """Leaves the host's cluster, at the last of as many calls as there were of `open`.
+        """Undo one call of `open`.
 
-        Locks that are still held here are given back.
+        The last call releases this process's locks and leaves the host's cluster. The application's
+        regions then raise ClosedError.
         """
         with self._making:
             self._uses = max(0, self._uses - 1)
@@ -270,6 +300,7 @@ class Application:
             host, self._host = self._host, None
             self._near.clear()
         self.leases.end()
+        self.gateway.closed = True
         if follower is not None:
             follower.end()
         if host is not None and host is not attached.own():
@@ -282,7 +313,7 @@ class Application:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<Application {self.url}, host {self.host_name!r}>"
+        return f"<Application {redact(self.url)}, host {self.host_name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         token = self.session().token()
@@ -300,7 +331,7 @@ class Application:
 
 
 class EtcdSession:
-    """Made by `Application.session`; as `Session` of a cluster."""
+    """The counterpart of a cluster's `Session`. Created by `Application.session`."""
 
     def __init__(self, application: Application) -> None:
         self._application = application
@@ -310,7 +341,7 @@ class EtcdSession:
         return self._application.region(name, **{"consistency": "causal", **settings})
 
     def token(self) -> bytes:
-        """What this process has seen, for `session(after=)` anywhere."""
+        """Return what this process has seen, for `session(after=)` on any host."""
         return _TOKEN.pack(self._application.seen())
 
     def __enter__(self) -> Self:
@@ -366,7 +397,7 @@ def revisions() -> list[tuple[str, int]]:
 
 
 def see_all(seen: list[tuple[str, int]]) -> None:
-    """What this process reads from now on is no older."""
+    """Make later reads return nothing older than the result of another host's `revisions`."""
     for url, revision in seen:
         with _opening:
             _handed[url] = max(revision, _handed.get(url, 0))

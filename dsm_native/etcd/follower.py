@@ -1,19 +1,23 @@
-"""The host's copy of an application: one thread on the host follows etcd and changes the copy.
+"""Keeps the host's replica of an application up to date.
 
-Every process that reads the copy has a thread that would do it; who holds a named lock of the
-host's cluster does. When it is killed, or cannot reach etcd (it may have no descriptor left, where
-others have), another one goes on from the revision that the copy has.
-Changes are applied in etcd's order, a revision at a time and none twice, so one who was killed in
-the middle is no harm: the next begins with that revision.
+Every process that reads the replica has a follower thread. The thread that holds a named lock of
+the host's cluster watches etcd. If its process is killed or cannot reach etcd (it may be out of
+descriptors), another one continues. Changes are applied in etcd's order, one revision at a time,
+so a successor can repeat the revision at which a follower was killed.
 
-Where etcd no longer has the changes since then, or was put back to an earlier state, all is read
-anew: in place, so nobody misses a key meanwhile, but only eventual reads go on.
+A restored etcd reuses revisions, so a revision number does not prove that the replica is right.
+Whenever etcd may have restarted unobserved, the follower rewrites the replica from etcd's state at
+the replica's own revision. That changes nothing unless the histories differ, so reads continue.
+
+If etcd does not have that revision, the follower reloads the latest state in place. Only eventual
+reads continue meanwhile. Regions beyond the host's region limit are not replicated.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import threading
 import time
@@ -23,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark
+from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
 from dsm_native.etcd.keyspace import (
     ENGINE_ID,
@@ -36,6 +41,7 @@ from dsm_native.etcd.keyspace import (
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
+    LimitError,
     OutcomeUnknownError,
     StoreFullError,
     UnreachableError,
@@ -54,6 +60,8 @@ QUIET_S = 2.0  # after such a time without a change the member is asked whether 
 HELP_S = 0.2
 BEHIND_MAX = 1000  # revisions, by changes of others; etcd forgets what is too old
 PAGE, PAGE_BYTES = 16, 1 << 22
+
+log = logging.getLogger("dsm_native")
 
 
 def own_name(application: str, region: str = "") -> str:
@@ -91,6 +99,7 @@ class Follower:
         seen_by(self._handle).add(_Revisions(self.mark, self.opened("")[0]))
         self._writers: dict[str, MirrorWriter] = {}
         self._id = os.urandom(8)
+        self._warned_of_limit = False
         self._pid = 0
         self._thread = threading.Thread()
         self._error: DSMError | None = None
@@ -119,6 +128,9 @@ class Follower:
         while not self.mark.applied:
             if ended.wait(0.001):
                 raise ClosedError(f"the application {self._name!r} was closed")
+            if isinstance(error := self._error, AccessDeniedError):
+                self._error = None  # the next call waits for a new attempt
+                raise error
             if time.monotonic() > end:
                 raise UnreachableError(
                     f"this host got no copy of the application {self._name!r} from etcd at "
@@ -214,11 +226,15 @@ class Follower:
 
     def _follow(self) -> None:
         """Until the end, or until this process finds no member that answers."""
-        pause = PAUSE_S
+        pause, unbroken, connection = PAUSE_S, None, None
         while not self._ended.is_set():
+            previous, unbroken = unbroken, None
             try:
                 if not self._can_go_on():
                     self._load()
+                elif self._gateway.connection is not previous:
+                    self._load(self.mark.applied if self._is_at_rest() else None)
+                connection, self._error = self._gateway.connection, None
                 # Not from the next one on: if that deletes a key, and older ones were forgotten,
                 # etcd may leave it out.
                 self._follow_from(self.mark.applied)
@@ -226,20 +242,34 @@ class Follower:
                 raise
             except CompactedError:
                 self.mark.begin(self.mark.begun, LOADING)
+            except (UnreachableError, AccessDeniedError) as error:
+                self._report(error)
+                return
             except UsageError:  # another etcd: nobody reads the copy, unless others can follow
                 if self._compared:
                     self.mark.begin(self.mark.begun, LOADING)
                 raise
-            except UnreachableError as error:
-                self._error = error
-                return
-            except (LostError, OutcomeUnknownError):
+            except (LostError, OutcomeUnknownError) as error:
+                if isinstance(error.__cause__, TimeoutError) and isinstance(error, LostError):
+                    unbroken = connection  # the watch was only idle
                 pause = PAUSE_S
                 self._ended.wait(pause)
             except DSMError as error:  # of this host, whose memory may be full
-                self._error = error
+                self._report(error)
                 self._ended.wait(pause)
                 pause = min(2 * pause, PAUSE_MAX_S)
+
+    def _is_at_rest(self) -> bool:
+        """Return whether the replica holds no part of a revision after the applied one."""
+        # A new watermark has seen nothing, so its `begun` is the shared word alone.
+        shared = Watermark(self._handle, own_name(self._name))
+        return not shared.torn and shared.begun <= shared.applied
+
+    def _report(self, error: DSMError) -> None:
+        """Record why the replica does not advance, and log each new kind of cause."""
+        if type(error) is not type(self._error) and self.mark.applied:
+            log.warning("the replica of etcd application %r is not updated: %s", self._name, error)
+        self._error = error
 
     def _can_go_on(self) -> bool:
         """Whether etcd's changes are all that the copy lacks."""
@@ -289,10 +319,20 @@ class Follower:
             return  # a tick, or of another program
         region, key = parts
         value = b"" if gone else plain(kv.get("value", ""))
+        try:
+            writer = self._writer(region)
+        except LimitError as error:  # readers of this region get the same error when they open it
+            if not self._warned_of_limit:
+                self._warned_of_limit = True
+                log.warning(
+                    "cannot replicate region %r of etcd application %r, or further ones, on this "
+                    "host: %s", region, self._name, error,
+                )  # fmt: skip
+            return
         if value:
-            self._writer(region).put_encoded(key, value, revision)
+            writer.put_encoded(key, value, revision)
         else:
-            self._writer(region).delete_encoded(key)
+            writer.delete_encoded(key)
 
     def _writer(self, region: str) -> MirrorWriter:
         found = self._writers.get(region)
@@ -301,15 +341,23 @@ class Follower:
             found = self._writers[region] = MirrorWriter(self._handle, region, *opened)
         return found
 
-    def _load(self) -> None:
-        """Reads everything as of one revision, and drops from the copy what is no longer there."""
+    def _load(self, revision: int | None = None) -> None:
+        """Make the replica equal to etcd's state at one revision.
+
+        Args:
+            revision: The replica's own revision, to repair it while reads continue. None loads the
+                latest state.
+        """
         limit = PAGE
         body: dict[str, Any] = {
             "key": coded(self._prefix),
             "range_end": coded(after(self._prefix)),
         }
         there: dict[str, set[bytes]] = {}
-        self.mark.begin(self.mark.begun, LOADING)
+        if revision is None:
+            self.mark.begin(self.mark.begun, LOADING)
+        else:
+            body["revision"] = str(revision)
         while not self._ended.is_set():
             try:
                 page = {**body, "limit": limit}

@@ -1,12 +1,12 @@
-"""Requests to the JSON gateway that each member of an etcd cluster has, by `http.client`.
+"""Requests to the JSON gateway of an etcd cluster's members, over `http.client`.
 
-- Every request has a deadline, and each of its steps one of REQUEST_S: a member that hangs, or that
-  lost its leader, answers after seven seconds or never.
-- Reads are repeated at the next member until their time is over.
-- A change is sent once. Only what no member can have received is sent again; if the answer is lost,
-  that is OutcomeUnknownError, since a second time could bring an old value back over a newer one.
+- Every request has a deadline, and each of its steps is limited to REQUEST_S. A member that hangs
+  or has lost its leader would otherwise answer after seven seconds or never.
+- A read is repeated at the next member until its deadline.
+- A write is repeated only if it was certainly not applied. A lost reply raises OutcomeUnknownError,
+  because a second attempt could overwrite a newer value.
 
-Safe from any thread, each of which has a connection of its own, and in forked children.
+Each thread has its own connection. A forked child opens new ones.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import json
 import os
 import select
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -24,7 +25,9 @@ from typing import Any, NoReturn
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native.etcd.access import Access, AccessDeniedError, WatchSocket
 from dsm_native.exceptions import (
+    ClosedError,
     DSMError,
     LimitError,
     OutcomeUnknownError,
@@ -32,98 +35,221 @@ from dsm_native.exceptions import (
     UnreachableError,
 )
 
-REQUEST_S = 2.0  # about as long as the members take to choose a new leader
+REQUEST_S = 2.0  # about as long as an election takes
 PAUSE_S = 0.05
-SILENCE_S = 60.0  # of a watch whose member answers: its connection alone may have been lost
-HEADERS = {"Content-Type": "application/json"}
-# As gRPC numbers the errors of which the member says that nothing was done.
-INVALID, NOT_FOUND, EXHAUSTED, PRECONDITION, OUT_OF_RANGE = 3, 5, 8, 9, 11
-REFUSED = (INVALID, EXHAUSTED, PRECONDITION, OUT_OF_RANGE)
+SILENCE_S = 60.0  # a watch reconnects after this, because its connection alone may be lost
+# With "hasleader", a member without a leader rejects a request or ends a stream at once.
+HEADERS = {"Content-Type": "application/json", "Grpc-Metadata-hasleader": "true"}
+UNCHANGED = "Nothing was changed"
+# gRPC status codes.
+INVALID, NOT_FOUND, DENIED, EXHAUSTED, PRECONDITION, OUT_OF_RANGE = 3, 5, 7, 8, 9, 11
+# These errors precede any change, and another member or a later attempt may succeed. They are
+# matched by text, because other errors with the same codes leave the outcome open.
+NOT_SERVED = (
+    "not supported for learner",
+    "etcdserver: no leader",
+    "etcdserver: not leader",
+    "etcdserver: not capable",
+    "too many requests",
+    "raft proposal dropped",
+)
+STALE_TOKEN = (
+    "invalid auth token",
+    "user name is empty",
+    "revision of auth store is old",
+    "revision in header is old",
+)
+FULL_REMEDY = "compact and defragment etcd, then run `etcdctl alarm disarm`"
 
 
 class CompactedError(DSMError):
-    """The history that was asked for is no longer kept."""
+    """etcd does not have the requested revision."""
 
 
 class LostError(Exception):
-    """A request has no answer; `sent`: a member may have received it."""
+    """A member did not serve a request.
 
-    def __init__(self, reason: object, sent: bool) -> None:
+    Attributes:
+        sent: The request may have been applied.
+        denied: The cause is a certificate, so this member will not serve a retry either.
+    """
+
+    def __init__(self, reason: object, sent: bool, denied: bool = False) -> None:
         super().__init__(reason)
-        self.sent = sent
+        self.sent, self.denied = sent, denied
 
 
 class GoneError(DSMError):
-    """There is no such lease any more."""
+    """The lease has expired or was revoked."""
+
+
+class QuotaExceededError(OutcomeUnknownError, StoreFullError):
+    """etcd's database is full. etcd applies the writes that cross its quota and then fails them."""
+
+
+class _StaleTokenError(AccessDeniedError):
+    """The request had no valid token."""
 
 
 def left(end: float) -> float:
-    """The seconds until then, from 0 on."""
+    """Return the seconds until a monotonic deadline, or 0 if it has passed."""
     return max(0.0, end - time.monotonic())
 
 
 class _Thread(threading.local):
-    """A thread's connection, of this process."""
+    """The connection of one thread."""
 
     pid = 0
-    at = 0  # the member that it goes to
+    at = 0  # index of the connected member
     connection: http.client.HTTPConnection | None = None
-    step_end = 0.0  # no socket's time is over before
+    step_end = 0.0  # the socket does not time out before this
 
 
 def _is_dropped(connection: http.client.HTTPConnection) -> bool:
-    """Whether the member has closed it: on an idle connection there is nothing to read but that."""
+    """Return whether the member has closed an idle connection, which makes it readable."""
     poll = select.poll()  # select() takes descriptors below 1024 only
     poll.register(connection.sock, select.POLLIN)
     return bool(poll.poll(0))
 
 
 class Gateway:
-    """The members of one etcd cluster, as "host:port"."""
+    """A client for the members of one etcd cluster, each given as "host:port"."""
 
-    def __init__(self, members: tuple[str, ...], patience_s: float) -> None:
+    def __init__(
+        self, members: tuple[str, ...], patience_s: float, access: Access | None = None
+    ) -> None:
         self.members, self.patience_s = members, patience_s
+        self.closed = False
+        self.date: tuple[str, float] | None = None  # the latest Date header, and when it arrived
+        self._access = access or Access()
+        self._token: str | None = None  # empty if etcd has authentication turned off
         self._at = chance.randrange(len(members))
         self._own = _Thread()
 
+    @property
+    def connection(self) -> object:
+        """The calling thread's connection. While it is the same, its member has not restarted."""
+        return self._own.connection
+
     def end_of(self, timeout: float | None) -> float:
-        """When the time is over of a call that begins now."""
+        """Return the deadline of a call that starts now."""
         patience = self.patience_s if timeout is None else check_lock_timeout(timeout, "timeout")
         return time.monotonic() + patience
 
+    def check_open(self) -> None:
+        """Raise ClosedError if the application was closed."""
+        if self.closed:
+            raise ClosedError(
+                f"cannot use etcd at {', '.join(self.members)}: the application is closed; "
+                f"call dsm.open again and get the region from the new application"
+            )
+
     def read(self, path: str, body: Any, timeout: float | None = None) -> dict[str, Any]:
-        """The answer of whichever member gives one in time; UnreachableError."""
+        """Send a request that is safe to repeat, and return the first reply.
+
+        Raises:
+            UnreachableError: If no member replies in time.
+        """
         return self._ask(path, body, timeout, again=True)
 
     def change(self, path: str, body: Any, timeout: float | None = None) -> dict[str, Any]:
-        """The answer; UnreachableError if no member received the request, OutcomeUnknownError if
-        one may have, and did not answer."""
+        """Send a request that must be applied at most once, and return the reply.
+
+        Raises:
+            UnreachableError: If no member accepted the request.
+            OutcomeUnknownError: If a member may have applied it.
+        """
         return self._ask(path, body, timeout, again=False)
 
     def _ask(self, path: str, body: Any, timeout: float | None, again: bool) -> dict[str, Any]:
         patience = self.patience_s if timeout is None else check_lock_timeout(timeout, "timeout")
-        end = time.monotonic() + patience
+        end = time.monotonic() + (patience or REQUEST_S)  # timeout=0 tries each member once
         text = json.dumps(body, separators=(",", ":")).encode()
+        causes: dict[str, None] = {}
+        denied: set[int] = set()
         failures = 0
         while True:
+            self.check_open()
             try:
-                if not again and not left(end):
-                    raise LostError("the time was over before it was sent", sent=False)
-                return self._exchange(path, text, end)
+                return self._send_with_token(path, text, end)
+            except StoreFullError as error:
+                if again:
+                    raise StoreFullError(f"{error}. {UNCHANGED}; {FULL_REMEDY}") from None
+                raise QuotaExceededError(
+                    f"{error}. The change may have been made, so read the key to find out; "
+                    f"{FULL_REMEDY}"
+                ) from None
             except LostError as error:
-                failures += 1
                 if error.sent and not again:
                     raise OutcomeUnknownError(
-                        f"etcd did not answer in time ({error}): the change may have been made, or "
-                        f"may still be. Read the key to find out"
+                        f"etcd did not confirm the write ({error}): the change may have been made, "
+                        f"or may still be. Read the key to find out"
                     ) from error
-                if time.monotonic() >= end:
+                failures += 1
+                if len(causes) < 2 * len(self.members):
+                    causes[str(error)] = None
+                if error.denied:
+                    denied.add(self._own.at)
+                if len(denied) == len(self.members):
+                    raise AccessDeniedError(
+                        f"cannot connect to etcd ({'; '.join(causes)}). {UNCHANGED}; check the "
+                        f"options tls, cacert, cert and key of the URL"
+                    ) from error
+                tried_all = failures % len(self.members) == 0
+                if tried_all and patience:
+                    time.sleep(min(PAUSE_S, left(end)))
+                if not left(end) or (tried_all and not patience):
                     raise UnreachableError(
-                        f"no member of etcd at {', '.join(self.members)} answered within "
-                        f"{patience:.3g} s ({error}). Nothing was changed"
+                        f"no member of etcd at {', '.join(self.members)} served the request within "
+                        f"{patience:.3g} s ({'; '.join(causes)}). {UNCHANGED}"
                     ) from error
-            if failures % len(self.members) == 0:
-                time.sleep(min(PAUSE_S, left(end)))
+
+    def _send_with_token(self, path: str, text: bytes, end: float) -> dict[str, Any]:
+        """Send a request to one member, and log in first if the token is missing or stale."""
+        if not self._access.user:
+            return self._exchange(path, text, end, None)
+        if self._token is not None:
+            # Without a token, any denial may mean that authentication was turned on since.
+            with contextlib.suppress(_StaleTokenError if self._token else AccessDeniedError):
+                return self._exchange(path, text, end, self._token)
+        self._token = self._log_in(end)
+        try:
+            return self._exchange(path, text, end, self._token)
+        except _StaleTokenError as error:  # users or roles have just changed again
+            raise LostError(f"{self._leave()}: the new token was rejected", sent=False) from error
+
+    def _log_in(self, end: float) -> str:
+        body = json.dumps({"name": self._access.user, "password": self._access.read_password()})
+        try:
+            return str(self._exchange("/v3/auth/authenticate", body.encode(), end, None)["token"])
+        except LostError as error:
+            error.sent = False  # the caller's own request was not sent
+            raise
+        except LimitError as error:
+            if "authentication is not enabled" in str(error):
+                return ""
+            raise
+
+    def _connect(self, member: str, seconds: float) -> http.client.HTTPConnection:
+        if not self._access.tls:
+            connection = http.client.HTTPConnection(member, timeout=seconds)
+            connection.connect()
+            return connection
+        context = self._access.load_context()
+        connection = http.client.HTTPSConnection(member, timeout=seconds, context=context)
+        try:
+            # TLS 1.3 rejects a client certificate after the handshake. Find that out with a
+            # harmless request, so that it does not leave the outcome of a write open.
+            connection.connect()
+            with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # the alert says why
+                connection.request("GET", "/version")
+            connection.getresponse().read()
+            if connection.sock is None:
+                raise ConnectionError("the server does not keep connections open")
+        except BaseException:
+            connection.close()
+            raise
+        return connection
 
     def _connected(self, end: float) -> http.client.HTTPConnection:
         own = self._own
@@ -133,51 +259,57 @@ class Gateway:
                 found.sock.settimeout(self._step(end))
                 return found
             found.close()
-        own.pid, own.connection = os.getpid(), None  # a parent's is closed by nobody but itself
+        own.pid, own.connection = os.getpid(), None  # only the parent shuts down its connection
         own.at = self._at
-        made = http.client.HTTPConnection(self.members[own.at], timeout=self._step(end))
-        made.connect()
-        made.sock.settimeout(self._step(end))
-        own.connection = made
-        return made
+        own.connection = connection = self._connect(self.members[own.at], self._step(end))
+        connection.sock.settimeout(self._step(end))
+        return connection
 
     def _step(self, end: float) -> float:
-        """The seconds that the next step may take."""
+        """Return the seconds that the next step may take."""
         seconds = max(0.001, min(REQUEST_S, left(end)))
         self._own.step_end = time.monotonic() + seconds
         return seconds
 
-    def _exchange(self, path: str, text: bytes, end: float) -> dict[str, Any]:
+    def _exchange(self, path: str, text: bytes, end: float, token: str | None) -> dict[str, Any]:
         sent = False
         try:
             connection = self._connected(end)
             sock = connection.sock
-            connection.request("POST", path, text, HEADERS)  # one that is cut off does nothing
+            connection.request("POST", path, text, _headers(token))  # a partial one has no effect
             sent = True
             sock.settimeout(self._step(end))
             response = connection.getresponse()
             parts = []
             while part := response.read1(1 << 20):
                 parts.append(part)
-                sock.settimeout(self._step(end))
+                if sock.fileno() >= 0:  # it is closed after a reply with "Connection: close"
+                    sock.settimeout(self._step(end))
             response.close()  # so that the connection can be used again
-            answer = json.loads(b"".join(parts))
+            if response.status == 200:
+                answer: dict[str, Any] = json.loads(b"".join(parts))
+                if type(answer) is not dict:
+                    raise ValueError("the reply is not from etcd")
+                if date := response.getheader("Date"):
+                    self.date = date, time.monotonic()
+        except AccessDeniedError:
+            raise
         except (OSError, http.client.HTTPException, ValueError, RecursionError) as error:
             member = self._leave()
             early = time.monotonic() < self._own.step_end
             if early and isinstance(error, TimeoutError) and error.errno is None:
-                raise  # a signal's handler has raised it
-            raise LostError(f"{member}: {error or type(error).__name__}", sent) from error
-        except BaseException:  # Ctrl-C: the answer would be taken for the next one's
+                raise  # a signal handler raised it
+            denied = not sent and type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
+            raise LostError(f"{member}: {str(error) or repr(error)}", sent, denied) from error
+        except BaseException:  # after Ctrl-C, the next request would receive this reply
             self._leave()
             raise
         if response.status != 200:
-            self._refuse(answer)
-        found: dict[str, Any] = answer
-        return found
+            self._refuse(response.status, b"".join(parts))
+        return answer
 
     def _leave(self) -> str:
-        """The thread's connection is of no use; others do not try that member next, either."""
+        """Close the thread's connection, move new connections on, and return the member's name."""
         own = self._own
         if own.connection is not None:
             own.connection.close()
@@ -186,83 +318,108 @@ class Gateway:
             self._at = (own.at + 1) % len(self.members)
         return self.members[own.at]
 
-    def _refuse(self, answer: Any) -> NoReturn:
-        code, text = answer.get("code", 0), str(answer.get("error", answer))
+    def _refuse(self, status: int, body: bytes) -> NoReturn:
+        """Raise the exception for an error reply."""
+        try:
+            answer = json.loads(body)
+            if isinstance(answer.get("error"), dict):  # the reply of a stream
+                answer = answer["error"]
+            code = answer.get("code", answer.get("grpc_code"))
+            text = str(answer.get("message") or answer["error"])  # newer gateways omit "error"
+        except (ValueError, AttributeError, KeyError, RecursionError):
+            code, text = None, body[:200].decode(errors="replace").strip()
+        if code is None:  # from a proxy, from etcd's HTTP layer or from another kind of server
+            named = "CommonName" in text
+            if named:
+                text += " (with authentication, use a client certificate without a common name)"
+            raise LostError(f"{self._leave()}: HTTP {status} {text}", status >= 500, named)
+        if any(cause in text for cause in NOT_SERVED):
+            raise LostError(f"{self._leave()}: {text}", sent=False)
+        refusal = f"etcd rejected the request: {text}"
+        if any(cause in text for cause in STALE_TOKEN) or (
+            code == DENIED and not self._access.user
+        ):
+            raise _StaleTokenError(f"{refusal}. {UNCHANGED}; open etcd://USER@host/name")
+        if code == DENIED or "authentication failed" in text:
+            raise AccessDeniedError(
+                f"{refusal}. {UNCHANGED}; check the password of user {self._access.user!r}, and "
+                f"that it may read and write the application's prefix and the key dsm_native.id"
+            )
         if code == OUT_OF_RANGE and "revision" in text:
             raise CompactedError(text)
-        if code == NOT_FOUND:
+        if code == NOT_FOUND and "lease" in text:
             raise GoneError(text)
-        if "too many requests" in text:
-            time.sleep(PAUSE_S)
-            raise LostError(text, sent=False)
         if code == EXHAUSTED and "space" in text:
-            raise StoreFullError(f"etcd refused it: {text}. Nothing was changed")
+            raise StoreFullError(f"etcd's database is full ({text})")
         if "request is too large" in text:
-            text += " (by default it takes 1.5 MiB at once)"
-        if code in REFUSED:
-            raise LimitError(f"etcd refused it: {text}. Nothing was changed")
-        raise LostError(f"{self._leave()}: {text}", sent=True)
+            refusal += " (the default limit is 1.5 MiB)"
+        too_large = code == EXHAUSTED and "received message larger" in text
+        if too_large or code in (INVALID, PRECONDITION, OUT_OF_RANGE):
+            raise LimitError(f"{refusal}. {UNCHANGED}")
+        raise LostError(f"{self._leave()}: {text}", sent=code != NOT_FOUND)
 
     @contextlib.contextmanager
     def watching(self, request: Any, quiet_s: float, look: Callable[[], bool]) -> Iterator[Watch]:
-        """A stream of changes, on a connection of its own, from the member that has answered this
-        thread last. UnreachableError if that begins none; LostError when it breaks.
+        """Open a stream of changes on a new connection to the member that last served this thread.
 
-        Silence alone does not break it: a member gathers all that was missed before it tells any.
-        `look` is called after each `quiet_s` of it, asks that member something, and says whether
-        to go on.
+        Silence alone does not break the stream, because a member collects all missed changes before
+        it sends any.
+
+        Args:
+            request: The watch request.
+            quiet_s: Seconds of silence between calls of `look`.
+            look: Sends the member a request, and returns whether to continue.
+
+        Raises:
+            UnreachableError: If the member does not start the stream.
+            LostError: If the stream breaks.
         """
-        # A member that has no leader ends the stream, rather than fall silent.
-        headers = {**HEADERS, "Grpc-Metadata-hasleader": "true"}
-        beside, watch = self._own.connection, None
-        connection = http.client.HTTPConnection(self.members[self._own.at], timeout=REQUEST_S)
+        beside, watch, opened = self._own.connection, None, time.monotonic()
+
+        def keep_waiting() -> bool:
+            silence = time.monotonic() - (watch.received_at if watch else opened)
+            return silence < SILENCE_S and look() and self._own.connection is beside
+
         try:
-            connection.connect()
-            connection.sock = _Patient(fileno=connection.sock.detach())
-            connection.sock.goes_on = lambda: look() and self._own.connection is beside
-            connection.sock.settimeout(REQUEST_S)
-            connection.request("POST", "/v3/watch", json.dumps(request), headers)
-            connection.sock.settimeout(quiet_s)
-            watch = Watch(connection)
-            yield watch
+            member = self.members[self._own.at]
+            with contextlib.closing(self._connect(member, REQUEST_S)) as connection:
+                if not self._access.tls:
+                    connection.sock = WatchSocket(fileno=connection.sock.detach())
+                connection.sock.keep_waiting = keep_waiting
+                connection.sock.settimeout(REQUEST_S)
+                connection.request("POST", "/v3/watch", json.dumps(request), _headers(self._token))
+                connection.sock.settimeout(quiet_s)
+                watch = Watch(connection)
+                yield watch
+        except DSMError:
+            raise
         except (OSError, http.client.HTTPException, ValueError) as error:
             if watch is not None:
                 raise LostError(error, sent=True) from error
-            raise UnreachableError(f"etcd at {self._leave()} tells no changes ({error})") from error
-        finally:
-            connection.close()
+            raise UnreachableError(f"cannot watch etcd at {self._leave()}: {error}") from error
 
 
-class _Patient(socket.socket):
-    """Its time for receiving begins anew while `goes_on` says so, for up to SILENCE_S."""
-
-    goes_on: Callable[[], bool]
-
-    def recv_into(self, *arguments: Any, **more: Any) -> int:
-        end = time.monotonic() + SILENCE_S
-        while True:
-            try:
-                return super().recv_into(*arguments, **more)
-            except TimeoutError:
-                if not left(end) or not self.goes_on():
-                    raise
+def _headers(token: str | None) -> dict[str, str]:
+    return {**HEADERS, "Authorization": token} if token else HEADERS
 
 
 class Watch:
-    """What a member tells as it happens, until `end` is called from another thread."""
+    """The messages of a watch stream, until another thread calls `end`."""
 
     def __init__(self, connection: http.client.HTTPConnection) -> None:
         self._socket = connection.sock
         self._response = connection.getresponse()
+        self.received_at = time.monotonic()
 
     def end(self) -> None:
-        """The iteration ends, whatever it waits for."""
+        """Stop the iteration, even if it is blocked."""
         with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # leaves the TLS state alone
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         while line := self._response.readline():
-            told = json.loads(line)
-            if "result" not in told:
-                raise ValueError(told)
-            yield told["result"]
+            message = json.loads(line)
+            if "result" not in message:
+                raise ValueError(message)
+            yield message["result"]
+            self.received_at = time.monotonic()

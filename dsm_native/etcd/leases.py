@@ -1,7 +1,7 @@
-"""Leases: what hangs on one goes when nobody has kept it alive for its time.
+"""The leases of locks. etcd deletes a lease's keys unless the lease is renewed in time.
 
-One thread of a process keeps those of its locks alive, and ends when there are none. A forked child
-keeps none of its parent's.
+One thread per process renews them, and exits when there are none. A forked child does not renew
+its parent's leases.
 """
 
 from __future__ import annotations
@@ -63,7 +63,9 @@ class Leases:
         try:
             self._gateway.change("/v3/lease/revoke", {"ID": lease}, timeout)
         except GoneError:
-            raise NotOwnerError("its time was over before it was given back") from None
+            raise NotOwnerError(
+                "the etcd lease has expired, so another process may hold the lock"
+            ) from None
         except DSMError:
             pass
 
@@ -76,7 +78,9 @@ class Leases:
         """At the end, so that others need not wait for what was held here."""
         end = self._gateway.end_of(REQUEST_S)
         for lease in list(self._kept) if self._pid == os.getpid() else ():
-            self.drop(lease, left(end))
+            if left(end):
+                self.drop(lease, left(end))
+        self._kept.clear()
 
     def _run(self) -> None:
         while True:

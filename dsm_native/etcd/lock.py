@@ -1,8 +1,8 @@
-"""Locks of addresses for all machines: an object in etcd that hangs on its holder's lease.
+"""Locks that all machines share. A lock is an etcd key attached to its holder's lease.
 
-No machine can tell whether a process on another one lives. So such a lock is lost by time: when
-the holder was killed, but also when it was stopped, or cut off, for longer than the lease. What
-must not be changed by one who lost the lock without knowing it is put with `while_held=lock`.
+One machine cannot see whether a process on another is alive, so a lock expires when its holder is
+killed, stopped or disconnected for longer than the lease. The holder may not notice. Writes that
+depend on the lock should therefore pass `while_held=lock`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from dsm_native._native.parsing import parse_seconds
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, left
 from dsm_native.etcd.keyspace import coded, place_of, value_bytes
 from dsm_native.exceptions import (
+    LimitError,
     LockTimeoutError,
     NotOwnerError,
     OutcomeUnknownError,
     ReplicaBehindError,
+    StoreFullError,
     UnreachableError,
     UsageError,
     VersionConflictError,
@@ -40,12 +42,11 @@ LOOK_S = 5.0  # that a lock was given back is told; in case it was not
 
 @pickled_as("dsm_native.backends.lock")
 class EtcdLock(Taken):
-    """Made by `lock(key)` of a region in etcd. Interface of `threading.Lock`; the owner is a
-    thread.
+    """A lock for all machines, with the interface of `threading.Lock`. Created by `lock(key)`.
 
-    It excludes who takes the same lock, on whatever machine, and nothing else. Who holds it keeps
-    it alive from a thread of his process; seven to ten seconds after that has ended, was stopped or
-    cut off, the next one gets it. Not re-entrant.
+    The lock belongs to a thread and is not reentrant. It excludes only other users of the same
+    lock. A background thread renews its lease. Another process can acquire it seven to ten seconds
+    after the holder's process exits, is stopped or is disconnected.
     """
 
     def __init__(self, region: EtcdRegion, key: Any) -> None:
@@ -63,7 +64,7 @@ class EtcdLock(Taken):
 
     @property
     def fence(self) -> int:
-        """A number that grows from one holder to the next: for storages that compare such."""
+        """A fencing token, which grows from one holder to the next."""
         return self._own()[2]
 
     def _own(self) -> tuple[int, str, int]:
@@ -83,11 +84,17 @@ class EtcdLock(Taken):
         }
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Takes the lock; False if it was not free, or did not become so within `timeout` seconds,
-        or if etcd did not answer in that time.
+        """Acquire the lock. A slow etcd can delay the call by a few seconds beyond its timeout.
 
-        timeout -1 waits without a bound; UnreachableError if etcd does not answer. All may take two
-        seconds longer where etcd is slow.
+        Args:
+            blocking: Whether to wait if the lock is held.
+            timeout: Seconds to wait. -1 waits without a limit.
+
+        Returns:
+            False if the lock did not become free, or etcd did not reply, in time. Otherwise True.
+
+        Raises:
+            UnreachableError: If there is no timeout and etcd does not reply.
         """
         return self._take(time.monotonic() + limit_of(blocking, timeout))
 
@@ -133,6 +140,8 @@ class EtcdLock(Taken):
             return int(answer["header"]["revision"])
         except VersionConflictError as error:
             return -error.version
+        except StoreFullError:  # the caller revokes the lease, which undoes the put
+            raise
         except OutcomeUnknownError:  # only the lease can tell whose the object is
             found = locks._find(self._address, self._left(last))
             if found is None:
@@ -142,12 +151,12 @@ class EtcdLock(Taken):
 
     def _await(self, version: int, seconds: float) -> None:
         application = self._region._application
-        near = application.near(application.locks.name, "eventual")
         try:
+            near = application.near(application.locks.name, "eventual")
             near.wait(self._address, newer_than=version, timeout=seconds)
         except WaitTimeoutError:
             pass
-        except ReplicaBehindError:  # nobody tells us, so we ask
+        except (ReplicaBehindError, LimitError):  # without a usable replica, poll etcd
             time.sleep(min(seconds, 1.0))
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
@@ -155,8 +164,11 @@ class EtcdLock(Taken):
         raise UsageError("await asyncio.to_thread(work), and take the lock in that function")
 
     def release(self) -> None:
-        """Gives the lock up, and wakes who waits. NotOwnerError unless this thread holds it, or if
-        it was lost meanwhile."""
+        """Release the lock and wake its waiters.
+
+        Raises:
+            NotOwnerError: If this thread does not hold the lock, or its lease has expired.
+        """
         _, lease, _ = self._own()
         del self._held[self._place]
         try:
@@ -165,11 +177,11 @@ class EtcdLock(Taken):
             raise NotOwnerError(f"{self!r} was lost: {error}") from None
 
     def locked(self) -> bool:
-        """Whether somebody holds the lock."""
+        """Return whether any thread on any machine holds the lock."""
         return self._address in self._region._application.locks
 
     def acquire_within(self, timeout: float) -> None:
-        """acquire(), but LockTimeoutError, which names the holder, instead of False."""
+        """Acquire the lock, or raise a LockTimeoutError that names its holder."""
         timeout = parse_seconds("timeout", timeout)
         if not self.acquire(timeout=timeout):
             holder = self._region._application.locks.get(self._address, "nobody any more")

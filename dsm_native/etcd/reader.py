@@ -1,4 +1,4 @@
-"""Reading a region that lives in etcd: each call asks it, and shows the latest value."""
+"""Strong reads of a region in etcd. Each call asks etcd for the latest value."""
 
 from __future__ import annotations
 
@@ -87,9 +87,9 @@ class EtcdReader(Region):
         return kvs[0] if kvs else None
 
     def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
-        """The value of the latest put that returned before the call, or `default`.
+        """Return the value of the latest completed write, or `default` if the key is absent.
 
-        A weaker `consistency` reads the host's copy, within a microsecond.
+        A weaker `consistency` reads the host's replica instead.
         """
         if consistency is not None:
             return self._at_level(consistency).get(key, default)
@@ -156,8 +156,7 @@ class EtcdReader(Region):
     def get_many(
         self, keys: Iterable[Any], default: Any = None, *, consistency: str | None = None
     ) -> list[Any]:
-        """Values of the keys, in the order asked, `default` where absent; 128 at a time as of one
-        instant."""
+        """Return the keys' values in order, or `default`. Each 128 keys are read at one instant."""
         if consistency is not None:
             return self._at_level(consistency).get_many(keys, default)
         asked = [{"request_range": {"key": place_of(self._prefix, key)}} for key in keys]

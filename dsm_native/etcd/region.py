@@ -1,8 +1,7 @@
-"""Regions that live in etcd: changing them, and what is built from that. `near.py` has those that
-are read from the host's copy.
+"""Writes to regions that are stored in etcd. `near.py` adds reads from the host's replica.
 
-A change is one request, which etcd judges as a whole. A version is etcd's revision: it grows with
-every change in that etcd, so it is never used twice.
+Each write is one atomic request. A version is an etcd revision, which grows with every change in
+that etcd.
 """
 
 from __future__ import annotations
@@ -13,7 +12,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level
-from dsm_native.etcd.gateway import REQUEST_S, left
+from dsm_native.etcd.access import redact
+from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, left
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
     VALUE_BYTES_MAX,
@@ -29,6 +29,7 @@ from dsm_native.etcd.lock import EtcdLock
 from dsm_native.etcd.reader import EtcdReader
 from dsm_native.etcd.transaction import EtcdTransaction
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     LockTimeoutError,
     NotOwnerError,
@@ -43,11 +44,11 @@ _MISSING = object()
 
 
 class EtcdRegion(EtcdReader):
-    """A strong region in etcd: what a put has returned, every machine reads. Made by
-    `Application.region`.
+    """A strong region in etcd. Created by `Application.region`.
 
-    Calls take milliseconds. What fails without an answer is UnreachableError if nothing was
-    changed, and OutcomeUnknownError if that is not known. Values have at most 1 MiB.
+    Every machine reads the latest completed write. Calls take milliseconds, and a value has at most
+    1 MiB. A call without a reply raises UnreachableError if nothing was changed, and
+    OutcomeUnknownError if the write may have been applied.
     """
 
     def _change(
@@ -96,13 +97,27 @@ class EtcdRegion(EtcdReader):
         while_held: EtcdLock | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Stores the value under the key and returns its version.
+        """Store a value.
 
-        if_version: only if the object has that version (0: only if absent), else
-        VersionConflictError. ttl: it expires after so many seconds, whole ones, and at least the
-        two or so that etcd takes for a new leader. while_held: only if that lock is still held
-        (NotOwnerError). Blocks for at most `timeout` seconds (default: lock_timeout).
-        OutcomeUnknownError: nobody can say whether it was stored. LimitError over 1 MiB.
+        Args:
+            key: The key.
+            value: The value.
+            if_version: Store only if the key has this version. 0 means that it must be absent.
+            timeout: Seconds to wait for etcd. Defaults to `lock_timeout`. 0 tries each member once,
+                for two seconds in total.
+            ttl: Seconds until the value expires. It is rounded up to whole seconds, and to at least
+                etcd's election time of about two seconds.
+            while_held: Store only if this lock is still held.
+            consistency: Validated only, because every write goes to etcd.
+
+        Returns:
+            The new version.
+
+        Raises:
+            VersionConflictError: If `if_version` does not match.
+            NotOwnerError: If the lock `while_held` was lost.
+            LimitError: If the value is larger than 1 MiB.
+            OutcomeUnknownError: If the value may or may not have been stored.
         """
         check_level(consistency)
         end = self._application.gateway.end_of(timeout)
@@ -130,13 +145,13 @@ class EtcdRegion(EtcdReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> None:
-        """Stores many objects: a mapping, or an iterable of (key, value).
+        """Store a mapping or an iterable of (key, value) pairs.
 
-        Up to 128 at a time, and 1 MiB, are stored as one; if one fails, those before it are stored.
+        Each batch of up to 128 keys and 1 MiB is atomic. If one fails, earlier ones remain stored.
         """
         check_level(consistency)
         batch: dict[str, bytes] = {}
-        size = 0
+        size = stored = 0
         try:
             for key, value in items.items() if isinstance(items, Mapping) else items:
                 place, data = place_of(self._prefix, key), value_bytes(key, value, self._pickles)
@@ -144,18 +159,25 @@ class EtcdRegion(EtcdReader):
                 if len(batch) == OPERATIONS_MAX or size > VALUE_BYTES_MAX:
                     # First forgotten, then sent: it may have been stored even if this raises.
                     ready, batch, size = batch, {}, len(place) + len(data)
-                    self._put_batch(ready, timeout)
+                    self._put_batch(ready, timeout, stored)
+                    stored += len(ready)
                 batch[place] = data
         finally:
-            self._put_batch(batch, timeout)
+            self._put_batch(batch, timeout, stored)
 
-    def _put_batch(self, batch: dict[str, bytes], timeout: float | None) -> None:
+    def _put_batch(self, batch: dict[str, bytes], timeout: float | None, stored: int) -> None:
         if batch:
             puts = [
                 {"request_put": {"key": place, "value": coded(data)}}
                 for place, data in batch.items()
             ]
-            answer = self._application.gateway.change("/v3/kv/txn", {"success": puts}, timeout)
+            try:
+                answer = self._application.gateway.change("/v3/kv/txn", {"success": puts}, timeout)
+            except DSMError as error:
+                if stored:
+                    partial = f"Only the first {stored} keys of put_many() were stored"
+                    error.args = (str(error).replace(UNCHANGED, partial),)
+                raise
             self._application.see(revision_of(answer), own=True)
 
     def delete(
@@ -167,9 +189,13 @@ class EtcdRegion(EtcdReader):
         while_held: EtcdLock | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Removes the key and returns the version at which it ended. KeyNotFoundError if absent.
+        """Remove a key. The arguments have the same meaning as for `put`.
 
-        Everything else as for put().
+        Returns:
+            The version of the deletion.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
         """
         check_level(consistency)
         operation = {"key": place_of(self._prefix, key)}
@@ -187,7 +213,7 @@ class EtcdRegion(EtcdReader):
         self.delete(key)
 
     def clear(self) -> None:
-        """Removes all keys, as one change."""
+        """Remove all keys atomically."""
         answer = self._application.gateway.change("/v3/kv/deleterange", self._whole())
         self._application.see(revision_of(answer), own=True)
 
@@ -200,11 +226,13 @@ class EtcdRegion(EtcdReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Adds to the counter under the key, atomically, and returns its new value.
+        """Add to a counter atomically, like `Region.add`. A missing key starts at 0.
 
-        A missing key starts at 0. Some hundred additions a second to one key, by all together: who
-        counts much adds up here, and stores the sum now and then. Errors as in a region of this
-        host.
+        One key sustains a few hundred additions per second from all clients together. For higher
+        rates, count locally and add the sum periodically.
+
+        Returns:
+            The new value.
         """
         if delta is not None:
             difference = delta
@@ -228,8 +256,16 @@ class EtcdRegion(EtcdReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
-        """As in a region of this host; OutcomeUnknownError as for put(). Its time to live stays as
-        it is."""
+        """Replace a value with `function(value)` atomically. Its expiration time is unchanged.
+
+        Returns:
+            The new value and its version.
+
+        Raises:
+            KeyNotFoundError: If the key is absent and there is no `default`.
+            LockTimeoutError: If other writers kept changing the key until the timeout.
+            OutcomeUnknownError: If the result may or may not have been stored.
+        """
         check_level(consistency)
         end = self._application.gateway.end_of(timeout)
         for attempt in itertools.count():
@@ -252,16 +288,19 @@ class EtcdRegion(EtcdReader):
                 pause(attempt)
                 if not left(end):
                     raise LockTimeoutError(
-                        f"{key!r}: others were faster {attempt + 1} times, and the time is over. "
-                        f"Nothing was changed"
+                        f"cannot update {key!r}: other writers changed it during all {attempt + 1} "
+                        f"attempts. {UNCHANGED}; retry with a longer timeout"
                     ) from error
         raise AssertionError("unreachable")
 
     # ---- more ----------------------------------------------------------------------------------
 
     def transaction(self, *, timeout: float | None = None) -> Any:
-        """As in a region of this host: strictly serialisable; at most 128 keys are read, and 128
-        are changed (LimitError). OutcomeUnknownError as for put()."""
+        """Start a strictly serializable transaction.
+
+        Its commit raises LimitError beyond 128 keys read or 128 keys written, and
+        OutcomeUnknownError if the reply is lost.
+        """
         return EtcdTransaction(self, timeout)
 
     def transact(
@@ -271,7 +310,7 @@ class EtcdRegion(EtcdReader):
         retries: int = RETRIES,
         timeout: float | None = None,
     ) -> Result:
-        """As in a region of this host; OutcomeUnknownError as for put()."""
+        """Call `function(transaction)` and commit, retrying on conflicts. See `transaction`."""
 
         def begin(region: EtcdRegion, timeout: float | None) -> EtcdTransaction:
             # The last attempt, too, has time for an answer.
@@ -287,7 +326,7 @@ class EtcdRegion(EtcdReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
-        """As in a region of this host. Woken by the host's copy, some ms after the put returned."""
+        """Wait for a newer value, like `Region.wait`. The host's replica wakes the caller."""
         end = None if timeout is None else self._application.gateway.end_of(timeout)
         newer_than = self._present(key, newer_than, timeout)
         near = self._application.near(self._label, allow_pickle=self._pickles)
@@ -322,8 +361,7 @@ class EtcdRegion(EtcdReader):
         return 0 if found is None else int(found["mod_revision"])
 
     def lock(self, key: Any) -> Any:
-        """The lock of one address, for all machines. It is lost by time, not by death: see
-        `EtcdLock`."""
+        """Return the `EtcdLock` of a key, which all machines share. It is a lease."""
         return EtcdLock(self, key)
 
     def nodes_for(self, key: Any) -> list[int]:
@@ -334,7 +372,7 @@ class EtcdRegion(EtcdReader):
         )
 
     def __repr__(self) -> str:
-        return f"<Region {self._label!r} of {self._application.url}, {self.consistency}>"
+        return f"<Region {self._label!r} of {redact(self._application.url)}, {self.consistency}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._application.region_again(self._label, self.consistency, self._pickles)

@@ -1,8 +1,8 @@
-"""Transactions over regions in etcd: read as of one revision, changed by one request.
+"""Transactions over regions in etcd.
 
-The first read says which revision; what is read later is what was there then. The commit has etcd
-compare all versions that were read, and make all changes or none. One that changes nothing needs no
-commit: it has read what was there at one instant.
+The first read fixes the revision of all later reads. The commit is one request, in which etcd
+compares the versions that were read and applies all writes or none. A read-only transaction needs
+no request, because its reads are from one instant.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native.etcd.access import redact
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
@@ -183,5 +184,8 @@ class EtcdTransaction(TransactionBlock, EtcdView):
     def region(self, region: EtcdRegion) -> EtcdView:
         """The view of another region of the same application within this transaction."""
         if getattr(region, "_application", None) is not self.core.application:
-            raise UsageError(f"{region!r} is not of {self.core.application.url}")
+            raise UsageError(
+                f"cannot add {region!r} to the transaction: it does not belong to "
+                f"{redact(self.core.application.url)}"
+            )
         return EtcdView(region, self.core)

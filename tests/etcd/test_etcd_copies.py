@@ -246,3 +246,41 @@ def test_two_etcds_that_were_set_up_alike_share_no_copy():
         ):
             shop.region("a", consistency="eventual")
     gone(host)
+
+
+def test_a_restored_etcd_that_has_reused_the_same_revisions(tmp_path):
+    host = fresh_name()
+    with etcd(1) as members, dsm.open(f"{members.address}/shop", host=host) as shop:
+        region, near = shop.region("a"), shop.region("a", consistency="sequential")
+        region["kept"] = 1
+        members.kill(0)
+        shutil.copytree(members._folder / "m0", tmp_path / "saved")
+        start(members)
+        region.update({"same key": "lost", "ghost": "lost"})
+        assert len(near) == 3
+        shop._follower.end()
+        members.kill(0)
+        shutil.rmtree(members._folder / "m0")
+        shutil.copytree(tmp_path / "saved", members._folder / "m0")
+        start(members)
+        region.update({"same key": "new", **dict.fromkeys(range(5), 0)})
+        keys = [*region, "ghost"]
+        shop._follower.start()
+        eventually(lambda: near.get_many(keys) == region.get_many(keys), "the replica is repaired")
+    gone(host)
+
+
+def test_the_region_limit_does_not_stop_other_regions(members, caplog):
+    url = f"{members.address}/{fresh_name()}"
+    with dsm.open(url, segment_bytes=8 << 20, stripes=16) as shop:
+        near = shop.region("read", consistency="sequential")
+        for batch in range(5):
+            with shop.transaction() as transaction:
+                for number in range(120):
+                    transaction.region(shop.region(f"{batch}.{number}"))["a"] = 1
+        near["a"] = 2
+        assert near["a"] == 2
+        assert "cannot replicate region" in caplog.text
+        with pytest.raises(dsm.LimitError):
+            shop.region("4.119", consistency="eventual")
+        assert shop.region("4.119")["a"] == 1
