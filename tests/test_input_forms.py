@@ -636,7 +636,7 @@ def test_etcd_addresses():
         "127.0.0.1:1, [fe80::1%eth0]": ("127.0.0.1:1", "[fe80::1%eth0]:2379"),
     }.items():
         assert parse_address(f" ETCD://{hosts}/my-shop/\n") == (members, "my-shop")
-    for hosts in ("a:23x", "a:0", "a:65536", "::1", "[::1", "a b", "user@a", ""):
+    for hosts in ("a:23x", "a:0", "a:65536", "::1", "[::1", "a b", "user@", ""):
         with pytest.raises(dsm.UsageError, match="an address is"):
             parse_address(f"etcd://{hosts}/shop")
 

@@ -277,8 +277,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     if type(name) is str and "://" in name:
         if checkpoint_interval is not None or checkpoint_path is not None:
             raise UsageError(
-                f"cannot open {name!r} with checkpoint_interval or checkpoint_path: its data is in "
-                "etcd; save it with `etcdctl snapshot save`"
+                "cannot open an etcd URL with checkpoint_interval or checkpoint_path: its data is "
+                "in etcd; save it with `etcdctl snapshot save`"
             )
         return _open_etcd(name, lock_timeout, host, threads_per_node=threads_per_node, **requested)
     if host is not None:
