@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import os
 import threading
 import time
@@ -28,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark
 from dsm_native.etcd.access import AccessDeniedError
+from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
 from dsm_native.etcd.keyspace import (
     ENGINE_ID,
@@ -58,6 +60,7 @@ AWAY_S = 3 * TURN_S  # for who could not reach etcd, so that another process tak
 REACH_S = 3.0  # for an answer before that: more than the gateway gives one member
 QUIET_S = 2.0  # after such a time without a change the member is asked whether it is there
 HELP_S = 0.2
+EXPIRE_S = 0.1  # the longest time for which removing overdue values delays the replica
 BEHIND_MAX = 1000  # revisions, by changes of others; etcd forgets what is too old
 PAGE, PAGE_BYTES = 16, 1 << 22
 
@@ -88,7 +91,7 @@ class _Revisions:
 
 
 class Follower:
-    """This process's part in it. `host` is the host's cluster."""
+    """This process's follower thread. `host` is the host's cluster."""
 
     def __init__(self, gateway: Gateway, name: str, prefix: bytes, host: Any) -> None:
         self._gateway, self._name, self._prefix, self._host = gateway, name, prefix, host
@@ -100,6 +103,8 @@ class Follower:
         self._writers: dict[str, MirrorWriter] = {}
         self._id = os.urandom(8)
         self._warned_of_limit = False
+        self._expiring: dict[str, tuple[float, str]] = {}  # deadline and lease by key
+        self._next_expiry = math.inf
         self._pid = 0
         self._thread = threading.Thread()
         self._error: DSMError | None = None
@@ -110,7 +115,7 @@ class Follower:
         self._starting = threading.RLock()  # a signal's handler may close
 
     def start(self) -> None:
-        """Begins to follow, unless this process does."""
+        """Start the thread unless it is running."""
         with self._starting:
             if self._pid != os.getpid() or not self._thread.is_alive():
                 self._pid, self._compared = os.getpid(), False
@@ -120,9 +125,12 @@ class Follower:
                 self._thread.start()
 
     def wait(self) -> None:
-        """Until the host has a copy at all. UsageError if that is of another etcd.
+        """Wait until the host has a replica.
 
-        ClosedError if `end` is called meanwhile.
+        Raises:
+            UsageError: If the replica belongs to another etcd, or access is denied.
+            UnreachableError: If no replica was loaded in time.
+            ClosedError: If `end` is called meanwhile.
         """
         ended, end = self._ended, time.monotonic() + START_TIMEOUT_S
         while not self.mark.applied:
@@ -142,7 +150,7 @@ class Follower:
                 self._compare(HELP_S)
 
     def end(self) -> None:
-        """Leaves it to other processes."""
+        """Stop the thread, so that another process takes over."""
         with self._starting:  # or a reader's `start` would take the thread's sign away
             if self._pid != os.getpid():
                 return
@@ -153,14 +161,14 @@ class Follower:
             self._thread.join()
 
     def opened(self, region: str) -> tuple[int, int, bool]:
-        """Number and copies of the region of the host that is the copy of this one."""
+        """Open the host's region that replicates this one."""
         found: tuple[int, int, bool] = self._handle.open_region(
             own_name(self._name, region), 1, True, False
         )
         return found
 
     def tick(self, timeout: float | None = None) -> int:
-        """Changes something, so that the copy's revision grows to the one returned."""
+        """Write the tick key, so that the replica advances to the returned revision."""
         body = {"key": coded(self._prefix + b"tick")}
         return revision_of(self._gateway.change("/v3/kv/put", body, timeout))
 
@@ -226,7 +234,9 @@ class Follower:
 
     def _follow(self) -> None:
         """Until the end, or until this process finds no member that answers."""
-        pause, unbroken, connection = PAUSE_S, None, None
+        pause = PAUSE_S
+        connection: object = None
+        unbroken: object = None  # the connection that proves that etcd has not restarted
         while not self._ended.is_set():
             previous, unbroken = unbroken, None
             try:
@@ -282,13 +292,39 @@ class Follower:
                 self.tick(REACH_S)
         return True
 
+    def _on_silence(self) -> bool:
+        self._expire()
+        return self._can_go_on()
+
+    def _track_deadline(self, pair: Pair) -> None:
+        deadline = read_deadline(pair)
+        if deadline == math.inf:
+            self._expiring.pop(pair["key"], None)
+        else:
+            self._expiring[pair["key"]] = deadline, pair["lease"]
+            self._next_expiry = min(self._next_expiry, deadline)
+
+    def _expire(self) -> None:
+        """Remove overdue values from etcd, which then reports their deletion to all hosts."""
+        if not self._expiring or (now := read_clock(self._gateway)) < self._next_expiry:
+            return
+        end = time.monotonic() + EXPIRE_S
+        for key in [key for key, (deadline, _) in self._expiring.items() if deadline <= now]:
+            if time.monotonic() > end:
+                return
+            remove_overdue(self._gateway, [{"key": key, "lease": self._expiring[key][1]}], REACH_S)
+            del self._expiring[key]
+        self._next_expiry = min(self._expiring.values(), default=(math.inf, ""))[0]
+
     def _follow_from(self, revision: int) -> None:
         request = {
             "key": coded(self._prefix),
             "range_end": coded(after(self._prefix)),
             "start_revision": str(revision),
         }
-        with self._gateway.watching({"create_request": request}, QUIET_S, self._can_go_on) as watch:
+        with self._gateway.watching(
+            {"create_request": request}, QUIET_S, self._on_silence
+        ) as watch:
             self._watch = watch
             try:
                 for told in watch:
@@ -299,6 +335,7 @@ class Follower:
                             raise CompactedError("the changes since then are gone")
                         raise LostError(told, sent=True)
                     self._apply(told.get("events", ()))
+                    self._expire()
             finally:
                 self._watch = None
 
@@ -318,6 +355,7 @@ class Follower:
         if parts is None:
             return  # a tick, or of another program
         region, key = parts
+        self._track_deadline(kv)
         value = b"" if gone else plain(kv.get("value", ""))
         try:
             writer = self._writer(region)

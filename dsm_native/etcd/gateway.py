@@ -21,7 +21,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_lock_timeout
@@ -385,7 +385,7 @@ class Gateway:
             with contextlib.closing(self._connect(member, REQUEST_S)) as connection:
                 if not self._access.tls:
                     connection.sock = WatchSocket(fileno=connection.sock.detach())
-                connection.sock.keep_waiting = keep_waiting
+                cast("WatchSocket", connection.sock).keep_waiting = keep_waiting
                 connection.sock.settimeout(REQUEST_S)
                 connection.request("POST", "/v3/watch", json.dumps(request), _headers(self._token))
                 connection.sock.settimeout(quiet_s)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
@@ -78,9 +79,11 @@ class EtcdReader(Region):
     def _key_in(self, kv: dict[str, str]) -> Any:
         return key_from(plain(kv["key"])[len(self._prefix) :])
 
-    def _find(self, key: Any, timeout: float | None = None) -> dict[str, str] | None:
-        body = {"key": place_of(self._prefix, key)}
-        answer = self._application.gateway.read("/v3/kv/range", body, timeout)
+    def _find(
+        self, key: Any, timeout: float | None = None, keys_only: bool = False
+    ) -> dict[str, str] | None:
+        body = {"key": place_of(self._prefix, key), "keys_only": keys_only}
+        answer = read_unexpired(self._application.gateway, "/v3/kv/range", body, timeout)
         kvs = answer.get("kvs")
         # Of an absent key the state is that of the answer: it may have been deleted just before.
         self._application.see(int(kvs[0]["mod_revision"]) if kvs else revision_of(answer))
@@ -115,7 +118,7 @@ class EtcdReader(Region):
 
     def __contains__(self, key: Any) -> bool:
         try:
-            return bool(self._count({"key": place_of(self._prefix, key)}))
+            return self._find(key, keys_only=True) is not None
         except KeyTypeError:
             return False
 
@@ -138,7 +141,9 @@ class EtcdReader(Region):
                 body["revision"] = str(revision_of(answer))
                 self._application.see(revision_of(answer))
             for kv in answer.get("kvs", ()):
-                if parts_of(self._application.prefix, plain(kv["key"])) is not None:
+                if parts_of(self._application.prefix, plain(kv["key"])) is None:
+                    continue
+                if not remove_overdue(self._application.gateway, [kv]):
                     yield kv
             if not answer.get("more"):
                 return
@@ -163,7 +168,7 @@ class EtcdReader(Region):
         result: list[Any] = []
         for some in range(0, len(asked), OPERATIONS_MAX):
             request = {"success": asked[some : some + OPERATIONS_MAX]}
-            answer = self._application.gateway.read("/v3/kv/txn", request)
+            answer = read_unexpired(self._application.gateway, "/v3/kv/txn", request)
             self._application.see(revision_of(answer))
             for response in answer["responses"]:
                 kvs = response["response_range"].get("kvs")

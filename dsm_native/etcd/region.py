@@ -13,6 +13,7 @@ from typing import Any
 
 from dsm_native._base.validation import check_level
 from dsm_native.etcd.access import redact
+from dsm_native.etcd.expiry import grant_lease, list_pairs, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, left
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
@@ -71,7 +72,10 @@ class EtcdRegion(EtcdReader):
             "success": [operation],
             "failure": [{"request_range": {"key": place, "keys_only": True}}],
         }
-        answer = self._application.gateway.change("/v3/kv/txn", request, timeout)
+        gateway = self._application.gateway
+        answer = gateway.change("/v3/kv/txn", request, timeout)
+        if not answer.get("succeeded") and remove_overdue(gateway, list_pairs(answer), timeout):
+            answer = gateway.change("/v3/kv/txn", request, timeout)
         if answer.get("succeeded"):
             self._application.see(revision_of(answer), own=True)
             response: dict[str, Any] = answer["responses"][0]
@@ -125,7 +129,7 @@ class EtcdRegion(EtcdReader):
         data = value_bytes(key, value, self._pickles)
         operation: dict[str, Any] = {"key": place, "value": coded(data)}
         if ttl is not None:
-            operation["lease"] = self._application.leases.grant(ttl, timeout)
+            operation["lease"] = grant_lease(self._application.gateway, place, ttl, end)
             timeout = left(end)
         if if_version is None and while_held is None:
             answer = self._application.gateway.change("/v3/kv/put", operation, timeout)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native.etcd.access import redact
+from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
@@ -67,7 +68,9 @@ class _Core:
                 "key": place, "revision": self.revision
             }  # fmt: skip
             try:
-                answer = self.application.gateway.read("/v3/kv/range", body, self.timeout)
+                answer = read_unexpired(
+                    self.application.gateway, "/v3/kv/range", body, self.timeout
+                )
             except CompactedError:
                 raise self.abort(place, 0, 0, "etcd has dropped the state that it reads") from None
             if self.revision is None:

@@ -1,0 +1,59 @@
+"""A TTL holds although etcd restarts leases, and whatever the client's clock says."""
+
+from __future__ import annotations
+
+import math
+import time
+import types
+
+import pytest
+from processes import eventually, fresh_name
+
+import dsm_native as dsm
+from dsm_native.etcd import expiry, follower
+
+
+@pytest.fixture
+def overdue(application, monkeypatch):
+    """A region whose key "a" is past its deadline while its lease still runs."""
+    region = application.region(fresh_name())
+    region.put("a", 1, ttl=600)
+    region.put("b", 2, ttl=6000)
+    monkeypatch.setattr(expiry, "read_clock", lambda _: time.time() + 610)
+    return region
+
+
+@pytest.mark.parametrize(
+    "is_gone",
+    [
+        lambda region: "a" not in region,
+        lambda region: region.get("a") is None,
+        lambda region: region.get_many("ab") == [None, 2],
+        lambda region: dict(region.items()) == {"b": 2},
+        lambda region: region.add("a") == 1,
+        lambda region: region.put("a", 3, if_version=0),
+        lambda region: region.transact(lambda transaction: "a" not in transaction),
+    ],
+)
+def test_an_overdue_value_is_absent(overdue, is_gone):
+    assert is_gone(overdue)
+    assert overdue["b"] == 2
+
+
+def test_the_follower_removes_overdue_values(application, overdue, monkeypatch):
+    monkeypatch.setattr(follower, "read_clock", expiry.read_clock)
+    with dsm.open(application.url, host=fresh_name()) as shop:
+        near = shop.region(overdue.name, consistency="eventual")
+        eventually(lambda: list(near) == ["b"], "the value is removed")
+
+
+@pytest.mark.parametrize("skew", [-3600, 0, 3600])
+def test_the_deadline_follows_the_clock_of_etcd(application, monkeypatch, skew):
+    clock = types.SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic)
+    monkeypatch.setattr(expiry, "time", clock)
+    with dsm.open(application.url, host=fresh_name()) as shop:
+        before = time.time()
+        shop.default.put("a", 1, ttl=600)
+        pair = shop.default._find("a")
+        assert before + 600 <= expiry.read_deadline(pair) <= time.time() + 603
+        assert expiry.read_deadline({**pair, "lease": shop.leases.grant(600)}) == math.inf
