@@ -137,8 +137,8 @@ typedef struct dsm_participant_shm {
   dsm_atomic_u32 pid;
   dsm_atomic_u32 node; /* node id, for kind NODE */
   dsm_atomic_u64 start_ticks;
-  dsm_atomic_u64 beat_ns;   /* CLOCK_MONOTONIC of the service thread's latest round */
-  dsm_atomic_u32 pins_high; /* pins above this index were never used */
+  dsm_atomic_u64 heartbeat_ns; /* CLOCK_MONOTONIC of the service thread's latest round */
+  dsm_atomic_u32 pins_high;    /* pins above this index were never used */
   dsm_atomic_u32 ready;
   dsm_atomic_u32 beating;    /* 1: its service thread has begun (an owner is not judged before) */
   dsm_atomic_u32 killed_why; /* dsm_finding (node/event.h): why it was killed; 0: by nobody of us */

@@ -42,8 +42,8 @@ bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liv
 
 /* A beat that is this fresh is nobody's opinion: all observers will agree. */
 static bool heard(const dsm_space *space, const dsm_participant_shm *slot) {
-  uint64_t beat_ns = dsm_load_relaxed_u64(&slot->beat_ns), now_ns = dsm_os_monotonic_ns();
-  return now_ns < beat_ns + space->config.detection.heartbeat_ms * 2000000ull;
+  uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns), now_ns = dsm_os_monotonic_ns();
+  return now_ns < heartbeat_ns + space->config.detection.heartbeat_ms * 2000000ull;
 }
 
 void dsm_node_coordinator_hear(dsm_call *call) {

@@ -14,7 +14,7 @@
 typedef struct peer {
   dsm_detector detector; /* counts missed beats, which bounds the time to a verdict */
   dsm_detector accrual;  /* if enabled, learns the intervals and may reach a verdict earlier */
-  uint64_t beat_ns;      /* latest that the detector was told */
+  uint64_t heartbeat_ns; /* latest that the detector was told */
   bool known;            /* false until first seen, and with settings that the detector refuses */
 } peer;
 
@@ -73,7 +73,7 @@ static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   peer *found = &self->peers[participant];
   if (found->known && found->detector.incarnation == incarnation) return found;
-  found->beat_ns = 0;
+  found->heartbeat_ns = 0;
   found->known = dsm_detector_init(&found->detector, incarnation, &self->options, now_us) == DSM_OK;
   if (found->known && self->accrues) {
     dsm_detector_options options = self->options;
@@ -89,13 +89,13 @@ static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint
                  uint64_t now_ns) {
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   return self->calm[participant] == incarnation && incarnation != 0 && !self->accrues &&
-         now_ns < dsm_load_relaxed_u64(&slot->beat_ns) + self->patience_ns;
+         now_ns < dsm_load_relaxed_u64(&slot->heartbeat_ns) + self->patience_ns;
 }
 
 /* beat_us: the time of a new heartbeat, or 0 if there was none. */
 static void update(dsm_detector *detector, const dsm_local_health *health, uint64_t beat_us,
                    uint64_t stall_us, uint64_t now_us) {
-  if (beat_us) dsm_detector_beat(detector, detector->incarnation, beat_us);
+  if (beat_us) dsm_detector_heartbeat(detector, detector->incarnation, beat_us);
   if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
   dsm_detector_check(detector, health, now_us);
 }
@@ -112,10 +112,10 @@ void dsm_liveness_look(dsm_liveness *liveness, const dsm_space *space, uint64_t 
     liveness->calm[i] = 0;
     if (!found) continue;
     /* A beat that is stored just now is seen at the next look: nobody is that close to dying. */
-    uint64_t beat_ns = dsm_load_relaxed_u64(&slot->beat_ns);
+    uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns);
     dsm_detector *detector = &found->detector;
-    uint64_t beat_us = beat_ns != found->beat_ns ? beat_ns / 1000u : 0;
-    found->beat_ns = beat_ns;
+    uint64_t beat_us = heartbeat_ns != found->heartbeat_ns ? heartbeat_ns / 1000u : 0;
+    found->heartbeat_ns = heartbeat_ns;
     update(detector, health, beat_us, stall_us, now_us);
     if (liveness->accrues) update(&found->accrual, health, beat_us, stall_us, now_us);
     if (detector->state == DSM_PEER_ALIVE) liveness->calm[i] = (uint32_t)detector->incarnation;

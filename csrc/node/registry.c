@@ -30,7 +30,7 @@ static dsm_status fill(dsm_space *space, uint32_t participant, dsm_participant_k
   dsm_store_relaxed_u32(&slot->repaired, 0);
   for (unsigned i = 0; i < 2; i++) dsm_store_relaxed_u32(&slot->threads[i], 0);
   for (unsigned i = 0; i < DSM_AWAITS_MAX; i++) dsm_store_relaxed_u32(&slot->awaits[i], 0);
-  dsm_store_relaxed_u64(&slot->beat_ns, dsm_os_monotonic_ns());
+  dsm_store_relaxed_u64(&slot->heartbeat_ns, dsm_os_monotonic_ns());
   dsm_fetch_add_relaxed_u32(&slot->incarnation, 1);
   DSM_CRASH_POINT("registry.filled");
   dsm_store_release_u32(&slot->kind, kind);
@@ -216,7 +216,7 @@ bool dsm_participant_read(const dsm_space *space, uint32_t index, dsm_participan
                                 .process = dsm_participant_process(slot),
                                 .node = dsm_load_relaxed_u32(&slot->node),
                                 .ready = dsm_load_relaxed_u32(&slot->ready),
-                                .beat_ns = dsm_load_relaxed_u64(&slot->beat_ns),
+                                .heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns),
                                 .died_ns = dsm_load_relaxed_u64(&slot->died_ns)};
   if (out->kind == DSM_PARTICIPANT_FREE) return false;
   for (unsigned i = 0; i < DSM_AWAITS_MAX; i++)

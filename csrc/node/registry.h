@@ -41,7 +41,7 @@ void dsm_registry_wake(const dsm_space *space);
 typedef struct dsm_participant_info {
   uint32_t kind, incarnation, node, ready, pins;
   dsm_os_process process;
-  uint64_t beat_ns;
+  uint64_t heartbeat_ns;
   uint64_t died_ns; /* of the latest process that served; 0: none of this node has died */
   uint32_t awaits[DSM_AWAITS_MAX]; /* 1 + index of objects of synchronisation; 0: nothing */
 } dsm_participant_info;

@@ -27,7 +27,7 @@ static void find(const dsm_participant_shm *slot, uint64_t noticed_ns, dsm_event
   event->found = why ? why : DSM_FINDING_KERNEL;
   uint64_t from_ns = noticed_ns;
   if (why == DSM_FINDING_HEARTBEAT)
-    from_ns = dsm_load_relaxed_u64(&slot->beat_ns);
+    from_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns);
   else if (why)
     from_ns = dsm_load_relaxed_u64(&slot->killed_ns);
   event->detection_ns = since(from_ns);
@@ -148,7 +148,7 @@ dsm_status dsm_report_suspicion(dsm_call *call, uint32_t participant, uint32_t i
   event.value = (known > fresh ? known : fresh) + 1;
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
-      since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->beat_ns));
+      since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->heartbeat_ns));
   return dsm_event_post(call, &event);
 }
 
@@ -157,7 +157,7 @@ dsm_status dsm_report_fence(dsm_call *call, uint32_t participant, uint32_t incar
   dsm_event event = made(call->space, DSM_EVENT_FENCED, DSM_FACT_FENCED, participant, incarnation);
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
-      since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->beat_ns));
+      since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->heartbeat_ns));
   return dsm_event_post(call, &event);
 }
 

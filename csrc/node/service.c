@@ -51,7 +51,7 @@ static void handle_death(void *context, uint32_t participant, uint32_t incarnati
 static void beat(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
-  dsm_store_relaxed_u64(&slot->beat_ns, now_ns);
+  dsm_store_relaxed_u64(&slot->heartbeat_ns, now_ns);
   if (dsm_load_relaxed_u32(&slot->beating) != 1) dsm_store_release_u32(&slot->beating, 1);
 }
 

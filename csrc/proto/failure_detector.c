@@ -97,7 +97,7 @@ dsm_status dsm_detector_init(dsm_detector *detector, uint64_t incarnation,
   return DSM_OK;
 }
 
-bool dsm_detector_beat(dsm_detector *detector, uint64_t incarnation, uint64_t now_us) {
+bool dsm_detector_heartbeat(dsm_detector *detector, uint64_t incarnation, uint64_t now_us) {
   if (incarnation < detector->incarnation) return false;
   bool was_alive = detector->state == DSM_PEER_ALIVE;
   if (incarnation > detector->incarnation) {

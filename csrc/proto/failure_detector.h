@@ -87,7 +87,7 @@ typedef struct dsm_detector {
 dsm_status dsm_detector_init(dsm_detector *detector, uint64_t incarnation,
                              const dsm_detector_options *options, uint64_t now_us);
 /* Returns true when the state changed. */
-bool dsm_detector_beat(dsm_detector *detector, uint64_t incarnation, uint64_t now_us);
+bool dsm_detector_heartbeat(dsm_detector *detector, uint64_t incarnation, uint64_t now_us);
 bool dsm_detector_check(dsm_detector *detector, const dsm_local_health *health, uint64_t now_us);
 void dsm_detector_forgive(dsm_detector *detector, uint64_t stall_us, uint64_t now_us);
 double dsm_detector_phi(const dsm_detector *detector, const dsm_local_health *health,

@@ -336,7 +336,7 @@ cdef extern from "node/registry.h" nogil:
         uint32_t ready
         uint32_t pins
         uint64_t died_ns
-        uint64_t beat_ns
+        uint64_t heartbeat_ns
         uint32_t awaits[13]
     cbool dsm_participant_read(const dsm_space *space, uint32_t index,
                                dsm_participant_info *out) noexcept

@@ -136,7 +136,7 @@ cdef class Detector:
         cdef uint64_t life = self.core.incarnation
         if incarnation is not None:
             life = PyNumber_Index(incarnation)
-        return bool(dsm_detector_beat(&self.core, life, PyNumber_Index(now)))
+        return bool(dsm_detector_heartbeat(&self.core, life, PyNumber_Index(now)))
 
     def check(self, now, LocalHealth health not None):
         return bool(dsm_detector_check(&self.core, &health.core, PyNumber_Index(now)))

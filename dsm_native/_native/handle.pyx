@@ -350,7 +350,7 @@ cdef class Handle:
                 "process_state": chr(dsm_os_process_state(&info.process)), "pins": info.pins,
                 "ready": bool(info.ready), "unserved": not info.ready and info.died_ns == 0,
                 "awaits": [word - 1 for word in info.awaits if word],
-                "beat_age_s": max(0, <double>now - <double>info.beat_ns) / 1e9,
+                "beat_age_s": max(0, <double>now - <double>info.heartbeat_ns) / 1e9,
             })
         return found
 

@@ -74,11 +74,11 @@ static void states_take_allowed_steps_only(const dsm_detector_options *options) 
     bool changed = false;
     switch (dice(4)) {
     case 0:
-      changed = dsm_detector_beat(&detector, incarnation - 1 + dice(2), now_us);
+      changed = dsm_detector_heartbeat(&detector, incarnation - 1 + dice(2), now_us);
       DSM_ASSERT(before != DSM_PEER_DEAD || detector.state == DSM_PEER_DEAD);
       break;
     case 1:
-      if (dice(50) == 0) changed = dsm_detector_beat(&detector, incarnation + 1, now_us);
+      if (dice(50) == 0) changed = dsm_detector_heartbeat(&detector, incarnation + 1, now_us);
       break;
     case 2:
       dsm_detector_forgive(&detector, dsm_observer_tick(&observer, now_us), now_us);

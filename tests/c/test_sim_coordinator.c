@@ -34,7 +34,7 @@ typedef struct scene {
 static void beat(const member *self) {
   dsm_space *space = &self->cluster->space;
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
-  dsm_store_relaxed_u64(&slot->beat_ns, dsm_os_monotonic_ns());
+  dsm_store_relaxed_u64(&slot->heartbeat_ns, dsm_os_monotonic_ns());
   dsm_store_release_u32(&slot->beating, 1);
 }
 
