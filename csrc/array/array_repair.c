@@ -80,7 +80,7 @@ static dsm_status doubt(repair *self) {
 }
 
 /* Whether the primary is to be used, and whether at least its words can be. */
-static dsm_status judge_primary(repair *self) {
+static dsm_status check_primary(repair *self) {
   dsm_array *array = &self->old;
   bool there = array->segments[0].base != NULL;
   uint64_t zero = 0, unsound = there ? stamps_unsound(array, &zero) : 1;
@@ -98,7 +98,7 @@ static dsm_status judge_primary(repair *self) {
 
 static dsm_status judge(repair *self) {
   dsm_array *array = &self->old;
-  DSM_TRY(judge_primary(self));
+  DSM_TRY(check_primary(self));
   self->fresh = array->lost | array->unnamed;
   self->source = 0;
   while (self->source < array->geometry.replicas && !dsm_array_usable(array, self->source))

@@ -30,7 +30,7 @@ static bool lowest(const dsm_space *space, const dsm_liveness *liveness) {
   return false;
 }
 
-bool dsm_node_coordinator_judges(const dsm_space *space, const dsm_liveness *liveness) {
+bool dsm_node_coordinator_evaluates(const dsm_space *space, const dsm_liveness *liveness) {
   if (space->participant == 0) return true;
   return (!owned(space) || silent(space, liveness, 0)) && lowest(space, liveness);
 }
@@ -73,8 +73,8 @@ static void fence(dsm_call *call, uint32_t participant, const dsm_watched *hung)
   DSM_CRASH_POINT("coordinator.struck");
 }
 
-void dsm_node_coordinator_judge(dsm_call *call, const dsm_liveness *liveness,
-                                const dsm_watch *watch) {
+void dsm_node_coordinator_evaluate(dsm_call *call, const dsm_liveness *liveness,
+                                   const dsm_watch *watch) {
   dsm_space *space = call->space;
   for (uint32_t i = 1; i <= DSM_NODES_MAX; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);

@@ -20,7 +20,7 @@
 #include "watch.h"
 
 /* Whether this process is to act on silence; also while the owner is silent itself. */
-bool dsm_node_coordinator_judges(const dsm_space *space, const dsm_liveness *liveness);
+bool dsm_node_coordinator_evaluates(const dsm_space *space, const dsm_liveness *liveness);
 /* Whether this process is to start nodes and to do the cluster's background work: the owner never
  * yields that while it lives, be it stopped. */
 bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liveness);
@@ -30,8 +30,8 @@ bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liv
 void dsm_node_coordinator_hear(dsm_call *call);
 
 /* Records what changed and kills who is hung. */
-void dsm_node_coordinator_judge(dsm_call *call, const dsm_liveness *liveness,
-                                const dsm_watch *watch);
+void dsm_node_coordinator_evaluate(dsm_call *call, const dsm_liveness *liveness,
+                                   const dsm_watch *watch);
 
 /* Whether a node has no living process, as far as is recorded. */
 bool dsm_node_coordinator_absent(const dsm_space *space, uint32_t node);

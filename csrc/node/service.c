@@ -68,8 +68,8 @@ static void look(struct dsm_service *self, uint64_t now_ns) {
   self->look_at_ns = now_ns + self->period_ns;
   dsm_header_guard_look(&self->cluster->guard, space);
   dsm_liveness_look(self->liveness, space, now_ns);
-  if (dsm_node_coordinator_judges(space, self->liveness))
-    dsm_node_coordinator_judge(&call, self->liveness, &self->watch);
+  if (dsm_node_coordinator_evaluates(space, self->liveness))
+    dsm_node_coordinator_evaluate(&call, self->liveness, &self->watch);
   else
     dsm_node_coordinator_hear(&call);
   bool serves = dsm_node_coordinator_serves(space, self->liveness);

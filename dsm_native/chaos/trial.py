@@ -232,11 +232,11 @@ class _Trial:
         except (DSMError, keys.TornError) as error:
             self.report.violations.append(f"at the end: {type(error).__name__}: {error}")
         if "links" in self.plan.kinds:
-            self._judge_levels()
+            self._check_levels()
         for text in self.cluster.check().messages[:PROBLEMS_SHOWN]:
             self.report.violations.append(f"at the end: {text}")
 
-    def _judge_levels(self) -> None:
+    def _check_levels(self) -> None:
         for level in levels.LEVELS:
             try:
                 operations, wrong = levels.judge(self.cluster, self.folder, level)

@@ -58,7 +58,7 @@ def check_eventual(
     """
     checked = history(operations)
     start = dict(initial or {})
-    violation = _judge_reads(checked, start)
+    violation = _check_reads(checked, start)
     if violation is None and resting is not None:
         reads, _ = at_rest(checked, resting)
         of_key: dict[Plain, list[Operation]] = {}
@@ -66,7 +66,7 @@ def check_eventual(
             of_key.setdefault(read.key, []).append(read)
         for key, held in of_key.items():
             writes = [item for item in checked if item.key == key]
-            violation = violation or _judge_rest(key, writes, held, resolver, start)
+            violation = violation or _check_rest(key, writes, held, resolver, start)
     return Verdict("eventual", len(checked), violation)
 
 
@@ -91,7 +91,7 @@ def last_write_wins(key: Plain, survivors: Sequence[Operation]) -> Plain:
     return last.value
 
 
-def _judge_reads(items: list[Operation], initial: Mapping[Plain, Plain]) -> Violation | None:
+def _check_reads(items: list[Operation], initial: Mapping[Plain, Plain]) -> Violation | None:
     candidates = candidates_of_reads(items, initial)
     for number, found in candidates.items():
         if not found:
@@ -114,7 +114,7 @@ def _ends(items: list[Operation], cycle: list[int]) -> set[int]:
     return ends
 
 
-def _judge_rest(
+def _check_rest(
     key: Plain,
     items: list[Operation],
     held: list[Operation],

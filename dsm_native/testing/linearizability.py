@@ -71,14 +71,14 @@ def check_linearizable(
         of_key.setdefault(operation.key, []).append(operation)
     start = dict(initial or {})
     for key, items in of_key.items():
-        violation = _judge_key(items, start.get(key), effort_max)
+        violation = _check_key(items, start.get(key), effort_max)
         if violation is not None:
             known = {key: start[key]} if key in start else {}
             return Verdict("strong", len(checked), replace(violation, initial=known))
     return Verdict("strong", len(checked))
 
 
-def _judge_key(items: list[Operation], initial: Plain, effort_max: int) -> Violation | None:
+def _check_key(items: list[Operation], initial: Plain, effort_max: int) -> Violation | None:
     try:
         register = compile_register(items, initial)
     except VersionConflictFound as found:

@@ -185,13 +185,13 @@ static void test_who_is_coordinator(void) {
   while (verdict(&self, 1, 1) == DSM_PEER_ALIVE) round_of(&self, 6, 6);
   CHECK(dsm_node_coordinator_serves(&self.nodes[1].cluster->space, self.nodes[1].peers));
   CHECK(!dsm_node_coordinator_serves(&self.nodes[2].cluster->space, self.nodes[2].peers));
-  CHECK(dsm_node_coordinator_judges(&self.nodes[1].cluster->space, self.nodes[1].peers));
+  CHECK(dsm_node_coordinator_evaluates(&self.nodes[1].cluster->space, self.nodes[1].peers));
   dsm_sim_stop();
 }
 
 static void judge_action(void *context) {
   member *self = context;
-  dsm_node_coordinator_judge(&self->call, self->peers, &self->watch);
+  dsm_node_coordinator_evaluate(&self->call, self->peers, &self->watch);
 }
 
 /* Node 2 hangs. Coordinator 0 dies at each of its steps; then node 1 judges. The hung one ends by
@@ -213,7 +213,7 @@ static void test_a_coordinator_is_killed_while_it_fences(void) {
     dsm_sim_process_kill(self.nodes[0].pid);
     for (int i = 0; i < 3; i++) {
       round_of(&self, 2, 2);
-      CHECK(dsm_node_coordinator_judges(&self.nodes[1].cluster->space, self.nodes[1].peers));
+      CHECK(dsm_node_coordinator_evaluates(&self.nodes[1].cluster->space, self.nodes[1].peers));
       judge_action(&self.nodes[1]);
     }
     const member *heir = &self.nodes[1];
