@@ -161,7 +161,7 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   uint32_t slot = DSM_NOBODY;
   space->pin_floor_of_child = 0;
   if (cluster->keeps && dsm_header_guard_detached(&cluster->guard, space))
-    cluster->heir = dsm_os_segment_bequeath(&space->control, 0);
+    cluster->heir = dsm_os_segment_hand_over(&space->control, 0);
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
     return DSM_NOBODY;
   dsm_call call = dsm_call_make(space, ATTACH_WAIT_MS);

@@ -93,14 +93,14 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   dsm_os_file_lock(&space->control, KEEPING, DSM_OS_UNLOCKED);
 }
 
-bool dsm_lifetime_bequeath(const dsm_cluster *cluster) {
-  bool heirs = dsm_os_file_locked(&cluster->space.control, KEEPING);
-  if (heirs) disown(&cluster->space);
-  return heirs;
+bool dsm_lifetime_hand_over(const dsm_cluster *cluster) {
+  bool has_successors = dsm_os_file_locked(&cluster->space.control, KEEPING);
+  if (has_successors) disown(&cluster->space);
+  return has_successors;
 }
 
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
-  return owner_ended(cluster) && !dsm_lifetime_bequeath(cluster);
+  return owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
 }
 
 bool dsm_lifetime_kept(const dsm_cluster *cluster) {

@@ -39,7 +39,7 @@ void dsm_lifetime_leave(dsm_cluster *cluster);
 /* Whether the owner's process has ended, and the cluster with it, since nobody else keeps it. */
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
 /* By the owner, before he leaves without ending it: true if somebody else keeps the cluster. */
-bool dsm_lifetime_bequeath(const dsm_cluster *cluster);
+bool dsm_lifetime_hand_over(const dsm_cluster *cluster);
 /* Whether nodes are of use: somebody keeps the cluster, or it is to stay without. */
 bool dsm_lifetime_kept(const dsm_cluster *cluster);
 /* Whether the time has come to end a cluster that nobody keeps: for a node; for who finds none. */

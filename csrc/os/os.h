@@ -70,7 +70,7 @@ bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number);
 /* Before a fork: an heir, a second presence with the shared lock, for the child; -1 if there can
  * be none. Afterwards the child inherits: it puts the heir in the place of what it shares; the
  * parent closes it. */
-int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number);
+int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number);
 void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir);
 dsm_status dsm_os_segment_unlink(const char *name);
 /* Gives the segment one more name. DSM_NO_CLUSTER if it has none any more, DSM_EXISTS. */

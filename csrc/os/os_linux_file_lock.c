@@ -42,7 +42,7 @@ static int reopen(int descriptor) {
   return open(path, O_RDWR | O_CLOEXEC);
 }
 
-int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
+int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number) {
   if (!may_lock(segment)) return -1;
   dsm_os_segment heir = {.handle = reopen(segment->handle)};
   if (heir.handle < 0) return -1;

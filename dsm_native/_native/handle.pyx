@@ -17,7 +17,7 @@ from dsm_native._native.core cimport (
     uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
-from dsm_native._native.members cimport dsm_lifetime_bequeath
+from dsm_native._native.members cimport dsm_lifetime_hand_over
 from libc.string cimport memset
 import os
 import threading
@@ -274,9 +274,9 @@ cdef class Handle:
         if self.cluster != NULL:
             dsm_cluster_stop(self.cluster)
 
-    def bequeath(self):
+    def hand_over(self):
         """By an owner that ends without closing: leaves the cluster to others, if there are any."""
-        self.detached |= self.cluster != NULL and dsm_lifetime_bequeath(self.cluster)
+        self.detached |= self.cluster != NULL and dsm_lifetime_hand_over(self.cluster)
         return bool(self.detached)
 
     def detach(self):

@@ -454,7 +454,7 @@ def _close_all() -> None:
     for cluster in cast(list[Cluster], attached.clusters()):
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
             cluster._end_caches()  # cache standbys must not inherit the cluster
-            cluster._detached = cluster._handle.bequeath()  # attached processes may keep it
+            cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
         cluster._shut_down()
     close_all()
 

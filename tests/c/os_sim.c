@@ -142,7 +142,7 @@ bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number) {
   return strongest_lock_of_others(&world->segments[segment->handle]) != DSM_OS_UNLOCKED;
 }
 
-int dsm_os_segment_bequeath(const dsm_os_segment *segment, uint32_t number) {
+int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number) {
   (void)segment;
   (void)number;
   return -1;
