@@ -121,10 +121,10 @@ void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) {
 
 /* A mailbox of another session is the sender's to open: until then there is nothing in it for us.
  */
-static bool has_news(const dsm_mailbox_end *end, int sender) {
+static bool has_input(const dsm_mailbox_end *end, int sender) {
   const dsm_mailbox_shm *box = &end->all->boxes[sender][end->node];
   return (uint32_t)dsm_load_acquire_u64(&box->session) == end->incarnation &&
-         dsm_ring_news(&box->to_node);
+         dsm_ring_has_input(&box->to_node);
 }
 
 int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
@@ -134,7 +134,7 @@ int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
     uint64_t senders = dsm_load_acquire_u64(&worker->senders[word]);
     for (; senders; senders &= senders - 1) {
       int sender = (int)(word * 64) + __builtin_ctzll(senders);
-      if ((sender <= last && first >= 0) || !has_news(end, sender)) continue;
+      if ((sender <= last && first >= 0) || !has_input(end, sender)) continue;
       if (sender > last) return sender;
       first = sender;
     }
@@ -142,10 +142,10 @@ int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
   return first;
 }
 
-bool dsm_mailbox_news(const dsm_mailbox_end *end) {
+bool dsm_mailbox_has_input(const dsm_mailbox_end *end) {
   if (end->sender < 0) return dsm_mailbox_sender(end, -1) >= 0;
   for (uint32_t i = 0; i < end->nodes; i++)
-    if (dsm_ring_news(&end->all->boxes[end->sender][i].to_sender)) return true;
+    if (dsm_ring_has_input(&end->all->boxes[end->sender][i].to_sender)) return true;
   return dsm_load_acquire_u32(&end->all->wakeups[end->sender].changes) != end->changes;
 }
 
@@ -176,7 +176,7 @@ static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
   dsm_wakeup_shm *wakeup = wakeup_of(end);
   for (;;) {
     for (unsigned i = 0; i < SPIN_LOOKS; i++) {
-      if (dsm_mailbox_news(end)) return true;
+      if (dsm_mailbox_has_input(end)) return true;
       dsm_cpu_relax();
     }
     uint64_t now_ns = dsm_os_monotonic_ns();
@@ -198,7 +198,7 @@ static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wai
     dsm_store_seq_cst_u32(&wakeup->asleep, 1u + listener);
     dsm_fence_seq_cst();
   }
-  if (led || !dsm_mailbox_news(end)) dsm_os_word_wait(&wakeup->rung[listener], seen, wait_us);
+  if (led || !dsm_mailbox_has_input(end)) dsm_os_word_wait(&wakeup->rung[listener], seen, wait_us);
   bool rung = dsm_load_acquire_u32(&wakeup->rung[listener]) != seen;
   *ended_ns = rung ? dsm_load_relaxed_u64(&wakeup->rung_ns) : dsm_os_monotonic_ns();
   if (!second || dsm_load_acquire_u32(&wakeup->leading) != 1) {
@@ -217,7 +217,7 @@ bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_
   /* What has lain there for a slice, a first listener who is kept from his post will not take. */
   if (doze(end, listener, wait_us, &ended))
     *spin_ns = patience(end, *spin_ns, ended > start ? ended - start : 0);
-  return dsm_mailbox_news(end);
+  return dsm_mailbox_has_input(end);
 }
 
 void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) {
@@ -230,7 +230,7 @@ void dsm_wakeup_leave(const dsm_mailbox_end *end) {
   dsm_store_release_u32(&wakeup->leading, 0);
   dsm_store_seq_cst_u32(&wakeup->asleep, 1u + DSM_LISTENER_SECOND);
   dsm_fence_seq_cst();
-  if (dsm_mailbox_news(end)) dsm_wakeup_signal(wakeup);
+  if (dsm_mailbox_has_input(end)) dsm_wakeup_signal(wakeup);
 }
 
 static void tell(dsm_mailboxes_shm *all, bool changed) {

@@ -166,7 +166,7 @@ static inline void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) {
 }
 
 /* A reader that looks too early finds nothing and looks again: staleness is harmless. */
-static inline bool dsm_ring_news(const dsm_ring_shm *ring) {
+static inline bool dsm_ring_has_input(const dsm_ring_shm *ring) {
   return dsm_load_acquire_u64(&ring->tail) != dsm_load_relaxed_u64(&ring->head);
 }
 
@@ -241,7 +241,7 @@ bool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t n
                          dsm_task_trace *out);
 
 /* Whether there is something to read, or, for a sender, more changes than it knows of. */
-bool dsm_mailbox_news(const dsm_mailbox_end *end);
+bool dsm_mailbox_has_input(const dsm_mailbox_end *end);
 /* Spins for *spin_ns, which it adapts to what waits last, then sleeps once, at most wait_us.
  * Returns whether there are news. The second listener leaves them to the first while that one
  * leads, but for what still lies there after a slice. */

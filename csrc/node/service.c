@@ -100,7 +100,7 @@ static void drive(struct dsm_service *self) {
     }
 }
 
-static bool wait_for_news(struct dsm_service *self) {
+static bool wait_for_input(struct dsm_service *self) {
   uint64_t now_ns = dsm_os_monotonic_ns();
   uint64_t left_ns = self->look_at_ns > now_ns ? self->look_at_ns - now_ns : 0;
   uint32_t wait_ms = (uint32_t)((left_ns + 999999) / 1000000);
@@ -138,7 +138,7 @@ static void run(void *argument) {
       dsm_wakeup_signal(wakeup);
       dsm_wakeup_signal_second(wakeup);
     }
-  } while (wait_for_news(self));
+  } while (wait_for_input(self));
   dsm_registry_rests(space, 0);
 }
 

@@ -43,7 +43,7 @@ dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, 
   return DSM_OK;
 }
 
-static bool greater(const dsm_member_news *news, const dsm_member *member) {
+static bool greater(const dsm_member_update *news, const dsm_member *member) {
   if (news->incarnation != member->incarnation) return news->incarnation > member->incarnation;
   return news->state > (uint32_t)member->state;
 }
@@ -52,7 +52,7 @@ static void tell_change(const dsm_member *member, uint32_t node, uint32_t accuse
                         dsm_membership_outputs *outputs) {
   DSM_ASSERT(outputs->change_count < DSM_MEMBERSHIP_CHANGES_MAX);
   outputs->changes[outputs->change_count++] =
-      (dsm_member_news){member->incarnation, node, accuser, member->state};
+      (dsm_member_update){member->incarnation, node, accuser, member->state};
 }
 
 static void count_member(dsm_membership *membership, dsm_member_state state, uint32_t by) {
@@ -60,7 +60,7 @@ static void count_member(dsm_membership *membership, dsm_member_state state, uin
   if (state == DSM_MEMBER_SUSPECT) membership->suspect_count += by;
 }
 
-static void put(dsm_membership *membership, const dsm_member_news *news, uint64_t now_us,
+static void put(dsm_membership *membership, const dsm_member_update *news, uint64_t now_us,
                 dsm_membership_outputs *outputs) {
   dsm_member *member = &membership->members[news->node];
   if (news->node != membership->node) {
@@ -79,7 +79,7 @@ static void put(dsm_membership *membership, const dsm_member_news *news, uint64_
 }
 
 /* A further accuser of a standing suspicion shortens it, and is worth telling. */
-static void confirm(dsm_membership *membership, const dsm_member_news *news) {
+static void confirm(dsm_membership *membership, const dsm_member_update *news) {
   dsm_member *member = &membership->members[news->node];
   if (member->confirmer_count > membership->options.confirmations) return;
   for (uint32_t i = 0; i < member->confirmer_count; i++)
@@ -90,19 +90,19 @@ static void confirm(dsm_membership *membership, const dsm_member_news *news) {
 
 /* SWIM section 4.2: an accused member outbids the accusation; Lifeguard: being accused is a sign
  * that this node itself is slow. A member that left does not come back in the same life. */
-static void refute(dsm_membership *membership, const dsm_member_news *news, uint64_t now_us,
+static void refute(dsm_membership *membership, const dsm_member_update *news, uint64_t now_us,
                    dsm_membership_outputs *outputs) {
   const dsm_member *self = &membership->members[membership->node];
   bool older = news->incarnation < self->incarnation;
   bool harmless = news->state == DSM_MEMBER_ALIVE && news->incarnation == self->incarnation;
   if (self->state == DSM_MEMBER_LEFT || older || harmless) return;
   dsm_local_health_note(&membership->health, 1);
-  dsm_member_news alive = {news->incarnation + 1, membership->node, membership->node,
-                           DSM_MEMBER_ALIVE};
+  dsm_member_update alive = {news->incarnation + 1, membership->node, membership->node,
+                             DSM_MEMBER_ALIVE};
   put(membership, &alive, now_us, outputs);
 }
 
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_news *news,
+dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
                                uint64_t now_us, dsm_membership_outputs *outputs) {
   if (news->node >= membership->capacity || news->accuser >= membership->capacity ||
       news->state < DSM_MEMBER_ALIVE || news->state > DSM_MEMBER_LEFT ||
@@ -134,7 +134,7 @@ dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64
 void dsm__membership_accuse(dsm_membership *membership, uint32_t node, uint64_t now_us,
                             dsm_membership_outputs *outputs) {
   const dsm_member *member = &membership->members[node];
-  dsm_member_news news = {member->incarnation, node, membership->node, DSM_MEMBER_SUSPECT};
+  dsm_member_update news = {member->incarnation, node, membership->node, DSM_MEMBER_SUSPECT};
   if (member->state == DSM_MEMBER_ALIVE)
     put(membership, &news, now_us, outputs);
   else if (member->state == DSM_MEMBER_SUSPECT)
@@ -159,15 +159,15 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
   uint32_t accuser =
       member->confirmer_count != 0 ? member->confirmers[member->confirmer_count - 1] : node;
   message->news[message->news_count++] =
-      (dsm_member_news){member->incarnation, node, accuser, member->state};
+      (dsm_member_update){member->incarnation, node, accuser, member->state};
   membership->members[node].told++;
 }
 
 /* One pass over the table, which keeps the best few by insertion. */
 static void carry_least_told(dsm_membership *membership, dsm_membership_message *message) {
   uint32_t limit = tell_limit(membership), count = 0;
-  uint32_t room = DSM_MEMBERSHIP_NEWS_MAX - message->news_count;
-  uint32_t best[DSM_MEMBERSHIP_NEWS_MAX];
+  uint32_t room = DSM_MEMBERSHIP_UPDATES_MAX - message->news_count;
+  uint32_t best[DSM_MEMBERSHIP_UPDATES_MAX];
   for (uint32_t node = 0; node < membership->capacity; node++) {
     const dsm_member *member = &membership->members[node];
     if (member->state == DSM_MEMBER_UNKNOWN || member->told >= limit) continue;
@@ -196,7 +196,7 @@ void dsm__membership_compose(dsm_membership *membership, uint32_t kind, uint32_t
   message->about = about;
   if (membership->members[to].state > DSM_MEMBER_ALIVE) carry(membership, to, message);
   carry_least_told(membership, message);
-  for (uint32_t i = 0; i < membership->capacity && message->news_count < DSM_MEMBERSHIP_NEWS_MAX;
+  for (uint32_t i = 0; i < membership->capacity && message->news_count < DSM_MEMBERSHIP_UPDATES_MAX;
        i++) {
     carry(membership, membership->next_filler, message);
     membership->next_filler = (membership->next_filler + 1) % membership->capacity;

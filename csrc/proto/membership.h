@@ -19,7 +19,7 @@
 #include "failure_detector.h"
 
 enum {
-  DSM_MEMBERSHIP_NEWS_MAX = 32,
+  DSM_MEMBERSHIP_UPDATES_MAX = 32,
   DSM_MEMBERSHIP_MESSAGES_MAX = 8,
   DSM_MEMBERSHIP_CHANGES_MAX = 40,
   DSM_MEMBERSHIP_CONFIRMERS_MAX = 8,
@@ -34,12 +34,12 @@ typedef enum dsm_member_state {
   DSM_MEMBER_LEFT,
 } dsm_member_state;
 
-typedef struct dsm_member_news {
+typedef struct dsm_member_update {
   uint64_t incarnation;
   uint32_t node;
   uint32_t accuser; /* SUSPECT: who says so */
   uint32_t state;
-} dsm_member_news;
+} dsm_member_update;
 
 typedef enum dsm_membership_kind {
   DSM_MEMBERSHIP_PING = 1,
@@ -53,12 +53,12 @@ typedef struct dsm_membership_message {
   uint32_t from, to;
   uint32_t about; /* PING_REQ: whom to ping; ACK: who is alive */
   uint32_t news_count;
-  dsm_member_news news[DSM_MEMBERSHIP_NEWS_MAX];
+  dsm_member_update news[DSM_MEMBERSHIP_UPDATES_MAX];
 } dsm_membership_message;
 
 typedef struct dsm_membership_outputs {
   dsm_membership_message messages[DSM_MEMBERSHIP_MESSAGES_MAX];
-  dsm_member_news changes[DSM_MEMBERSHIP_CHANGES_MAX]; /* of the table, in order */
+  dsm_member_update changes[DSM_MEMBERSHIP_CHANGES_MAX]; /* of the table, in order */
   uint32_t message_count, change_count;
 } dsm_membership_outputs;
 
@@ -113,7 +113,7 @@ dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, 
                                uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us);
 /* Takes `news` as heard from outside: how a node learns of its first members. */
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_news *news,
+dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
                                uint64_t now_us, dsm_membership_outputs *outputs);
 /* Takes a member as alive from a list that everybody has, so that nobody is told of it: how many
  * nodes start at once. DSM_USAGE for this node itself and for one that is known already. */

@@ -117,7 +117,7 @@ static void bury(dsm_membership *membership, uint64_t now_us, dsm_membership_out
         dsm_suspicion_timeout_us(member->confirmer_count - 1, expected, options->suspicion_min_us,
                                  options->suspicion_max_us);
     if (now_us - member->suspect_since_us < timeout_us) continue;
-    dsm_member_news dead = {member->incarnation, node, membership->node, DSM_MEMBER_DEAD};
+    dsm_member_update dead = {member->incarnation, node, membership->node, DSM_MEMBER_DEAD};
     (void)dsm_membership_hear(membership, &dead, now_us, outputs);
   }
 }
@@ -154,7 +154,7 @@ static void receive_ack(dsm_membership *membership, const dsm_membership_message
 dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membership_message *message,
                                   uint64_t now_us, dsm_membership_outputs *outputs) {
   if (message->from >= membership->capacity || message->from == membership->node ||
-      message->about >= membership->capacity || message->news_count > DSM_MEMBERSHIP_NEWS_MAX)
+      message->about >= membership->capacity || message->news_count > DSM_MEMBERSHIP_UPDATES_MAX)
     return DSM_USAGE;
   for (uint32_t i = 0; i < message->news_count; i++)
     DSM_TRY(dsm_membership_hear(membership, &message->news[i], now_us, outputs));

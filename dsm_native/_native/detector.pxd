@@ -64,9 +64,9 @@ cdef extern from "proto/failure_detector.h" nogil:
 
 cdef extern from "proto/membership.h" nogil:
     enum:
-        DSM_MEMBERSHIP_NEWS_MAX
+        DSM_MEMBERSHIP_UPDATES_MAX
 
-    ctypedef struct dsm_member_news:
+    ctypedef struct dsm_member_update:
         uint64_t incarnation
         uint32_t node
         uint32_t accuser
@@ -79,11 +79,11 @@ cdef extern from "proto/membership.h" nogil:
         uint32_t target "to"
         uint32_t about
         uint32_t news_count
-        dsm_member_news *news
+        dsm_member_update *news
 
     ctypedef struct dsm_membership_outputs:
         dsm_membership_message *messages
-        dsm_member_news *changes
+        dsm_member_update *changes
         uint32_t message_count
         uint32_t change_count
 
@@ -115,7 +115,7 @@ cdef extern from "proto/membership.h" nogil:
                                    uint32_t capacity, uint32_t node, uint64_t incarnation,
                                    const dsm_membership_options *options,
                                    uint64_t now_us) noexcept
-    dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_news *news,
+    dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
                                    uint64_t now_us, dsm_membership_outputs *outputs) noexcept
     dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node,
                                    uint64_t incarnation) noexcept

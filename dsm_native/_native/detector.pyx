@@ -154,8 +154,8 @@ cdef class Detector:
         return dsm_detector_phi(&self.core, &health.core, PyNumber_Index(now))
 
 
-cdef dsm_member_news _raw_news(news) except *:
-    cdef dsm_member_news raw
+cdef dsm_member_update _raw_news(news) except *:
+    cdef dsm_member_update raw
     raw.node = PyNumber_Index(news.node)
     if news.state not in MEMBER_STATES:
         raise UsageError(f"a member is one of {MEMBER_STATES[1:]}, not {news.state!r}")
@@ -165,7 +165,7 @@ cdef dsm_member_news _raw_news(news) except *:
     return raw
 
 
-cdef _news(const dsm_member_news *raw):
+cdef _news(const dsm_member_update *raw):
     return News(raw.node, MEMBER_STATES[raw.state], raw.incarnation, raw.accuser)
 
 
@@ -177,7 +177,7 @@ cdef class MembershipMessage:
     cdef readonly str kind
     cdef readonly object sequence
     cdef readonly int about
-    cdef dsm_member_news[DSM_MEMBERSHIP_NEWS_MAX] raw
+    cdef dsm_member_update[DSM_MEMBERSHIP_UPDATES_MAX] raw
     cdef readonly uint32_t news_count
     cdef tuple told
 
@@ -188,8 +188,8 @@ cdef class MembershipMessage:
         self.sequence = sequence
         self.about = about
         self.told = tuple(news)
-        if len(self.told) > DSM_MEMBERSHIP_NEWS_MAX:
-            raise UsageError(f"{len(self.told)} news exceed {DSM_MEMBERSHIP_NEWS_MAX}")
+        if len(self.told) > DSM_MEMBERSHIP_UPDATES_MAX:
+            raise UsageError(f"{len(self.told)} news exceed {DSM_MEMBERSHIP_UPDATES_MAX}")
         self.news_count = len(self.told)
         for i, item in enumerate(self.told):
             self.raw[i] = _raw_news(item)
@@ -220,7 +220,7 @@ cdef MembershipMessage _message(const dsm_membership_message *sent):
     made.source, made.target = sent.source, sent.target
     made.kind, made.sequence, made.about = KINDS[sent.kind], sent.sequence, sent.about
     made.news_count = sent.news_count
-    memcpy(made.raw, sent.news, sent.news_count * sizeof(dsm_member_news))
+    memcpy(made.raw, sent.news, sent.news_count * sizeof(dsm_member_update))
     return made
 
 
@@ -250,7 +250,7 @@ cdef class MembershipNode:
         node = PyNumber_Index(node)
         capacity = PyNumber_Index(capacity)
         cdef dsm_membership_options options
-        cdef dsm_member_news raw
+        cdef dsm_member_update raw
         if self.members != NULL:
             raise UsageError("a node is initialised once")
         if not 0 <= node < capacity:
@@ -317,7 +317,7 @@ cdef class MembershipNode:
     def hear(self, news, now):
         """Take one news from outside the gossip."""
         now = PyNumber_Index(now)
-        cdef dsm_member_news raw = _raw_news(news)
+        cdef dsm_member_update raw = _raw_news(news)
         _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
         return self._taken()
 
@@ -337,7 +337,7 @@ cdef class MembershipNode:
         raw.target = told.target
         raw.about = told.about
         raw.news_count = told.news_count
-        memcpy(raw.news, told.raw, told.news_count * sizeof(dsm_member_news))
+        memcpy(raw.news, told.raw, told.news_count * sizeof(dsm_member_update))
         _check(dsm_membership_receive(&self.core, &raw, now, &self.outputs))
         return self._taken()
 

@@ -91,7 +91,7 @@ cdef extern from "mem/space.h" nogil:
     uint64_t dsm_ring_head(const dsm_ring_shm *ring) noexcept
     void dsm_ring_publish(dsm_ring_shm *ring, uint64_t at) noexcept
     void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) noexcept
-    cbool dsm_ring_news(const dsm_ring_shm *ring) noexcept
+    cbool dsm_ring_has_input(const dsm_ring_shm *ring) noexcept
     cbool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     cbool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     cbool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,

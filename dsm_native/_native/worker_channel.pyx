@@ -17,7 +17,7 @@ from dsm_native._native.mailbox cimport (
     DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
     dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
     dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
-    dsm_ring_news, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, DSM_SENDER_WORDS,
+    dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, DSM_SENDER_WORDS,
     dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
     dsm_store_relaxed_u64, dsm_store_release_u64, is_plain, listen, Mailbox, PAYLOAD_PICKLE,
     PAYLOAD_PLAIN_MAX, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
@@ -333,7 +333,7 @@ cdef class WorkerChannel(Mailbox):
         cdef int count = 0
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
-        if not dsm_ring_news(&box.to_sender):
+        if not dsm_ring_has_input(&box.to_sender):
             return 0
         cdef uint64_t at
         while True:

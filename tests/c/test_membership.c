@@ -81,7 +81,7 @@ static void start(uint32_t wanted) {
                DSM_OK);
     for (uint32_t seed = 0; seed < 3 && seed < count; seed++) {
       dsm_membership_outputs outputs;
-      dsm_member_news news = {0, seed, seed, DSM_MEMBER_ALIVE};
+      dsm_member_update news = {0, seed, seed, DSM_MEMBER_ALIVE};
       dsm_membership_outputs_clear(&outputs);
       if (seed != node) DSM_ASSERT(dsm_membership_hear(&nodes[node], &news, 0, &outputs) == DSM_OK);
     }
@@ -125,7 +125,7 @@ static void every_member_is_probed_once_per_round(void) {
   down = 0; /* only node 0 is driven here, by hand */
   dsm_membership_outputs outputs;
   for (uint32_t other = 3; other < CAPACITY; other++) {
-    dsm_member_news news = {1, other, other, DSM_MEMBER_ALIVE};
+    dsm_member_update news = {1, other, other, DSM_MEMBER_ALIVE};
     dsm_membership_outputs_clear(&outputs);
     DSM_ASSERT(dsm_membership_hear(&nodes[0], &news, 0, &outputs) == DSM_OK);
   }

@@ -75,7 +75,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
       refused += status == DSM_TOO_MANY;
       if (status == DSM_OK) queue[next++ % QUEUE_MAX] = bytes;
     } else if (first == next) {
-      CHECK(!dsm_ring_news(ring));
+      CHECK(!dsm_ring_has_input(ring));
       CHECK_EQUAL(take(ring, &record), DSM_NOT_FOUND);
     } else {
       CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -149,7 +149,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
     while ((status = take(ring, &record)) == DSM_OK) CHECK_EQUAL(record.serial, expected++);
     CHECK_EQUAL(status, DSM_NOT_FOUND);
     dsm_mailbox_open(boxes, 0, 2, 1ull << 32 | 2);
-    CHECK(!dsm_ring_news(ring));
+    CHECK(!dsm_ring_has_input(ring));
     CHECK_EQUAL(append(ring, 5, 64), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
   }
@@ -193,10 +193,10 @@ static void test_the_listener_on_duty_is_woken(void) {
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[1]), 2);
   dsm_record_shm record;
   CHECK_EQUAL(take(&boxes->boxes[0][1].to_sender, &record), DSM_OK);
-  CHECK(!dsm_mailbox_news(sender_end(0)));
+  CHECK(!dsm_mailbox_has_input(sender_end(0)));
   dsm_mailboxes_tell(boxes);
-  CHECK(dsm_mailbox_news(sender_end(0)));
-  CHECK(!dsm_mailbox_news(sender_end(1)));
+  CHECK(dsm_mailbox_has_input(sender_end(0)));
+  CHECK(!dsm_mailbox_has_input(sender_end(1)));
 }
 
 /* A task comes after *ns of the node's sleep, and the kernel takes long to wake the node. */
@@ -284,9 +284,9 @@ static void test_a_session_ends_with_either_process(void) {
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), 1), 0);
   dsm_mailbox_end next = *node_end(1); /* the node's next process finds nothing of its own yet */
   next.incarnation = 2;
-  CHECK(!dsm_mailbox_news(&next));
+  CHECK(!dsm_mailbox_has_input(&next));
   dsm_mailbox_open(boxes, 0, 1, 1ull << 32 | 2);
-  CHECK(!dsm_mailbox_news(&next));
+  CHECK(!dsm_mailbox_has_input(&next));
   CHECK_EQUAL(append(first, 3, 16), DSM_OK);
   CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
   CHECK(dsm_mailbox_heard(boxes, 0, 1, 1ull << 32 | 2));
