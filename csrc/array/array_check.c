@@ -9,7 +9,7 @@ typedef struct check {
   dsm_call *call;
   const dsm_array *array;
   bool repair;
-  dsm_check_tell *tell;
+  dsm_check_callback *tell;
   void *context;
   dsm_check_report *report;
 } check;
@@ -20,7 +20,7 @@ static void problem(const check *self, const char *what, uint64_t left, uint64_t
   self->tell(self->context, &fault);
 }
 
-static void tell_repair(const check *self, const char *what) {
+static void report_repair(const check *self, const char *what) {
   dsm_fault told = {.what = what, .node = -1, .stripe = -1, .repaired = true};
   self->report->repaired++;
   self->tell(self->context, &told);
@@ -51,7 +51,7 @@ static void repair_session(const check *self, uint32_t session) {
   dsm_array_replicate(array);
   if (array->geometry.tile_count)
     dsm_array_release(array, session, 0, array->geometry.tile_count - 1);
-  tell_repair(self, "session was ended, the primary kept");
+  report_repair(self, "session was ended, the primary kept");
 }
 
 static void check_sessions(const check *self) {
@@ -80,7 +80,7 @@ static void check_words(const check *self, uint64_t tile) {
     if (self->repair) {
       dsm_store_seq_cst_u32(&words->lock, 0);
       dsm_os_word_wake(&words->lock, UINT32_MAX);
-      tell_repair(self, "lock of a tile was freed");
+      report_repair(self, "lock of a tile was freed");
     }
   }
   uint64_t raw = dsm_load_acquire_u64(&words->stamp);
@@ -90,7 +90,7 @@ static void check_words(const check *self, uint64_t tile) {
   if (!self->repair) return;
   uint64_t stamp = (dsm_array_stamp_greatest(array) | 1) + 1;
   dsm_store_seq_cst_u64(&words->stamp, dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
-  tell_repair(self, "stamp of a tile was made anew");
+  report_repair(self, "stamp of a tile was made anew");
 }
 
 static bool is_equal(const dsm_array *array, uint32_t one, uint32_t other, uint64_t low,
@@ -127,13 +127,13 @@ static void check_copies(const check *self, uint64_t tile) {
     if (!self->repair) continue;
     dsm_page_diff_copy(dsm_array_data(array, copy) + low, dsm_array_data(array, right) + low,
                        high - low);
-    tell_repair(self, "copies of a tile were made equal");
+    report_repair(self, "copies of a tile were made equal");
   }
   dsm_array_cancel(array, &block);
 }
 
 dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, bool repair,
-                           dsm_check_tell *tell, void *context, dsm_check_report *report) {
+                           dsm_check_callback *tell, void *context, dsm_check_report *report) {
   check self = {call, array, repair, tell, context, report};
   if (!check_files(&self)) return DSM_OK;
   check_sessions(&self);

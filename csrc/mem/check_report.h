@@ -13,6 +13,6 @@ typedef struct dsm_check_report {
 
 /* Called once per problem, and with `repaired` set per repair, without any lock held being
  * released; must not call back into the store. */
-typedef void dsm_check_tell(void *context, const dsm_fault *problem);
+typedef void dsm_check_callback(void *context, const dsm_fault *problem);
 
 #endif

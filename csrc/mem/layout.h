@@ -340,13 +340,13 @@ typedef struct dsm_scrub_shm {
 } dsm_scrub_shm;
 
 typedef struct dsm_repair_counts_shm {
-  dsm_atomic_u32 asked;       /* grows when damage was met that had to be left (PENDING_DAMAGE) */
-  dsm_atomic_u32 told_filled; /* low half of objects_filled, as events have told it */
+  dsm_atomic_u32 asked; /* grows when damage was met that had to be left (PENDING_DAMAGE) */
+  dsm_atomic_u32 reported_filled; /* low half of objects_filled, as events have told it */
   dsm_atomic_u64 stripes_repaired;
-  dsm_atomic_u64 objects_copied;               /* taken from another replica */
-  dsm_atomic_u64 objects_attached;             /* found again without their slot */
-  dsm_atomic_u64 objects_lost, objects_filled; /* … of the lost, taken from a checkpoint */
-  dsm_atomic_u64 told_repaired, told_lost;     /* of the counts above, what events have told */
+  dsm_atomic_u64 objects_copied;                   /* taken from another replica */
+  dsm_atomic_u64 objects_attached;                 /* found again without their slot */
+  dsm_atomic_u64 objects_lost, objects_filled;     /* … of the lost, taken from a checkpoint */
+  dsm_atomic_u64 reported_repaired, reported_lost; /* of the counts above, what events have told */
   dsm_scrub_shm scrubs[DSM_NODES_MAX];
 } dsm_repair_counts_shm;
 _Static_assert(sizeof(dsm_repair_counts_shm) <= DSM_PAGE_BYTES, "recovery's words fit a page");
@@ -371,8 +371,8 @@ typedef struct dsm_array_directory_shm {
       segment_numbers; /* sealed once it was used: the number given to the latest segment number */
   dsm_atomic_u32 high; /* entries above this index were never used */
   uint32_t reserved;
-  dsm_atomic_u64 repaired, lost;           /* copies made anew; arrays that no copy was left of */
-  dsm_atomic_u64 told_repaired, told_lost; /* of these, what events have told */
+  dsm_atomic_u64 repaired, lost; /* copies made anew; arrays that no copy was left of */
+  dsm_atomic_u64 reported_repaired, reported_lost; /* of these, what events have told */
   uint64_t reserved_words[2];
   dsm_array_entry_shm entries[DSM_ARRAYS_MAX];
 } dsm_array_directory_shm;

@@ -245,7 +245,7 @@ static void tell(dsm_mailboxes_shm *all, bool changed) {
   }
 }
 
-void dsm_mailboxes_tell(dsm_mailboxes_shm *all) {
+void dsm_mailboxes_notify(dsm_mailboxes_shm *all) {
   tell(all, true);
 }
 void dsm_mailboxes_call(dsm_mailboxes_shm *all) {

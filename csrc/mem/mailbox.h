@@ -252,7 +252,7 @@ void dsm_wakeup_lead(dsm_wakeup_shm *wakeup);
 void dsm_wakeup_leave(const dsm_mailbox_end *end);
 
 /* A node's process has come or ended, and its slot says so: all senders look. */
-void dsm_mailboxes_tell(dsm_mailboxes_shm *all);
+void dsm_mailboxes_notify(dsm_mailboxes_shm *all);
 /* Calls the second listener of every sender to look around. */
 void dsm_mailboxes_call(dsm_mailboxes_shm *all);
 

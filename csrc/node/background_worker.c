@@ -62,7 +62,7 @@ static void reap(dsm_background_worker *self, uint32_t participant) {
   DSM_CRASH_POINT("worker.retired");
   /* Who sends tasks looks what became of them. The owner tells also what another has retired. */
   if (participant <= DSM_NODES_MAX && (retired || self->node < 0))
-    dsm_mailboxes_tell(dsm_space_mailboxes(space));
+    dsm_mailboxes_notify(dsm_space_mailboxes(space));
   if (unreaped(space, participant))
     dsm_fetch_or_acq_rel_u64(&self->dead[participant / 64], 1ull << (participant % 64));
 }

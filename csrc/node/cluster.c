@@ -285,7 +285,7 @@ void dsm_cluster_ready(dsm_cluster *cluster) {
   dsm_report_serving(&call, take_over(space));
   DSM_CRASH_POINT("cluster.serving");
   dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, 1);
-  dsm_mailboxes_tell(dsm_space_mailboxes(space));
+  dsm_mailboxes_notify(dsm_space_mailboxes(space));
 }
 
 void dsm_cluster_ref(dsm_cluster *cluster) {

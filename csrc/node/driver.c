@@ -259,7 +259,7 @@ static void set_asleep(dsm_driver *self, uint32_t value) {
 /* ---- the thread --------------------------------------------------------------------------------
  */
 
-static void tell_death(dsm_driver *self, uint32_t participant) {
+static void report_death(dsm_driver *self, uint32_t participant) {
   uint64_t ended = dsm_post_forget(self->post, participant);
   if (!ended || !is_gone(self->space, ended)) return; /* it was told late: another is there */
   self->look_us = now_us() + TAKE_OVER_US;
@@ -311,7 +311,7 @@ static void run(void *argument) {
       for (unsigned i = 0; i < count; i++) {
         if (tags[i] != DSM_POST_INBOX) self->alert_us = now_us() + ALERT_US;
         if (tags[i] == SOCKET) dsm_os_wakeup_socket_clear(self->socket);
-        if (tags[i] >= DSM_POST_PEERS) tell_death(self, tags[i] - DSM_POST_PEERS);
+        if (tags[i] >= DSM_POST_PEERS) report_death(self, tags[i] - DSM_POST_PEERS);
       }
     }
     set_asleep(self, 0);

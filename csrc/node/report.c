@@ -72,7 +72,7 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
 }
 
 /* Whether the latest of what is told of the node's draining and going is that it has gone. */
-static bool told_left(const dsm_space *space, uint32_t node) {
+static bool reported_left(const dsm_space *space, uint32_t node) {
   for (uint64_t at = dsm_event_latest(space); at >= dsm_event_oldest(space) && at > 0; at--) {
     dsm_event event;
     if (dsm_event_read(space, at, &event) != DSM_EVENT_READ || event.node != (int32_t)node)
@@ -88,7 +88,7 @@ dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_numbe
   const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   if (incarnation) dsm_report_death(call, 1 + node, incarnation, 0);
-  if (told_left(space, node)) return DSM_OK;
+  if (reported_left(space, node)) return DSM_OK;
   dsm_event event = made(space, DSM_EVENT_LEFT, DSM_FACT_LEFT, node, incarnation);
   event.value = segment_number;
   event.node = (int32_t)node;
@@ -188,11 +188,11 @@ static void tell(dsm_call *call, int node, dsm_event_kind kind, dsm_atomic_u64 *
 void dsm_report_repairs(dsm_call *call, int node) {
   dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);
   tell(call, node, DSM_EVENT_DAMAGE_REPAIRED, &recovery->stripes_repaired,
-       &recovery->told_repaired);
-  tell(call, node, DSM_EVENT_DAMAGE_FOUND, &recovery->objects_lost, &recovery->told_lost);
+       &recovery->reported_repaired);
+  tell(call, node, DSM_EVENT_DAMAGE_FOUND, &recovery->objects_lost, &recovery->reported_lost);
   dsm_array_directory_shm *arrays = dsm_space_arrays(call->space);
-  tell(call, node, DSM_EVENT_ARRAY_REPAIRED, &arrays->repaired, &arrays->told_repaired);
-  tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->told_lost);
+  tell(call, node, DSM_EVENT_ARRAY_REPAIRED, &arrays->repaired, &arrays->reported_repaired);
+  tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->reported_lost);
 }
 
 dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) {
@@ -216,13 +216,14 @@ dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_
                      .bytes = bytes,
                      .checkpoint = checkpoint,
                      .checkpoint_ns = checkpoint_ns};
-  uint32_t before = dsm_load_relaxed_u32(&recovery->told_filled);
+  uint32_t before = dsm_load_relaxed_u32(&recovery->reported_filled);
   uint32_t now = (uint32_t)dsm_load_relaxed_u64(&recovery->objects_filled);
   dsm_report_repairs(call, node); /* the loss comes before what followed it */
   event.amount = now - before;
-  if (now == before || !dsm_cas_acq_rel_u32(&recovery->told_filled, &before, now)) return DSM_OK;
+  if (now == before || !dsm_cas_acq_rel_u32(&recovery->reported_filled, &before, now))
+    return DSM_OK;
   dsm_status status = dsm_event_post(call, &event);
   if (status != DSM_OK)
-    dsm_fetch_add_relaxed_u32(&recovery->told_filled, 0 - (uint32_t)event.amount);
+    dsm_fetch_add_relaxed_u32(&recovery->reported_filled, 0 - (uint32_t)event.amount);
   return status;
 }

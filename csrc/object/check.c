@@ -80,7 +80,7 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "run is in use but nothing refers to it", node, page, run.pages);
     if (verify->repair && dsm_repair_leak(verify, node, page))
-      dsm_verify_tell_repair(verify, "unmarked memory was given back", (int)node, stripe);
+      dsm_verify_report_repair(verify, "unmarked memory was given back", (int)node, stripe);
   }
   dsm_stripe_drop(verify->call, stripe, &verify->route);
   return DSM_OK;
@@ -103,8 +103,8 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
       status = DSM_OK;
       broken = true;
       if (verify->repair && dsm_arena_rebuild(verify->call, node) == DSM_OK) {
-        dsm_verify_tell_repair(verify, "lists and counters of the arena were made anew", (int)node,
-                               -1);
+        dsm_verify_report_repair(verify, "lists and counters of the arena were made anew",
+                                 (int)node, -1);
         found.count = 0;
         status = dsm_arena_valid(verify->call, node, suspect, &found);
         broken = status == DSM_CORRUPT;
@@ -123,7 +123,7 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
   return status;
 }
 
-dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_tell *tell, void *context,
+dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *tell, void *context,
                      dsm_check_report *report) {
   dsm_space *space = call->space;
   dsm_verify *verify = calloc(1, sizeof *verify);

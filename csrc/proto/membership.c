@@ -48,8 +48,8 @@ static bool greater(const dsm_member_update *news, const dsm_member *member) {
   return news->state > (uint32_t)member->state;
 }
 
-static void tell_change(const dsm_member *member, uint32_t node, uint32_t accuser,
-                        dsm_membership_outputs *outputs) {
+static void report_change(const dsm_member *member, uint32_t node, uint32_t accuser,
+                          dsm_membership_outputs *outputs) {
   DSM_ASSERT(outputs->change_count < DSM_MEMBERSHIP_CHANGES_MAX);
   outputs->changes[outputs->change_count++] =
       (dsm_member_update){member->incarnation, node, accuser, member->state};
@@ -75,7 +75,7 @@ static void put(dsm_membership *membership, const dsm_member_update *news, uint6
     member->suspect_since_us = now_us;
     member->confirmers[member->confirmer_count++] = news->accuser;
   }
-  tell_change(member, news->node, news->accuser, outputs);
+  report_change(member, news->node, news->accuser, outputs);
 }
 
 /* A further accuser of a standing suspicion shortens it, and is worth telling. */

@@ -34,7 +34,7 @@ bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound) {
 }
 
 bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
-  dsm_check_tell *tell = verify->tell;
+  dsm_check_callback *tell = verify->tell;
   dsm_repair_stripe(verify, unsound);
   uint64_t problems = verify->report->problems;
   verify->tell = NULL;

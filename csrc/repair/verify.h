@@ -17,7 +17,7 @@ typedef struct dsm_verify_region {
 
 typedef struct dsm_verify {
   dsm_call *call;
-  dsm_check_tell *tell;
+  dsm_check_callback *tell;
   void *context;
   dsm_check_report *report;
   bool repair;
@@ -38,13 +38,13 @@ typedef struct dsm_verify {
 bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uint64_t left,
                         uint64_t right);
 /* Counts and tells what was put right. */
-void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int64_t stripe);
+void dsm_verify_report_repair(dsm_verify *verify, const char *what, int node, int64_t stripe);
 /* Reports the fault that the check's call carries. */
 bool dsm_verify_fault(dsm_verify *verify);
 
 /* Between these two nothing is told or counted. */
 typedef struct dsm_verify_voice {
-  dsm_check_tell *tell;
+  dsm_check_callback *tell;
   dsm_check_report report;
 } dsm_verify_voice;
 

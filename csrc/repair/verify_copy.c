@@ -10,7 +10,7 @@ bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uin
   return dsm_verify_fault(verify);
 }
 
-void dsm_verify_tell_repair(dsm_verify *verify, const char *what, int node, int64_t stripe) {
+void dsm_verify_report_repair(dsm_verify *verify, const char *what, int node, int64_t stripe) {
   dsm_fault told = {.what = what, .node = node, .stripe = stripe, .repaired = true};
   verify->report->repaired++;
   if (verify->tell) verify->tell(verify->context, &told);

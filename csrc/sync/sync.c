@@ -27,7 +27,7 @@ uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which) {
   return value;
 }
 
-dsm_atomic_u32 *dsm_sync_tell_wait(const dsm_space *space, uint32_t was, uint32_t is) {
+dsm_atomic_u32 *dsm_sync_report_wait(const dsm_space *space, uint32_t was, uint32_t is) {
   dsm_participant_shm *self = dsm_space_participant(space, space->participant);
   for (unsigned i = 0; i < DSM_AWAITS_MAX; i++) {
     uint32_t expected = was;
@@ -43,7 +43,7 @@ void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which
     if (dsm_load_relaxed_u32(word) != prepared) return;
     dsm_cpu_relax();
   }
-  dsm_atomic_u32 *told = dsm_sync_tell_wait(space, 0, sync->index + 1);
+  dsm_atomic_u32 *told = dsm_sync_report_wait(space, 0, sync->index + 1);
   dsm_os_word_wait(word, prepared, wait_us);
   if (told) dsm_store_relaxed_u32(told, 0);
 }

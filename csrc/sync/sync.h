@@ -68,7 +68,7 @@ dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync);
 /* Says that somebody may sleep; returns what to pass to dsm_sync_sleep. Then try once more. */
 uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which);
 /* Changes one of the words in which this participant tells what it waits for; NULL: none `was`. */
-dsm_atomic_u32 *dsm_sync_tell_wait(const dsm_space *space, uint32_t was, uint32_t is);
+dsm_atomic_u32 *dsm_sync_report_wait(const dsm_space *space, uint32_t was, uint32_t is);
 /* Spins briefly, then sleeps until the word changes, at most wait_us; the participant's slot tells
  * of it meanwhile. */
 void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which, uint32_t prepared,

@@ -3,7 +3,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from libcpp cimport bool as cbool
 
 from dsm_native._native.core cimport (
-    dsm_call, dsm_check_report, dsm_check_tell, dsm_cluster, dsm_fault, dsm_space, dsm_status,
+    dsm_call, dsm_check_report, dsm_check_callback, dsm_cluster, dsm_fault, dsm_space, dsm_status,
 )
 from dsm_native._native.handle cimport Handle
 
@@ -101,7 +101,7 @@ cdef extern from "array/array_read.h" nogil:
 
 cdef extern from "array/array_check.h" nogil:
     dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, cbool repair,
-                               dsm_check_tell *tell, void *context,
+                               dsm_check_callback *tell, void *context,
                                dsm_check_report *report) noexcept
 
 

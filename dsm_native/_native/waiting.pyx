@@ -29,7 +29,7 @@ cdef extern from "stripe/change_notify.h" nogil:
 
 
 cdef extern from "sync/sync.h" nogil:
-    void *dsm_sync_tell_wait(const dsm_space *space, uint32_t was, uint32_t now) noexcept
+    void *dsm_sync_report_wait(const dsm_space *space, uint32_t was, uint32_t now) noexcept
 
 
 cdef extern from "os/os.h" nogil:
@@ -185,11 +185,11 @@ cdef class Awaited:
 
     def __enter__(self):
         handle_ready(self.handle)
-        self.told = dsm_sync_tell_wait(self.handle.space, 0, self.index + 1) != NULL
+        self.told = dsm_sync_report_wait(self.handle.space, 0, self.index + 1) != NULL
 
     def __exit__(self, *_exception):
         if self.told and self.handle.cluster != NULL:
-            dsm_sync_tell_wait(self.handle.space, self.index + 1, 0)
+            dsm_sync_report_wait(self.handle.space, self.index + 1, 0)
 
 
 def wake_all(Handle handle):

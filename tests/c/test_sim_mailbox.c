@@ -194,7 +194,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   dsm_record_shm record;
   CHECK_EQUAL(take(&boxes->boxes[0][1].to_sender, &record), DSM_OK);
   CHECK(!dsm_mailbox_has_input(sender_end(0)));
-  dsm_mailboxes_tell(boxes);
+  dsm_mailboxes_notify(boxes);
   CHECK(dsm_mailbox_has_input(sender_end(0)));
   CHECK(!dsm_mailbox_has_input(sender_end(1)));
 }
