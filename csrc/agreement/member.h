@@ -138,7 +138,7 @@ static inline dsm_status dsm_member_kept(dsm_member *member, uint32_t number, vo
 /* Whether there are such requests: a cut that came by message may be anything. */
 bool dsm_member_has(const dsm_member *member, dsm_cut cut);
 /* Another leads: what the one before had not decided is proposed anew. */
-static inline void dsm_member_ask_anew(dsm_member *member) {
+static inline void dsm_member_ask_again(dsm_member *member) {
   memset(member->asked_us, 0, sizeof member->asked_us);
 }
 

@@ -284,7 +284,7 @@ static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
 static void paxos_died(dsm_member *member, unsigned seat, uint64_t now_us) {
   paxos_state *self = member->state;
   if (self->leader != seat) return;
-  dsm_member_ask_anew(member);
+  dsm_member_ask_again(member);
   self->steps.lead = dsm_member_first(member, seat) == member->seat;
   go_on(member, now_us);
 }

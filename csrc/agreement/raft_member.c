@@ -144,7 +144,7 @@ static void look_around(dsm_member *member, raft_state *self, uint64_t now_us) {
     self->leader = leader;
     self->lead_us = 0;
     self->fresh = false;
-    dsm_member_ask_anew(member);
+    dsm_member_ask_again(member);
     member->reads_asked = 0;
     self->read_upto = 0;
   }

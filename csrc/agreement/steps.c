@@ -40,7 +40,7 @@ dsm_step dsm_steps_next(const dsm_member *member, const dsm_steps *self) {
 
 void dsm_steps_yield(dsm_member *member, dsm_steps *self) {
   memset(self->wanted, 0, sizeof self->wanted);
-  dsm_member_ask_anew(member);
+  dsm_member_ask_again(member);
 }
 
 bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us,

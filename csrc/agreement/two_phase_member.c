@@ -296,7 +296,7 @@ static void two_phase_died(dsm_member *member, unsigned seat, uint64_t now_us) {
     coordinate(member, &out);
   }
   if (self->leader == seat) {
-    dsm_member_ask_anew(member);
+    dsm_member_ask_again(member);
     self->steps.lead = dsm_member_first(member, seat) == member->seat;
   }
   go_on(member, now_us);

@@ -45,7 +45,7 @@ uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, un
 
 /* A count that was damaged is what the latest records of the ordered log say. That log's lock is
  * held. */
-static dsm_status count_anew(dsm_call *call, const dsm_group *group, unsigned seat) {
+static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned seat) {
   uint64_t tail, ordered = 0;
   if (DSM_LIKELY(dsm_requests_ordered(call->space, group, seat) != DSM_REQUESTS_UNKNOWN))
     return DSM_OK;
@@ -218,7 +218,7 @@ static dsm_status complete_last(dsm_call *call, const dsm_group *group) {
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   if (tail == 0 || dsm_oplog_read(group, 0, tail - 1, &last) != DSM_OK) return DSM_OK;
   if (last.home >= group->seat_count) return DSM_OK;
-  DSM_TRY(count_anew(call, group, last.home));
+  DSM_TRY(recount_all(call, group, last.home));
   if (dsm_requests_ordered(call->space, group, last.home) < last.seen[0])
     complete(call->space, group, &last);
   return DSM_OK;
@@ -276,7 +276,7 @@ static int find_next_seat(dsm_call *call, const dsm_group *group, uint64_t *plac
 /* The ordered log's lock is held. */
 static dsm_status move_decided(dsm_call *call, const dsm_group *group) {
   uint64_t tail, place = 0;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) DSM_TRY(count_anew(call, group, seat));
+  for (unsigned seat = 0; seat < group->seat_count; seat++) DSM_TRY(recount_all(call, group, seat));
   DSM_TRY(complete_last(call, group));
   for (;;) {
     DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
@@ -302,7 +302,7 @@ dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group) {
 
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record) {
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
-  dsm_status status = count_anew(call, group, record->home);
+  dsm_status status = recount_all(call, group, record->home);
   if (status == DSM_OK) status = complete_last(call, group);
   if (status == DSM_OK && dsm_requests_ordered(call->space, group, record->home) > record->position)
     status = DSM_RETRY;

@@ -51,7 +51,7 @@ dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
 }
 
 /* Records are never removed, and each has its check as the last of what makes it whole. */
-static dsm_status count_anew(dsm_call *call, uint64_t damaged, uint32_t *count) {
+static dsm_status recount_all(dsm_call *call, uint64_t damaged, uint32_t *count) {
   const dsm_space *space = call->space;
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
   for (*count = 0; *count < DSM_SYNCS_MAX; ++*count) {
@@ -69,7 +69,7 @@ dsm_status dsm_sync_count(dsm_call *call, uint32_t *count) {
   dsm_atomic_u64 *word = &dsm_space_control(call->space)->sync_count;
   uint64_t raw = dsm_load_acquire_u64(word);
   uint64_t value = dsm_unseal(raw, dsm_space_locator(call->space, DSM_CONTROL_SEGMENT, word), &ok);
-  if (DSM_UNLIKELY(!ok || value > DSM_SYNCS_MAX)) return count_anew(call, raw, count);
+  if (DSM_UNLIKELY(!ok || value > DSM_SYNCS_MAX)) return recount_all(call, raw, count);
   *count = (uint32_t)value;
   return DSM_OK;
 }
