@@ -3,10 +3,10 @@
 
 #include <stdio.h>
 
-#define PATIENCE_US 100000u /* with who leads; doubled each time that leading oneself was in vain */
+#define TIMEOUT_US 100000u /* with who leads; doubled each time that leading oneself was in vain */
 /* A leader may need this many round trips: for the cut and its result, for the current step, and
  * for both phases of the next one. A shorter timeout lets proposers preempt each other. */
-#define PATIENCE_TRIPS 4u
+#define TIMEOUT_TRIPS 4u
 #define TRIES_MAX 3u
 
 typedef struct question {
@@ -46,8 +46,8 @@ void dsm_steps_yield(dsm_member *member, dsm_steps *self) {
 bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us,
                     uint64_t now_us) {
   if (*since_us == 0) *since_us = now_us;
-  uint64_t timeout_us = ((uint64_t)PATIENCE_US << self->tries) +
-                        (PATIENCE_TRIPS + self->tries) * member->round_trip_us;
+  uint64_t timeout_us =
+      ((uint64_t)TIMEOUT_US << self->tries) + (TIMEOUT_TRIPS + self->tries) * member->round_trip_us;
   if (now_us - *since_us < timeout_us) return false;
   *since_us = now_us;
   if (self->tries < TRIES_MAX) self->tries++;

@@ -22,7 +22,7 @@ struct dsm_liveness {
   dsm_observer observer;
   dsm_detector_options options;
   bool accrues;
-  uint64_t patience_ns; /* silence that nobody needs to judge */
+  uint64_t timeout_ns;  /* silence that nobody needs to judge */
   uint32_t calm[PEERS]; /* incarnation that was alive at the latest judgement; 0: none */
   peer peers[PEERS];
 };
@@ -49,7 +49,7 @@ dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns) {
       .samples = ACCRUAL_SAMPLES,
   };
   self->accrues = chosen->accrual == 1;
-  self->patience_ns = period_us * 2000u;
+  self->timeout_ns = period_us * 2000u;
   /* Where deaths are only reported, nobody is given up: a silence may still end. */
   if (chosen->recovery == DSM_ON_DEATH_NOTHING) {
     self->options.missed_dead = UINT32_MAX;
@@ -89,7 +89,7 @@ static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint
                  uint64_t now_ns) {
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   return self->calm[participant] == incarnation && incarnation != 0 && !self->accrues &&
-         now_ns < dsm_load_relaxed_u64(&slot->heartbeat_ns) + self->patience_ns;
+         now_ns < dsm_load_relaxed_u64(&slot->heartbeat_ns) + self->timeout_ns;
 }
 
 /* beat_us: the time of a new heartbeat, or 0 if there was none. */

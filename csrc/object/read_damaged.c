@@ -8,9 +8,9 @@
 #include "repair.h"
 #include "../stripe/losses.h"
 
-#define SEEN (1u << 30)   /* in `tried`: the key was found, with a damaged value */
-#define LOOKS 8           /* at a backup that is being changed */
-#define PATIENCE_MS 1000u /* with who repairs the only copy */
+#define SEEN (1u << 30)  /* in `tried`: the key was found, with a damaged value */
+#define LOOKS 8          /* at a backup that is being changed */
+#define TIMEOUT_MS 1000u /* with who repairs the only copy */
 
 /* Copies of the region's objects; *sure: the record says so, otherwise it is a guess. */
 static uint32_t copies_of(const dsm_space *space, const dsm_key *key, uint32_t route_count,
@@ -117,7 +117,7 @@ static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) 
   if (DSM_UNLIKELY(pending & DSM_PENDING_DAMAGE) && !(out->tried & DSM_READ_REPAIRED)) {
     /* The next who takes the stripe repairs it; who repairs it just now is waited for. */
     bool sure, alone = copies_of(call->space, key, call->space->replicas, &sure) == 1;
-    dsm_call own = dsm_call_make(call->space, alone ? PATIENCE_MS : DSM_LOCK_SLICE_MS);
+    dsm_call own = dsm_call_make(call->space, alone ? TIMEOUT_MS : DSM_LOCK_SLICE_MS);
     out->tried |= DSM_READ_REPAIRED | 1; /* of a half-repaired table no miss is believed */
     if (dsm_stripe_repair(&own, out->stripe) == DSM_OK) return DSM_RETRY;
     return read_backups(call, key, out);

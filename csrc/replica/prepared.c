@@ -7,7 +7,7 @@
 #include "../object/read.h"
 #include "../object/write.h"
 
-#define PATIENCE_NS 2000000000ull /* with a coordinator that lives and says nothing */
+#define TIMEOUT_NS 2000000000ull /* with a coordinator that lives and says nothing */
 #define SOONEST_NS 50000ull
 #define LATEST_NS 20000000ull
 
@@ -61,7 +61,7 @@ dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *
   dsm_status status = read_word(call, &key, &word, &version);
   bool blocking = record->seen[DSM_PREPARED_WORDS] & DSM_PREPARED_BLOCKING;
   if (status == DSM_OK && !word && !blocking &&
-      (age_ns > PATIENCE_NS || !coordinator_lives(call->space, record))) {
+      (age_ns > TIMEOUT_NS || !coordinator_lives(call->space, record))) {
     status = dsm_delete(call, &key, only(call->space, &key, version), &version);
     if (status == DSM_OK) status = DSM_NOT_FOUND;
     if (status == DSM_VERSION_CONFLICT) status = read_word(call, &key, &word, &version);
