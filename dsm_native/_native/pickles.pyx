@@ -118,7 +118,8 @@ def reducers():
         return {**container_reducers(True), **copyreg.dispatch_table}
     masked = getattr(sys.modules.get("numpy.ma"), "MaskedArray", numpy.ndarray)
     kinds = numpy.ndarray, numpy.recarray, numpy.matrix, numpy.memmap, masked
-    return {**dict.fromkeys(kinds, reduce_array), **container_reducers(True), **copyreg.dispatch_table}
+    arrays = dict.fromkeys(kinds, reduce_array)
+    return {**arrays, **container_reducers(True), **copyreg.dispatch_table}
 
 
 cdef inline bint has(bytes pickled, bytes part) noexcept:
