@@ -1,1 +1,1 @@
-"""The node processes: how they start, what they have around them, who replaces them."""
+"""Start node processes, set up their environment, and replace them when they exit."""

@@ -1,4 +1,4 @@
-"""What the submitter of a task is told when its workers were lost. Messages name both sides."""
+"""Errors for a task whose workers were lost. The messages name both task and process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOT_REPLACED = "is not replaced, as the cluster was made with recovery='none'"
 
 @dataclass(frozen=True)
 class Ended:
-    """A node's process that has ended."""
+    """A node process that has exited."""
 
     node: int
     pid: int  # 0: there was none
@@ -24,17 +24,17 @@ class Ended:
 
 
 def described(index: int, function: Function) -> str:
-    """For messages: the task as its submitter knows it."""
+    """Describe a task for error messages, as its submitter knows it."""
     return f"task {index} of {function.name}()"
 
 
 def interrupted(index: int, function: Function) -> KeyboardInterrupt:
-    """The end of a task that nobody wanted any more."""
+    """Return the exception for an abandoned task."""
     return KeyboardInterrupt(f"{described(index, function)} was interrupted by who waited for it")
 
 
 def lost(task: Task, last: Ended, late: object) -> BaseException:
-    """The end of a task whose processes were lost too often."""
+    """Return the exception for a task that lost its process too often."""
     if task.retries == DISOWNED:
         return interrupted(task.index, task.function)
     why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task is late else ""
@@ -47,7 +47,7 @@ def lost(task: Task, last: Ended, late: object) -> BaseException:
 
 
 def given_up(last: Ended) -> WorkerLostError:
-    """The end of tasks that have no node to run on."""
+    """Return the exception for tasks that have no node to run on."""
     return WorkerLostError(
         f"no node process is left to run the task: {last} {last.why}",
         pid=last.pid,

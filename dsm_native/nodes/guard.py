@@ -1,16 +1,16 @@
-"""Sees to the end of an opened cluster whose participants were all killed.
+"""Remove an opened cluster after all of its participants were killed.
 
-A program of its own, run by its path and without the package: it imports next to nothing, and
-sleeps in the kernel until nobody keeps the cluster (csrc/node/lifetime.h). Then it gives the next
-to come some time, and has what is left removed. It has no part in the cluster's life: if it is
-killed, the next to open the cluster starts another one, and any start of a cluster removes what is
-over.
+This standalone program runs by path without the package and imports very little. It sleeps in the
+kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits briefly for a new
+participant, and then removes the cluster. The cluster does not depend on it. If it is killed, the
+next process to open the cluster starts another guard, and starting any cluster removes expired
+ones.
 
-Servers are stopped by a SIGTERM to all of their processes, of which some end by it at once, as if
-killed. It reaches this one, too, and means that nobody will come.
+Servers are often stopped by sending SIGTERM to all their processes, and some exit immediately as if
+killed. The guard receives that signal too, and concludes that no new participant will come.
 
-Arguments: the descriptor of the control segment, seconds to wait after kills, then the command that
-removes the cluster. The linger time is read from the segment, because it can change.
+The arguments are the control segment's descriptor, the seconds to wait after kills, and the command
+that removes the cluster. The linger time is read from the segment, because it can change.
 """
 
 import fcntl
@@ -27,13 +27,13 @@ LOOK_S = 0.25
 
 
 def file_lock(descriptor: int, command: int, kind: int) -> int:
-    """File lock 0, by an open file description lock; for F_OFD_GETLK, what is in the way."""
+    """Apply an open file description lock to file lock 0. F_OFD_GETLK returns the conflict."""
     asked = struct.pack("hhqqi4x", kind, os.SEEK_SET, FIRST_BYTE, 1, 0)
     return int(struct.unpack("hhqqi4x", fcntl.fcntl(descriptor, command, asked))[0])
 
 
 class Guard:
-    """Of the cluster whose control segment the descriptor is."""
+    """The guard of the cluster whose control segment is open as the given descriptor."""
 
     def __init__(self, descriptor: int, patience: float) -> None:
         self.descriptor = descriptor
@@ -55,7 +55,7 @@ class Guard:
         return os.fstat(self.descriptor).st_nlink == 0
 
     def deserted(self) -> bool:
-        """Whether nobody comes in time: that which the last to leave has noted, or our own."""
+        """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
         while (
             file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
@@ -69,7 +69,7 @@ class Guard:
         return False
 
     def watch(self, remove: list[str]) -> None:
-        """Until the cluster has ended."""
+        """Watch the cluster until it has ended."""
         while not self.gone():
             file_lock(self.descriptor, F_OFD_SETLKW, fcntl.F_WRLCK)
             file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)

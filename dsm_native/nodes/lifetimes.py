@@ -1,8 +1,8 @@
-"""The nodes of a cluster that nobody owns: who starts the first one, and by which command.
+"""Start the first node of an ownerless cluster, and record the command that starts nodes.
 
-Nodes replace each other (csrc/node/spawner.h): the living one with the lowest id starts whoever is
-missing. Where none lives, nobody does; then whoever needs a node starts the first, as nobody's
-child, so that it outlives him and he reaps nothing.
+Nodes replace each other (csrc/node/spawner.h): the live node with the lowest id starts the missing
+ones. If no node is alive, a process that needs one starts the first. That node is detached, so it
+outlives the process and need not be reaped by it.
 """
 
 from __future__ import annotations
@@ -60,24 +60,27 @@ def _encoded(variables: Mapping[str, str]) -> list[bytes]:
 
 
 def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
-    """Notes how this process starts a node, should it be the one to; returns it for messages."""
+    """Record the command with which this process would start a node, and return it for messages."""
     words = [*command(), handle.name]
     set_spawner(handle, [os.fsencode(word) for word in words], _encoded(variables))
     return " ".join(words)
 
 
 def environment_of(handle: Handle) -> dict[str, str]:
-    """That with which this process would start a node now."""
+    """Return the environment with which this process would start a node now."""
     variables = environment(handle.name, len(node_table(handle)), handle.kept.get(THREADS_PER_NODE))
     return variables | {RECOVER_FROM: handle.kept.get(RECOVER_FROM, "")}
 
 
 def ensure_nodes(handle: Handle) -> None:
-    """Sees to it that a cluster without an owner gets its nodes; returns before they serve.
+    """Start the nodes of an ownerless cluster, without waiting until they are ready.
 
-    For whoever finds no node that serves: to be called again while that is so, which costs some
-    microseconds. Safe from any number of processes at once. Nothing if an owner lives. After
-    several starts in vain NodeLostError; the next call begins anew. SystemCallError.
+    Call this repeatedly while no node is serving. A call takes a few microseconds, is safe in any
+    number of processes at once, and does nothing if an owner is alive.
+
+    Raises:
+        NodeLostError: After several failed starts. The next call starts counting again.
+        SystemCallError: If a system call fails.
     """
     with _starting:
         _ensure_nodes(handle)
@@ -104,28 +107,29 @@ def _ensure_nodes(handle: Handle) -> None:
 
 
 def note_surroundings(directory: str, variables: Mapping[str, str]) -> None:
-    """A task: whom this node starts from now on, is started there and with these."""
+    """Set the directory and environment of the nodes that this node starts. Runs as a task."""
     os.chdir(directory)
     note_command(attached.current()._handle, variables)
 
 
 def leave_soon() -> None:
-    """On a node: its process ends when its tasks are done, and another takes its place."""
+    """Make this node's process exit after its tasks finish, so that another replaces it."""
     subtasks = attached.current()._subtasks
     assert subtasks is not None
     subtasks.leaving = True
 
 
 def revive(handle: Handle) -> None:
-    """Brings back the nodes of a cluster without an owner that had some, if all were killed."""
+    """Restart the nodes of an ownerless cluster if it had nodes and all were killed."""
     if nodes_due(handle) and any(entry["kind"] == "node" for entry in handle.participants()):
         ensure_nodes(handle)
 
 
 def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
-    """Has a small process see to the end of an opened cluster, should all who keep it be killed.
+    """Start a small process that removes an opened cluster if all participants are killed.
 
-    patience: seconds that it gives the next to come. Nothing if the cluster has one, or needs none.
+    The guard waits `patience` seconds for a new participant. This call does nothing if the cluster
+    already has a guard or needs none.
     """
     if sizes(handle)["linger"] / 1000 > LINGER_MAX_S:
         return
@@ -151,10 +155,10 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
 
 
 def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subprocess.Popen[bytes]:
-    """Starts a Python file that keeps the cluster from this instant on, without having attached.
+    """Start a Python file that keeps the cluster alive from now on, without attaching.
 
-    Its arguments: descriptors of the file lock, of this process and of a file that holds `data`;
-    the cluster's name; the words.
+    The program receives the descriptors of the file lock, of this process and of a file that holds
+    `data`, followed by the cluster's name and `words`.
     """
     import subprocess  # here, so that a node starts without it
 

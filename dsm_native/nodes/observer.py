@@ -1,7 +1,7 @@
-"""The node processes of a cluster as a process sees them that did not start them.
+"""A view of a cluster's node processes for a process that did not start them.
 
-The same questions as the owner's supervisor answers (supervisor.py), from what shared memory tells.
-Who replaces nodes is the owner or, without one, a node (csrc/node/spawner.h).
+It answers the same queries as the owner's supervisor (supervisor.py), using shared memory. The
+owner replaces nodes. In an ownerless cluster, a node does (csrc/node/spawner.h).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dsm_native.nodes.lifetimes import ensure_nodes
 
 
 class Observer:
-    """Whether there are node processes, and will be."""
+    """Track whether node processes exist or can be expected."""
 
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
@@ -30,7 +30,7 @@ class Observer:
         self._dead: dict[int, int] = {}  # nodes without a process, and the latest one's number
 
     def look_around(self, wanted: bool) -> None:
-        """One round. Where nobody else would start nodes, it does, if tasks wait for them."""
+        """Check the nodes once, and start them if tasks are waiting and no other process would."""
         entries = self._handle.participants(clients=False)
         nodes = [entry for entry in entries if entry["kind"] == "node"]
         self._dead = {entry["index"] - 1: entry["pid"] for entry in nodes if not entry["alive"]}
@@ -41,16 +41,16 @@ class Observer:
             ensure_nodes(self._handle)
 
     def nobody_left(self) -> bool:
-        """Whether no node has a process, nor had one for longer than one takes to start."""
+        """Whether no node has had a process for longer than a node takes to start."""
         late = time.monotonic() - self._seen_at > START_TIMEOUT_S
         return not self._alive and (late or not self._replaces)
 
     def forsaken(self) -> list[int]:
-        """Nodes that get no other process, whatever may still run: none that we know of."""
+        """Return the nodes that will not be restarted. An observer knows of none."""
         return []
 
     def given_up(self, node: int) -> Ended | None:
-        """The last process of a node that gets no other."""
+        """Return the last process of a node that will not be restarted."""
         if node in self._dead and not self._replaces:
             return Ended(node, self._dead[node], "", NOT_REPLACED)
         if not self.nobody_left():
@@ -58,19 +58,19 @@ class Observer:
         return Ended(node, 0, "", f"has had no process for {START_TIMEOUT_S:g} s")
 
     def ended(self, node: int, pid: int) -> Ended:
-        """How that process ended: its parent would know."""
+        """Describe a process's exit. Only its parent knows the exit status."""
         return Ended(node, pid, "")
 
     def try_again(self) -> None:
-        """A node is expected again."""
+        """Expect a node to start again."""
         self._seen_at = time.monotonic()
 
     def waits_for_one(self) -> bool:
-        """Whether a node is on its way, so that its coming or end is to be seen soon."""
+        """Whether a node is starting, so that it will soon be ready or exit."""
         return not self._alive or len(node_table(self._handle)) == 0
 
     def kill(self, node: int) -> None:
-        """Ends a process that is of no use, and says who did."""
+        """Kill an unusable process and record which process killed it."""
         report_kill(self._handle, node)
         with contextlib.suppress(NodeLostError):
             signal_node(self._handle, node, "kill")

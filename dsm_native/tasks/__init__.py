@@ -1,1 +1,1 @@
-"""Functions that run on the nodes of a cluster, each to its end, whoever is killed."""
+"""Run functions to completion on a cluster's nodes, even if processes are killed."""

@@ -1,4 +1,4 @@
-"""Which node a task asks for: by number, or by the key that it works on."""
+"""Select a task's node by its number or by the key that the task uses."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from dsm_native.regions.region import Region
 
 
 def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) -> int:
-    """The node that is asked for by number or by key; -1 for any.
+    """Return the node selected by number or by key, or -1 for any node.
 
-    A node that is being removed takes no more tasks: asked for by number it is an error, and what
-    is near to a key that it still holds may run anywhere.
+    A node that is being removed accepts no tasks. Selecting it by number is an error. A task near a
+    key that it still holds may run on any node.
     """
     if node is not None:
         if near is not None:

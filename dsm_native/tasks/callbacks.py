@@ -1,7 +1,7 @@
-"""Threads for calls that whoever hands out results must not make, since they may take long.
+"""Threads for calls that are too slow for the thread that delivers results.
 
-Each executor has one for the calls of `add_done_callback`, started when the first one is added. So
-such a call may wait for other tasks, and keeps nobody waiting but the next one of its executor.
+Each executor starts one for `add_done_callback` when the first callback is added. A callback may
+therefore wait for other tasks, and it delays only later callbacks of the same executor.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from dsm_native._base.threads import Thread, green, guarded
 
 
 class Calls:
-    """A queue of calls, and the thread that makes them in order, from `begin` on.
+    """A queue of calls that one thread runs in order after `begin`.
 
-    ours: they run no code of users, and any thread may begin.
+    With `ours`, the calls run no user code, and any thread may call `begin`.
     """
 
     def __init__(self, ours: bool = False) -> None:
@@ -33,7 +33,7 @@ class Calls:
         self._thread: threading.Thread | None = None
 
     def begin(self) -> None:
-        """Starts the thread. Any thread may ask, and at once: two of them would do no harm."""
+        """Start the thread. Concurrent calls are safe, because a second thread is harmless."""
         if self._thread is None:
             kind = Thread if self._ours else partial(threading.Thread, daemon=True)
             thread = kind(target=_make, args=(self.calls,))
@@ -41,7 +41,7 @@ class Calls:
             self._thread = thread
 
     def close(self) -> None:
-        """Returns when all calls were made; at once if it is one of them that asks."""
+        """Wait until all calls have run. Return immediately if called from one of them."""
         thread, self._thread = self._thread, None
         if thread is not None:
             self.calls.put(None)

@@ -1,9 +1,10 @@
-"""Tasks that nobody wants any more: they end, and those of others go on.
+"""Cancel abandoned tasks without affecting other tasks.
 
-What has not begun never will. What runs gets a KeyboardInterrupt, and half a second later its
-process is killed, which costs no other task a try. So the next call begins at once, whatever was
-interrupted. Who gives something up is often interrupted himself, and may be again: he only says so,
-and the collector's thread does it, which no signal reaches.
+A task that has not started never starts. A running task receives a KeyboardInterrupt, and its
+process is killed half a second later, which uses up no other task's retries. The next call can
+therefore start immediately. The thread that abandons a task has often been interrupted and may be
+interrupted again, so it only records the request. The collector thread, which receives no signals,
+performs the cancellation.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ BUSY_LOOK_S = 0.0005  # between two looks at a future that somebody looks at jus
 
 
 class Cancellation:
-    """Futures and maps for which nobody waits. `add` is for any thread, and does not block."""
+    """Abandoned futures and maps. Any thread may call `add`, which does not block."""
 
     def __init__(self, handle: Handle, channels: list[WorkerChannel], backlog: Backlog) -> None:
         self._handle, self._channels, self._backlog = handle, channels, backlog
         self._abandoned: deque[Any] = deque()
 
     def add(self, receiver: Any) -> None:
-        """Nobody waits for that future or map any more."""
+        """Mark a future or map as abandoned."""
         self._abandoned.append(receiver)
 
     def end_all(self) -> None:
-        """Ends their tasks; for the collector's thread."""
+        """End the tasks of all abandoned futures and maps. Runs on the collector thread."""
         while self._abandoned:
             receivers = {self._abandoned.popleft() for _ in range(len(self._abandoned))}
             for task in self._of(receivers):
@@ -54,7 +55,7 @@ class Cancellation:
                     self._complete(receiver, task, error)
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:
-        """Takes back what has not begun of a map that may still be read; the rest runs on."""
+        """Cancel the unstarted tasks of a map that may still be read. Running tasks continue."""
         for task in self._of({map_results}):
             if self._channels[task.channel].withdraw(task):
                 self._complete(map_results, task, error)

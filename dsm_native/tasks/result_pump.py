@@ -1,15 +1,17 @@
-"""Who waits for results takes them in for all: one thread pumps, the others sleep.
+"""One waiting thread receives results for all threads while the others sleep.
 
-Any thread may wait. The first to come listens to the wakeup and lets the scheduler hand out what
-comes; the others sleep until they are told, or a slice of time has passed, and then pump in their
-turn if that thread has gone.
+Any thread may wait. The first one becomes the pump: it listens for the wakeup and has the scheduler
+deliver results. The others sleep until they are notified or a time slice ends, and take over if the
+pump has left.
 
-  I  nobody waits for a lock that somebody may hold while code of users runs: the place at the pump
-     is tried for, and who hands out holds nothing else
-  I  such code may come into anything here: a signal's handler, a finalizer. If it waits, its thread
-     pumps or sleeps as any other, though it pumps already further down on its own stack
-  I  if a thread is kept from the pump in that way, the collector takes in what comes meanwhile;
-     and always where threads are greenlets, of which one that listens would stop the others
+Invariants:
+
+- No thread blocks on a lock that may be held while user code runs. The pump role is acquired
+  without blocking, and the delivering thread holds no other lock.
+- User code, such as a signal handler or a finalizer, may interrupt any code here. If it waits, its
+  thread pumps or sleeps like any other, even if an outer frame is already pumping.
+- While such code diverts a thread from the pump, the collector receives the results. It always does
+  so with greenlets, because a listening greenlet would block the others.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class ResultPump:
-    """The waiting threads of one scheduler. `wakeup` is where it listens."""
+    """The threads that wait for one scheduler's results. The pump listens on `wakeup`."""
 
     def __init__(self, wakeup: Wakeup, handle: Handle) -> None:
         self._wakeup, self._handle = wakeup, handle
@@ -42,7 +44,7 @@ class ResultPump:
         self._sleepers: deque[Any] = deque()  # a lock for each of them
 
     def tell(self) -> None:
-        """Something was handed out: who sleeps looks again."""
+        """Wake the sleeping threads after a result was delivered."""
         with contextlib.suppress(IndexError):
             while self._sleepers:
                 self._sleepers.popleft().release()
