@@ -1,6 +1,5 @@
 """Sphinx configuration for `make docs`: the Markdown pages and the package's docstrings."""
 
-import inspect
 import re
 
 import dsm_native
@@ -20,7 +19,6 @@ myst_heading_anchors = 3
 default_role = "py:obj"
 autodoc_typehints = "none"
 autodoc_member_order = "bysource"
-PARAMETERS_LISTED_MIN = 3
 
 
 def setup(app):
@@ -37,38 +35,15 @@ def protect_summary(app, what, name, thing, options, lines):
 
 
 def mark(app, what, name, thing, options, lines):
-    """Mark indented paragraphs as code, link exception names, and list inline parameters."""
-    known = parameters(thing)
+    """Mark indented paragraphs as code, and link exception names."""
     paragraphs = "\n".join(lines).split("\n\n")
     for place, text in enumerate(paragraphs):
         if text.startswith("    "):
             after_code = place and paragraphs[place - 1].startswith(("::", "    "))
             paragraphs[place] = text if after_code else f"::\n\n{text}"
         elif not text.startswith("="):
-            text = re.sub(r"(?<![`\w.])([A-Z]\w+Error)\b(?![`(])", r"`\1`", text)
-            paragraphs[place] = list_parameters(text, known)
+            paragraphs[place] = re.sub(r"(?<![`\w.])([A-Z]\w+Error)\b(?![`(])", r"`\1`", text)
     lines[:] = "\n\n".join(paragraphs).split("\n")
-
-
-def parameters(thing):
-    try:
-        return set(inspect.signature(thing).parameters)
-    except (TypeError, ValueError):  # compiled, or no function
-        return set()
-
-
-def list_parameters(text, known):
-    """Turn a paragraph with several `name: description` sentences into a list."""
-    start = re.compile(r"(?:^|(?<=[.;)] )|(?<=\.\n))(\w+(?:,\s\w+)*):\s")
-    starts = [one for one in start.finditer(text) if set(re.findall(r"\w+", one[1])) <= known]
-    if len(starts) < PARAMETERS_LISTED_MIN:
-        return text
-    ends = [one.start() for one in starts[1:]] + [len(text)]
-    items = [
-        f"* **{' '.join(one[1].split())}**: {' '.join(text[one.end() : end].split())}"
-        for one, end in zip(starts, ends, strict=True)
-    ]
-    return "\n\n".join([text[: starts[0].start()].rstrip(), "\n".join(items)])
 
 
 def shorten(app, what, name, thing, options, signature, returned):
