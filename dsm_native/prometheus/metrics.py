@@ -102,14 +102,23 @@ class _Metric(SeriesCore):
 
     def _check_values(self, operation: str, values: Labels | None) -> Labels:
         if self._children is None:
-            cause = "its labels are set already" if self._labelvalues else "it has no labels"
+            cause = "it has no labels"
         elif values is None or len(values) != len(self._labelnames):
             cause = f"pass exactly the labels {self._labelnames}, by position or by name"
         else:
             return tuple(map(encodable, values))
         raise UsageError(f"cannot call {operation}() on metric {self.name!r}: {cause}")
 
+    def _unlabeled(self) -> Self:
+        """Return a parent for this child. `labels` and `remove` on a child act on the parent."""
+        parent = type(self).__new__(type(self))
+        parent.__dict__.update(self.__dict__)
+        parent._set_up(self._definition, self._cluster, ())
+        return parent
+
     def _new_child(self, values: Labels | None) -> Self:
+        if self._labelvalues:
+            return self._unlabeled()._new_child(values)
         values = self._check_values("labels", values)
         assert self._children is not None
         child: Self
@@ -144,6 +153,9 @@ class _Metric(SeriesCore):
         Raises:
             UsageError: If the number of values differs from the number of labels.
         """
+        if self._labelvalues:
+            self._unlabeled().remove(*labelvalues)
+            return
         values = self._check_values("remove", tuple(map(str, labelvalues)))
         self._forget([values])
         store.delete(self._open_region(), [self._definition.key(values)])

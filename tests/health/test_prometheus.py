@@ -251,3 +251,13 @@ def test_custom_collectors_and_every_way_to_serve(cluster, tmp_path):
         return outgoing.get_nowait()["status"], outgoing.get_nowait()["body"]
 
     assert asyncio.run(scrape()) == (200, page)
+
+
+def test_labels_and_remove_on_a_child_act_on_the_parent(cluster):
+    child = Counter("hops", "Hops.", ["to"], cluster=cluster).labels("a")
+    child.inc()
+    child.labels("b").inc(2)
+    child.remove("a")
+    page = generate_latest(cluster).decode()
+    assert 'hops_total{to="b"} 2.0' in page
+    assert 'to="a"' not in page

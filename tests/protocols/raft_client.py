@@ -145,7 +145,7 @@ class RaftClient:
         assert operation is not None
         body: tuple[Any, ...] = (session.request, operation.key)
         if operation.kind == "put":
-            body += (operation.value, session.number, session.sequence)
+            body += (operation.value, session.number + 1, session.sequence)  # 0 is no session
         return Message(CLIENT, session.node, operation.kind, body)
 
     def _finish(self, session: _Session, value: bytes | None, index: int, now: int) -> None:
