@@ -36,6 +36,7 @@ _OPERATORS = {
     "__aexit__",
     "__next__",
 }
+_IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE: methods cannot be replaced
 _TOLD_MAX = 60  # characters of a call's arguments
 
 
@@ -149,12 +150,13 @@ def _classes() -> list[tuple[type, str]]:
     package = sys.modules[_PACKAGE]  # which this module, standing below it, does not import
     known: dict[type, str] = {}
     for name in package.__all__:
-        found = vars(package).get(name)
+        found = getattr(package, name)  # imports lazily exported classes
         if inspect.isclass(found) and not issubclass(found, BaseException):
             left = [found]
             while left:
                 kind = left.pop()
-                known.setdefault(kind, name)
+                if not kind.__flags__ & _IMMUTABLE_TYPE:
+                    known.setdefault(kind, name)
                 left += type.__subclasses__(kind)
     return list(known.items())
 
