@@ -131,10 +131,10 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
 @pytest.mark.parametrize(
     ("target", "value", "verdict"),
     [
-        ("get_dict", 1.6, "met, the aim too"),
-        ("get_dict", 1.87, "met, the aim missed by 10.0%"),
-        ("get_dict", 2.5, "met, the aim missed by 47.1%"),
-        ("get_dict", 3.0, "missed by 20.0%"),
+        ("get_dict", 1.1, "met, the aim too"),
+        ("get_dict", 1.32, "met, the aim missed by 10.0%"),
+        ("get_dict", 1.6, "met, the aim missed by 33.3%"),
+        ("get_dict", 1.92, "missed by 20.0%"),
         ("scale_read", 0.99, "met, the aim too"),
         ("scale_read", 0.93, "met, the aim missed by 5.1%"),
         ("scale_read", 0.465, "missed by 50.0%"),

@@ -49,7 +49,8 @@ def _build_reducers(tensor: Any, frame: Any, series: Any, array: Any, sparse: bo
         table |= dict.fromkeys(_with_subclasses(array), _reduce_arrow)
     if sparse:
         for name in [f"{form}_{kind}" for form in ("csr", "csc", "bsr") for kind in _SPARSE_KINDS]:
-            table[getattr(sys.modules["scipy.sparse"], name, None)] = _reduce_sparse  # type: ignore[index]
+            kind: Any = getattr(sys.modules["scipy.sparse"], name, None)
+            table[kind] = _reduce_sparse
     return {kind: reducer for kind, reducer in table.items() if kind is not None}
 
 

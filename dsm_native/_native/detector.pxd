@@ -53,7 +53,7 @@ cdef extern from "proto/failure_detector.h" nogil:
     dsm_status dsm_detector_init(dsm_detector *detector, uint64_t incarnation,
                                  const dsm_detector_options *options, uint64_t now_us) noexcept
     bint dsm_detector_heartbeat(dsm_detector *detector, uint64_t incarnation,
-                           uint64_t now_us) noexcept
+                                uint64_t now_us) noexcept
     bint dsm_detector_check(dsm_detector *detector, const dsm_local_health *health,
                             uint64_t now_us) noexcept
     void dsm_detector_forgive(dsm_detector *detector, uint64_t stall_us,

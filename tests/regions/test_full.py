@@ -130,7 +130,7 @@ with dsm.Cluster(nodes=1, stripes=64) as cluster:
     assert "bytes for 'first'; " in first
     assert "/dev/shm has" in first
     assert "larger than a node's segment" in second
-    assert f"'second' takes {300 * MIB:,} bytes" in second
+    assert f"'second' needs {300 * MIB:,} bytes" in second
     assert third == "1"
 
 
@@ -181,6 +181,7 @@ def test_a_store_that_is_full_can_be_looked_at_saved_and_stopped():
     output = in_full_house(
         FULL
         + """
+import re
 with dsm.attach("full") as other:
     assert other.region("a")[20_000, 0] == region[20_000, 0]
     assert len(other.region("a").view((20_000, 0))) == 20_000
@@ -191,14 +192,15 @@ assert (20_000, 0) not in region
 for call in (
     lambda: cluster.array("x", (10**7,)), lambda: cluster.queue("q").put(bytes(10**7)),
     cluster.add_node,
-    lambda: region.put("large", bytes(10**7)), lambda: list(cluster.map(bytes, [10**7])),
+    lambda: region.put("large", bytes(10**7)),
 ):
     try:
         call()
     except dsm.StoreFullError as error:
-        assert "asked for" in str(error) and "/dev/shm has" in str(error), error
+        assert re.search("asked for|needs", str(error)) and "/dev/shm has" in str(error), error
     else:
         raise AssertionError("there was room")
+assert cluster.map(bytes, [10**7]) == [bytes(10**7)]  # the result goes through a temporary file
 print(subprocess.run([sys.executable, "-m", "dsm_native", "stop", "full"]).returncode)
 """
     )

@@ -34,7 +34,7 @@ def test_what_is_refused(cluster):
     for name, protocol, learners in ("config", "raft", 1), ("new", "raft", 3), ("new", "paxos", 1):
         with pytest.raises(dsm.UsageError, match="learners"):
             cluster.region(name, protocol=protocol, learners=learners)
-    with pytest.raises(dsm.UsageError, match="node must be"):
+    with pytest.raises(dsm.UsageError, match="node 2 has no vote"):
         cluster.region("config").transfer(2)
 
 

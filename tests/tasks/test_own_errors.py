@@ -20,6 +20,8 @@ import dsm_native as dsm
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 cluster, held = dsm.attach(sys.argv[1]), []
+# Modules are imported on first use, which takes a descriptor too.
+import dsm_native.arrays.opening, dsm_native.health.checking, dsm_native.health.losses
 
 def spend(spare):
     try:
