@@ -36,7 +36,7 @@ from dsm_native.nodes.preparation import command, environment, interpreter
 if TYPE_CHECKING:
     import subprocess
 
-VAIN_MAX = 8  # starts in a row that came to nothing
+FAILED_STARTS_MAX = 8  # starts in a row that came to nothing
 PROMPT_TRIES = 3
 BACK_OFF_S = 0.05
 LINGER_MAX_S = 1e9  # beyond thirty years it is for ever
@@ -94,10 +94,10 @@ def _ensure_nodes(handle: Handle) -> None:
     if time.monotonic() < starts.next_at:
         return
     words = note_command(handle, environment_of(handle))
-    if starts.vain >= VAIN_MAX:
+    if starts.vain >= FAILED_STARTS_MAX:
         starts.vain = 0
         raise NodeLostError(
-            f"{VAIN_MAX} node processes of cluster {handle.name!r} in a row ended before they "
+            f"{FAILED_STARTS_MAX} node processes of cluster {handle.name!r} in a row ended before they "
             f"served; to see why, run: {words} 0 -1"
         )
     if begin_nodes(handle):
