@@ -168,13 +168,13 @@ class WriteBackCache(Cache[Key, Value]):
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
         if STANDBY + self.name in self.handle.kept or isinstance(self._settings.store, dict):
             return
-        from dsm_native.nodes.lifetimes import start_heir
+        from dsm_native.nodes.lifetimes import start_standby
         from dsm_native.tasks.pickling import pickled
 
         program = os.path.join(os.path.dirname(__file__), "standby.py")
         try:
             settings = pickled(self._settings._asdict())
-            standby = start_heir(self.handle, program, settings, self.name)
+            standby = start_standby(self.handle, program, settings, self.name)
         except Exception as error:  # from pickling the user's objects, or from the kernel
             need = "a new process" if isinstance(error, OSError) else "a storage that pickles"
             warnings.warn(

@@ -154,7 +154,9 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     )
 
 
-def start_heir(handle: Handle, program: str, data: bytes, *words: str) -> subprocess.Popen[bytes]:
+def start_standby(
+    handle: Handle, program: str, data: bytes, *words: str
+) -> subprocess.Popen[bytes]:
     """Start a Python file that keeps the cluster alive from now on, without attaching.
 
     The program receives the descriptors of the file lock, of this process and of a file that holds
