@@ -41,7 +41,7 @@ from dsm_native._native.nodes import (
 from dsm_native._native.parsing import as_real
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
-from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, note_surroundings
+from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment
 
 if TYPE_CHECKING:
     from dsm_native._native.ring import HashRing
@@ -196,7 +196,7 @@ class Elastic(Tasks):
         old_pids = _serving_pids(handle)
         # Send this to all nodes first: in an ownerless cluster, nodes restart each other.
         context = (os.getcwd(), environment_of(handle))
-        busy = self._run_on_nodes(old_pids, end, note_surroundings, context)
+        busy = self._run_on_nodes(old_pids, end, record_environment, context)
         busy += self._run_on_nodes(old_pids.keys() - busy, end, leave_soon, ())
         for node in busy:
             report_kill(handle, node)

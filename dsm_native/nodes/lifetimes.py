@@ -106,7 +106,7 @@ def _ensure_nodes(handle: Handle) -> None:
     starts.next_at = time.monotonic() + BACK_OFF_S * 2**late
 
 
-def note_surroundings(directory: str, variables: Mapping[str, str]) -> None:
+def record_environment(directory: str, variables: Mapping[str, str]) -> None:
     """Set the directory and environment of the nodes that this node starts. Runs as a task."""
     os.chdir(directory)
     note_command(attached.current()._handle, variables)

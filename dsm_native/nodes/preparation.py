@@ -32,7 +32,7 @@ NUMBA = "NUMBA_NUM_THREADS"  # which numba does not want to see changed
 _FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
-class Surroundings(NamedTuple):
+class NodeEnvironment(NamedTuple):
     """What a node is told by message."""
 
     path: list[str]  # of modules, without anything that depends on the working directory
@@ -82,7 +82,7 @@ def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[st
     }
 
 
-def surroundings() -> Surroundings:
+def surroundings() -> NodeEnvironment:
     """Those of this process, as of now."""
     process: Any = sys.modules.get("multiprocessing.process")
     processes = None
@@ -91,7 +91,7 @@ def surroundings() -> Surroundings:
         processes = bytes(process.current_process().authkey), method
     arguments = [str(argument) for argument in getattr(sys, "argv", [""])]
     meant = attached.meant()
-    return Surroundings(
+    return NodeEnvironment(
         _path(),
         os.environ.get("PYTHONPATH"),
         arguments,
@@ -106,7 +106,7 @@ class Watch:
     """Notices what has changed around this process since the nodes were told."""
 
     def __init__(self) -> None:
-        self._told: Surroundings | None = None
+        self._told: NodeEnvironment | None = None
         self._seen: tuple[list[str], bool, int, int] | None = None
         self.newest = 0
 
@@ -118,7 +118,7 @@ class Watch:
     def _glance() -> tuple[list[str], bool, int, int]:
         return sys.path, "multiprocessing" in sys.modules, script.renewed, attached.opened
 
-    def news(self, function: int) -> Surroundings | None:
+    def news(self, function: int) -> NodeEnvironment | None:
         """What the nodes are to be told before they are given the function of that number."""
         path, forks, renewed, opened = self._glance()
         self._seen = [*path], forks, renewed, opened
@@ -131,7 +131,7 @@ class Watch:
         self._told, self.newest = None, 0
 
 
-def take_over(told: Surroundings) -> None:
+def take_over(told: NodeEnvironment) -> None:
     """On a node: from now on they are its own."""
     sys.path[:] = told.path if _FOLDER in told.path else [*told.path, _FOLDER]
     sys.argv[:] = told.arguments

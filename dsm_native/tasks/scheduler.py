@@ -39,7 +39,7 @@ from dsm_native._native.worker_channel import (
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.ended import given_up, lost
-from dsm_native.nodes.preparation import Surroundings, Watch, surroundings
+from dsm_native.nodes.preparation import NodeEnvironment, Watch, surroundings
 from dsm_native.regions.region import Region
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog, Lane
@@ -257,13 +257,13 @@ class Scheduler:
         self.payloads.drop(keys)
         return True
 
-    def _encode_settings(self, now: Surroundings) -> tuple[bytes, int]:
+    def _encode_settings(self, now: NodeEnvironment) -> tuple[bytes, int]:
         spill = self.payloads.spill
         now = now._replace(spill=None if spill is None else spill.address)
         payload, codec, self._lent = self.payloads.encode(now)
         return payload, codec
 
-    def _tell(self, channel: WorkerChannel, now: Surroundings) -> bool:
+    def _tell(self, channel: WorkerChannel, now: NodeEnvironment) -> bool:
         payload, codec = self._encode_settings(now)
         return channel.tell(SETTING, codec, 0, 0, payload)
 
