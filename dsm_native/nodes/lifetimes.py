@@ -47,7 +47,7 @@ RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: 
 class _Starts:
     """What came of this process's starts for one cluster."""
 
-    vain = 0
+    failed = 0
     next_at = 0.0
 
 
@@ -89,20 +89,20 @@ def ensure_nodes(handle: Handle) -> None:
 def _ensure_nodes(handle: Handle) -> None:
     starts = _starts.setdefault(handle, _Starts())
     if not nodes_due(handle):
-        starts.vain = 0
+        starts.failed = 0
         return
     if time.monotonic() < starts.next_at:
         return
     words = note_command(handle, environment_of(handle))
-    if starts.vain >= FAILED_STARTS_MAX:
-        starts.vain = 0
+    if starts.failed >= FAILED_STARTS_MAX:
+        starts.failed = 0
         raise NodeLostError(
-            f"{FAILED_STARTS_MAX} node processes of cluster {handle.name!r} in a row ended before they "
-            f"served; to see why, run: {words} 0 -1"
+            f"cannot start a node of cluster {handle.name!r}: {FAILED_STARTS_MAX} processes in a "
+            f"row ended before they served; to see why, run: {words} 0 -1"
         )
     if begin_nodes(handle):
-        starts.vain += 1
-    late = max(0, starts.vain - PROMPT_TRIES)
+        starts.failed += 1
+    late = max(0, starts.failed - PROMPT_TRIES)
     starts.next_at = time.monotonic() + BACK_OFF_S * 2**late
 
 

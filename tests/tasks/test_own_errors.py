@@ -22,6 +22,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 cluster, held = dsm.attach(sys.argv[1]), []
 # Modules are imported on first use, which takes a descriptor too.
 import dsm_native.arrays.opening, dsm_native.health.checking, dsm_native.health.losses
+import dsm_native.health.detection
 
 def spend(spare):
     try:
