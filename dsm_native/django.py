@@ -59,6 +59,8 @@ def _options_of(params: Mapping[str, Any]) -> dict[str, Any]:
     given = params.get("OPTIONS") or {}
     options = {key: given[key] for key in given if key.lower() not in _IGNORED_OPTIONS}
     max_entries = params.get("max_entries", options.pop("MAX_ENTRIES", None))
+    if isinstance(max_entries, str) and max_entries.strip().isdecimal():  # from the environment
+        max_entries = int(max_entries)
     if max_entries is not None:
         options["maxsize"] = parse_count("MAX_ENTRIES", max_entries)
     return options

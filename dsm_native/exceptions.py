@@ -195,7 +195,11 @@ class MessagesLostError(DSMError, LookupError):
 
 
 class StoreFullError(MemoryError, DSMError):  # other libraries' unpicklers need this order
-    """There is not enough shared memory for the operation. Nothing was changed."""
+    """There is not enough shared memory for the operation, or etcd's database is full.
+
+    Nothing was changed, unless the error is also an `OutcomeUnknownError`. A write to a full etcd
+    raises such an error, because etcd may still apply it.
+    """
 
 
 class LimitError(DSMError):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import bisect
 import math
+import re
 import time
 from array import array
 from typing import Any
@@ -23,7 +24,7 @@ from limits.aio import storage as async_storage
 from limits.errors import ConfigurationError
 from limits.storage.base import TimestampedSlidingWindow
 
-from dsm_native._base.validation import check_name
+from dsm_native._base.validation import check_name, redact
 from dsm_native._native.cache import PRESENT
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.writes import until_unchanged
@@ -37,6 +38,8 @@ _HITS = "hits"  # with a key: the entry that holds the times of a moving window,
 def _parse_option(text: str) -> Any:
     if text.lower() == "none":
         return None
+    if re.fullmatch(r"\d*\.\d+", text):
+        return float(text)
     return int(text) if text.isdecimal() else text
 
 
@@ -68,7 +71,9 @@ class Storage(
         try:
             self._cluster = check_name(parts.netloc + parts.path.rstrip("/") or "limits")
         except UsageError as error:
-            raise ConfigurationError(f"cannot use the storage {uri!r}: {error}") from error
+            raise ConfigurationError(
+                f"cannot use the storage {redact(str(uri))!r}: {error}"
+            ) from error
         query = dict(parse_qsl(parts.query))
         self._prefix = str(options.pop("key_prefix", query.pop("key_prefix", "")))
         self._options = {key: _parse_option(value) for key, value in query.items()} | options

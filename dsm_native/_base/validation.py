@@ -7,6 +7,7 @@ on. It raises a UsageError that names the setting, its range and the given value
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from typing import Any
@@ -146,12 +147,18 @@ def cluster_name_of(cluster: Any) -> Any:
     return cluster.name if is_cluster else as_text(cluster)
 
 
+def redact(url: str) -> str:
+    """Return a URL without its password and options, for messages. It may be malformed."""
+    return re.sub(r"(?s)^(\s*[\w+]*:/+|)([^:]*):(?!//).*@", r"\1\2:***@", url).partition("?")[0]
+
+
 def check_name(cluster: Any) -> str:
     """Return a cluster's name, given the name or the cluster. It becomes part of file names."""
     name = cluster_name_of(cluster)
     if not isinstance(name, str) or not stale_segments.NAME.fullmatch(name):
+        shown = redact(name) if isinstance(name, str) and "@" in name else name
         raise UsageError(
             f"a cluster's name has 1 to 63 letters, digits, '_', '-' or '.' and begins with a "
-            f"letter or digit, not {name!r}"
+            f"letter or digit, not {shown!r}"
         )
     return name

@@ -21,6 +21,7 @@ from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
+from dsm_native.cluster.settings import keep_until_stopped
 from dsm_native.exceptions import ClusterNotFoundError, DSMError, LayoutError, NodeLostError
 from dsm_native.nodes.lifetimes import ensure_nodes
 
@@ -40,8 +41,10 @@ def start(
     if foreground:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: signals.append(number))
-    shape = (name, nodes, replication_factor)
+    shape = (check_name(name), nodes, replication_factor)
     with join(*shape) if foreground else join(*shape, linger=None) as cluster:
+        if not foreground:
+            keep_until_stopped(cluster._handle)
         if nodes is not None:
             _wait_for_nodes(cluster, signals)
         ready(name)

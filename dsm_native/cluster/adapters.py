@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, redact
 from dsm_native._native.cache import PRESENT
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import LAYOUT_VERSION, sizes
@@ -30,7 +30,7 @@ from dsm_native.cache.waiting import run_locked
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.cluster.settings import ClusterSettings
-from dsm_native.exceptions import LayoutError, VersionConflictError
+from dsm_native.exceptions import LayoutError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.locks import Lock
 
@@ -148,6 +148,11 @@ def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
         cluster: Cluster = open_cluster(chosen, **options)
         return cluster
 
+    if isinstance(name, str) and "://" in name:
+        raise UsageError(
+            f"cannot open a cache at {redact(name)!r}: caches are local to one host; give the name "
+            f"of a cluster instead of a URL"
+        )
     if type(name) is not str or not stale_segments.NAME.fullmatch(name):
         return open_with_options(name)
     fallback = fallback_name(name)

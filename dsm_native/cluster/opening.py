@@ -230,7 +230,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         replication_factor: Replicas of each object, as for `Cluster`.
         linger: Seconds that the cluster stays after the last process has left. Defaults to 0. None
             keeps it until `dsm stop`. Set it if all processes may leave at once, as web workers do
-            during a reload.
+            during a reload. A cluster from `dsm start` or with `detach=True` ignores it.
         lock_timeout: Seconds that a write may wait for a stripe's lock.
         threads_per_node: As for `Cluster`, for the nodes that this process starts or restarts.
         checkpoint_interval: Seconds between checkpoints. One of the processes that pass it takes

@@ -14,6 +14,7 @@ from typing import Any
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import (
     NODES_MAX,
+    OWN_REGIONS,
     SCRUB_BYTES_PER_S,
     STRIPES,
     check_count,
@@ -28,12 +29,20 @@ from dsm_native._native.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.members import set_linger, sizes, watching
 from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native.exceptions import UsageError
-from dsm_native.health.log import log_setting
+from dsm_native.health.log import WARNING, get_logger, log_setting
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard
 
 PAGE_BYTES = 4096
 REPLICAS_MAX = 5
 _OWNED_MS = FOREVER_MS - 1  # DSM_LINGER_SERVED: the owner decides when the cluster stops
+_SERVICE = OWN_REGIONS + "service"  # an empty region that marks a cluster of `dsm start`
+
+
+def keep_until_stopped(handle: Handle) -> None:
+    """Make an ownerless cluster stay until it is stopped, whatever `linger` others pass."""
+    if sizes(handle)["linger"] != _OWNED_MS:
+        handle.open_region(_SERVICE, 1, False, False)
+        set_linger(handle, FOREVER_MS)  # another process may have changed it before the mark
 
 
 def _check_linger(seconds: Any) -> int:
@@ -163,7 +172,17 @@ class ClusterSettings:
         """Store a changed `linger` in a running cluster that this process keeps alive."""
         old = sizes(handle)["linger"]
         new = self._values.get("linger", old)
-        if new != old:
+        if new == old:
+            return
+        # An owned cluster gets here only if it is detached, as after `dsm restore`.
+        if old == _OWNED_MS or (old == FOREVER_MS and _SERVICE in handle.region_numbers()):
+            if new != FOREVER_MS and (logger := get_logger(WARNING)):
+                logger.warning(
+                    "cluster %r runs until `dsm stop`, so linger=%s is ignored",
+                    handle.name,
+                    _to_argument("linger", new),
+                )
+        else:
             set_linger(handle, new)
             ensure_guard(handle)
             if not quiet:
@@ -178,7 +197,9 @@ class ClusterSettings:
 
             stored["detection"], stored["recovery"], stored["faults"] = unpacked(watching(handle))
         for name, value in self._values.items():
-            if name == "linger" and stored[name] != _OWNED_MS:
+            if name == "linger" and (
+                stored[name] != _OWNED_MS or stale_segments.detached(handle.name)
+            ):
                 continue
             if stored[name] != value and (name, value) != ("segment_bytes", 0):
                 raise UsageError(

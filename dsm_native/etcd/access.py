@@ -43,9 +43,9 @@ class _TLSWatchSocket(WatchSocket, ssl.SSLSocket):
     """A `WatchSocket` over TLS."""
 
 
-def redact(url: str) -> str:
-    """Return the URL without its password and options, for messages."""
-    return re.sub(r"(?<=://)([^:@]*):.*@", r"\1:***@", url, flags=re.DOTALL).partition("?")[0]
+def remove_password(url: str) -> str:
+    """Return a valid URL without its password. The user and the options remain."""
+    return re.sub(r"^([^/]*//[^:/]*):[^/]*@", r"\1@", url)
 
 
 class Access:

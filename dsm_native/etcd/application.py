@@ -16,9 +16,15 @@ from typing import Any, Self
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
-from dsm_native._base.validation import OWN_REGIONS, check_level, check_name, check_region_name
+from dsm_native._base.validation import (
+    OWN_REGIONS,
+    check_level,
+    check_name,
+    check_region_name,
+    redact,
+)
 from dsm_native._native.parsing import as_choice
-from dsm_native.etcd.access import Access, redact
+from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix
@@ -58,10 +64,14 @@ def parse(url: str) -> tuple[tuple[str, ...], str]:
 
 def _split(url: str) -> tuple[tuple[str, ...], str, Access]:
     scheme, _, rest = url.strip().partition("://")
-    rest, _, query = rest.partition("#")[0].partition("?")
+    rest, _, fragment = rest.partition("#")
+    rest, _, query = rest.partition("?")
     authority, _, name = rest.partition("/")
     userinfo, _, hosts = authority.rpartition("@")
-    if scheme.lower() != SCHEME or not hosts.strip(", ") or not name.strip("/") or "@" in name:
+    # A password with "/", "?" or "#" moves the "@" out of the authority. Only paths may hold one.
+    without_paths = re.sub(r"(^|&)(cacert|cert|key|password_file)=[^&]*", "", query)
+    misplaced = "@" in name + fragment + without_paths
+    if scheme.lower() != SCHEME or not hosts.strip(", ") or not name.strip("/") or misplaced:
         raise UsageError(
             f'cannot open {redact(url)!r}: an address is "etcd://host:port,host:port/name", with '
             f"any special characters in a password percent-encoded"
@@ -91,7 +101,8 @@ class Application:
         members, self.name, access = _split(url)
         if access.tls:
             access.load_context()  # report unreadable files now
-        self.url, self.host_name = url, host_name
+        self.url, self.host_name = remove_password(url), host_name
+        self._url_with_password = url
         self.prefix = application_prefix(self.name)
         self.gateway = Gateway(members, patience_s, access)
         self.leases = Leases(self.gateway)
@@ -317,7 +328,7 @@ class Application:
 
     def __reduce__(self) -> tuple[Any, ...]:
         token = self.session().token()
-        return arrive, (self.url, self.host_name, self.gateway.patience_s, token)
+        return arrive, (self._url_with_password, self.host_name, self.gateway.patience_s, token)
 
     def _forked(self) -> None:
         self._making = threading.RLock()
@@ -373,7 +384,7 @@ def open_application(
         if found is None or found.closed:
             found = Application(url, patience_s, key[1], open_host)
             before = (each._seen for each in _open.values() if each.name == found.name)
-            found._seen = max([_handed.get(url, 0), *before])
+            found._seen = max([_handed.get(found.url, 0), *before])
             _open[key] = found
             attached.add_application(found)
         found._uses += 1

@@ -11,8 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from dsm_native._base.validation import check_level
-from dsm_native.etcd.access import redact
+from dsm_native._base.validation import check_level, redact
 from dsm_native.etcd.expiry import grant_lease, list_pairs, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, left
 from dsm_native.etcd.keyspace import (

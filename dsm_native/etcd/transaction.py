@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.validation import check_lock_timeout
-from dsm_native.etcd.access import redact
+from dsm_native._base.validation import check_lock_timeout, redact
 from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (

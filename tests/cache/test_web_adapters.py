@@ -359,3 +359,34 @@ def test_the_default_linger_of_a_hosts_executor_does_not_replace_a_chosen_one(si
     with dsm.open(site, linger=None) as cluster:
         _opened(site, {}, 0, None, None).shutdown()
         assert cluster.stats()["linger_s"] is None
+
+
+@pytest.mark.parametrize("detached", [False, True])
+def test_linger_does_not_end_a_cluster_that_runs_until_it_is_stopped(site, caplog, detached):
+    if detached:  # as by `dsm restore`
+        dsm.Cluster(nodes=1, name=site, detach=True).close()
+    else:
+        service.start(site, None, None, False, print)
+    for linger in (None, 5, 0):
+        with dsm.open(site, linger=linger) as cluster:
+            cluster.default.add("opened")
+            assert cluster.stats()["linger_s"] is None
+    stale_segments.clean_expired()
+    with dsm.open(site) as cluster:
+        assert cluster["opened"] == 3
+    assert caplog.text.count("is ignored") == 2
+
+
+def test_numbers_in_settings_may_be_strings(site, configure):
+    (cache,) = configure(default={"OPTIONS": {"MAX_ENTRIES": "300"}})
+    assert cache._cache.cache_info().maxsize == 300
+    storage = pytest.importorskip("dsm_native.limits").Storage(f"dsm://{site}?linger=7.5")
+    assert storage.incr("a", 60) == 1
+    with dsm.open(site) as cluster:
+        assert cluster.stats()["linger_s"] == 7.5
+
+
+def test_an_etcd_url_is_not_a_cache_location(configure):
+    (cache,) = configure(default={"LOCATION": "etcd://web:s3cret@127.0.0.1:1/shop"})
+    with pytest.raises(dsm.UsageError, match=r"web:\*\*\*@.*local to one host"):
+        cache.get("a")

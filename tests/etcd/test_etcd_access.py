@@ -12,6 +12,7 @@ from etcd_members import ETCD, free_ports
 from processes import fresh_name
 
 import dsm_native as dsm
+from dsm_native.cli import service
 from dsm_native.etcd.keyspace import coded
 
 ALL_KEYS = {"permType": "READWRITE", "key": coded(b"shop/"), "range_end": coded(b"shop0")}
@@ -73,7 +74,7 @@ def secure(tmp_path_factory):
 def test_all_calls_work_and_tokens_are_renewed(secure):
     with dsm.open(secure.url("web:s3cret%2F%40"), host=fresh_name()) as shop:
         near = shop.region("a", consistency="sequential")
-        assert "s3cret" not in repr(shop) + repr(near)
+        assert "s3cret" not in repr(shop) + repr(near) + shop.url
         for number in range(2):
             with near.lock("n") as lock:
                 near.put("n", number, ttl=600, while_held=lock)
@@ -122,3 +123,26 @@ def test_bad_urls_are_rejected_without_showing_the_password(rest):
     with pytest.raises(dsm.UsageError) as caught:
         dsm.open(f"etcd://web:s3cret@127.0.0.1{rest}")
     assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "start",
+    ["etcd://localhost:1/a?", "etcd://localhost:1/a#", "etcd://web:a/", "etcd:/web:", "web:"],
+)
+def test_a_malformed_url_does_not_show_the_password(start):
+    with pytest.raises(dsm.UsageError) as caught:
+        dsm.open(f"{start}s3cret@127.0.0.1:1/shop")
+    assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("user", ["web", "web@example"])
+def test_only_pickles_contain_the_password(user):
+    rest = "@127.0.0.1:1/shop?tls=false"
+    url = f"etcd://{user}:s3cret{rest}"
+    with dsm.open(url) as shop:
+        assert shop.url == f"etcd://{user}{rest}"
+        assert "s3cret" not in repr(shop) + repr(shop.region("a"))
+        assert pickle.loads(pickle.dumps(shop)) is shop
+    for call in (dsm.attach, service.stop, lambda url: service.start(url, None, None, False, id)):
+        with pytest.raises(dsm.UsageError, match=r":\*\*\*@127"):
+            call(url)
