@@ -8,17 +8,25 @@ other clusters never run a script.
 from __future__ import annotations
 
 import ast
+import builtins
+import contextlib
+import fcntl
+import io
 import multiprocessing
+import os
+import stat
 import sys
 import threading
 import tokenize
 from collections.abc import Iterator
 from functools import lru_cache
 from types import FrameType, ModuleType
+from typing import Any
 
 from dsm_native.nodes import script
 
 _Spans = list[range]  # line numbers
+_Files = set[tuple[int, int]]  # device and inode
 
 _unguarded = False  # whether the script has created a pool outside a guard
 
@@ -28,6 +36,7 @@ class GuardedScript:
 
     def __init__(self, file: str, package: str | None, source: str, names: frozenset[str]) -> None:
         self.file, self.package, self.source, self.names = file, package, source, names
+        self.output_files = _find_output_files()
 
     def run(self) -> None:
         """Run the top level in this worker, unless it has run already."""
@@ -40,13 +49,76 @@ class GuardedScript:
         sys.modules["__mp_main__"], script.top_level = module, vars(module)
         script.top_level_names = self.names
         try:
-            exec(compile(self.source, self.file, "exec", dont_inherit=True), vars(module))
+            with _restoring_directory(), _not_truncating(self.output_files):
+                exec(compile(self.source, self.file, "exec", dont_inherit=True), vars(module))
         except BaseException:
             sys.modules["__mp_main__"], script.top_level = main, None
             raise
         finally:
             if method is not None:
                 multiprocessing.set_start_method(method, force=True)
+
+
+def _find_output_files() -> _Files:
+    """Return the files that this process has open for writing, except streams and /dev/shm."""
+    files: _Files = set()
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # it has been closed
+            info = os.fstat(descriptor)
+            if (
+                descriptor > 2
+                and stat.S_ISREG(info.st_mode)
+                and info.st_nlink
+                and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
+                and not os.readlink(f"/proc/self/fd/{descriptor}").startswith("/dev/shm/")
+            ):
+                files.add((info.st_dev, info.st_ino))
+    return files
+
+
+@contextlib.contextmanager
+def _not_truncating(files: _Files) -> Iterator[None]:
+    """Make `open(path, "w")` in the block keep the contents of files that the parent writes."""
+    if not files:
+        yield
+        return
+    original, protected = builtins.open, set(files)
+
+    def open_descriptor(path: Any, flags: int) -> int:
+        with contextlib.suppress(OSError):
+            info = os.stat(path)
+            if (info.st_dev, info.st_ino) in protected:
+                flags &= ~os.O_TRUNC
+        return os.open(path, flags, 0o666)
+
+    def open_file(*args: Any, **kwargs: Any) -> Any:
+        if len(args) < 8 and kwargs.get("opener") is None:
+            kwargs["opener"] = open_descriptor
+        return original(*args, **kwargs)
+
+    # Like a builtin, a staticmethod does not bind when a library stores it in a class.
+    replacement = staticmethod(open_file)
+    for module in (builtins, io):
+        vars(module)["open"] = replacement
+    try:
+        yield
+    finally:
+        protected.clear()  # libraries may have retained the replacement
+        for module in (builtins, io):
+            if module.open is replacement:
+                vars(module)["open"] = original
+
+
+@contextlib.contextmanager
+def _restoring_directory() -> Iterator[None]:
+    """Undo `os.chdir` in the block. The worker's directory already includes the parent's calls."""
+    descriptor = os.open("/proc/self/cwd", os.O_PATH)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(PermissionError):  # an inherited directory may be inaccessible
+            os.fchdir(descriptor)
+        os.close(descriptor)
 
 
 def find_guarded_script() -> GuardedScript | None:

@@ -325,6 +325,46 @@ def test_a_top_level_that_cannot_run_twice_still_works(tmp_path, guard):
     assert ("FileExistsError" in done.stderr) == (guard != "True")
 
 
+OUTPUT = """
+import logging, os, pathlib
+logging.basicConfig(filename="log", filemode="w", format="%(message)s")
+table, notes = open("table", "w"), pathlib.Path("notes").open("w")
+print("header", file=table, flush=True)
+def work(x):
+    with open("scratch", "w") as file:
+        file.write("ab"[:x])
+    return open("scratch").read(), type(open).__name__
+if __name__ == "__main__":
+    for turn in (2, 1):
+        logging.warning(turn)
+        print(turn, file=table, flush=True)
+        print(turn, file=notes, flush=True)
+        with Pool(1) as pool:
+            print(pool.map(work, [turn]))
+    print([open(name).read() for name in ("log", "table", "notes")])
+"""
+
+
+def test_workers_do_not_truncate_the_files_that_the_script_writes(tmp_path):
+    compare(tmp_path, OUTPUT, "fork")
+
+
+DIRECTORY = """
+import os
+os.makedirs("output", exist_ok=True)
+os.chdir("output")
+def work(_):
+    return os.getcwd()
+if __name__ == "__main__":
+    with Pool(1) as pool:
+        print(pool.map(work, [1]) == [os.getcwd()])
+"""
+
+
+def test_a_relative_chdir_at_the_top_level_applies_once(tmp_path):
+    compare(tmp_path, DIRECTORY, "fork")
+
+
 def test_coverage_counts_the_lines_that_workers_run(tmp_path):
     pytest.importorskip("coverage")
     (tmp_path / ".coveragerc").write_text(
