@@ -44,7 +44,7 @@ def _add_named_lock(lock: Any) -> Any:
 
 
 def _rebuild_tqdm_lock(named_lock: Any) -> Any:
-    from tqdm.std import TqdmDefaultWriteLock
+    from tqdm.std import TqdmDefaultWriteLock  # type: ignore[import-untyped, unused-ignore]
 
     lock: Any = TqdmDefaultWriteLock.__new__(TqdmDefaultWriteLock)
     lock.named_lock, lock.locks = named_lock, [named_lock]
