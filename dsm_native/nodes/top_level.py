@@ -2,7 +2,7 @@
 
 A script is guarded if it creates its pools while an `if __name__ == "__main__":` block is running.
 A worker runs such a script as `__mp_main__`, as a spawned child of `multiprocessing` does. Nodes of
-other clusters never run a script.
+other clusters never run a script, and no worker runs one whose top level holds shared data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from functools import lru_cache
 from types import FrameType, ModuleType
 from typing import Any
 
+from dsm_native import attached
 from dsm_native.nodes import script
+from dsm_native.regions.region import Region
 
 _Spans = list[range]  # line numbers
 _Files = set[tuple[int, int]]  # device and inode
@@ -137,7 +139,17 @@ def find_guarded_script() -> GuardedScript | None:
     if not any(frame.f_lineno in lines for lines in guards):
         _unguarded = True
         return None
+    if any(_is_shared_data(vars(main).get(name)) for name in names):
+        return None  # repeating the top level could overwrite live data
     return GuardedScript(frame.f_code.co_filename, main.__package__, source, names)
+
+
+def _is_shared_data(value: object) -> bool:
+    """Return whether the value is a cluster, or a region, cache or array of one."""
+    if any(value is cluster for cluster in attached.clusters()):
+        return True
+    arrays = sys.modules.get("dsm_native.arrays.array")
+    return issubclass(type(value), (Region, arrays.Array) if arrays else Region)
 
 
 def _find_top_frame(main: ModuleType) -> FrameType | None:

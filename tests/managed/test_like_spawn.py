@@ -365,6 +365,24 @@ def test_a_relative_chdir_at_the_top_level_applies_once(tmp_path):
     compare(tmp_path, DIRECTORY, "fork")
 
 
+SHARED = """
+import sys, dsm_native as dsm
+counts = dsm.open(sys.argv[1]).region("counts")
+counts["n"] = 0
+def work(_):
+    counts.add("n")
+if __name__ == "__main__":
+    counts.add("n", 100)
+    with dsm.Pool(2) as pool:
+        pool.map(work, range(4))
+    print(counts["n"])
+"""
+
+
+def test_workers_do_not_repeat_top_level_writes_to_a_cluster(tmp_path, name):
+    assert run(tmp_path, SHARED, "script.py", name).stdout == "104\n"
+
+
 def test_coverage_counts_the_lines_that_workers_run(tmp_path):
     pytest.importorskip("coverage")
     (tmp_path / ".coveragerc").write_text(
