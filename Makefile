@@ -131,6 +131,7 @@ lint: $(VENV)/lint
 
 types: $(VENV)/lint
 	$(BIN)/mypy
+	$(BIN)/python -m pytest -q tests/style/test_stubs.py
 
 ctest asan tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
