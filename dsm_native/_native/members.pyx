@@ -75,6 +75,15 @@ cdef extern from "mem/space.h" nogil:
 cdef extern from "os/os.h" nogil:
     void wake_sleepers "dsm_os_word_wake"(uint32_t *word, int count) noexcept
 
+cdef extern from * nogil:
+    """
+    #define control_is_unlinked(space, name) \\
+      (dsm_os_segment_named(name, &(space)->control) == DSM_NO_CLUSTER)
+    """
+    bint control_is_unlinked(const dsm_space *space, const char *name) noexcept
+
+cdef uint32_t SLICES_PER_NAME_CHECK = 10
+
 
 cdef class Reader:
     """The events of a cluster from some sequence number on, each once, in order."""
@@ -83,6 +92,7 @@ cdef class Reader:
     cdef readonly uint64_t next  # sequence of the next event
     cdef public bint over        # waits are to end, and the next ones at once
     cdef uint32_t watched        # see watch_client
+    cdef readonly bint unlinked  # the name that was given to `wait` is gone
     cdef object __weakref__
 
     def __cinit__(self, Handle handle, since=None):
@@ -133,13 +143,19 @@ cdef class Reader:
         if self.cluster != NULL:
             wake_sleepers(&dsm_space_events(&self.cluster.space).wakeup, 0x7FFFFFFF)
 
-    def wait(self):
-        """Sleeps until there is a next event; False once the cluster has stopped or `over` is set.
+    def wait(self, bytes control=None):
+        """Sleep until the next event. Return False once the cluster has stopped or `over` is set.
+
+        If `control` is the name of the control segment, also return when that has been unlinked.
         """
+        cdef const char *name = NULL
+        cdef uint32_t slices = 0
         cdef dsm_cluster *cluster = self.cluster
         cdef bint running
         if cluster == NULL:
             return False
+        if control is not None:
+            name = control
         dsm_cluster_enter(cluster)  # release() may come meanwhile
         with nogil:
             while (not self.over and dsm_cluster_running(cluster)
@@ -148,6 +164,11 @@ cdef class Reader:
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
+                slices += 1
+                if (name != NULL and slices % SLICES_PER_NAME_CHECK == 0
+                        and control_is_unlinked(&cluster.space, name)):
+                    self.unlinked = True
+                    break
             running = dsm_cluster_running(cluster)
             dsm_cluster_exit(cluster)
         return not self.over and bool(running)

@@ -2,16 +2,19 @@
 
 Every process that created or opened the cluster subscribes to its events. Among those that have
 configured logging, the first with an event to log takes a lock. It writes the log until it exits,
-and then another process takes over. Nothing is logged until the program configures a handler.
+and then another process takes over. No event is logged until the program configures a handler.
+Each of these processes reports an unlinked control segment, with or without a handler.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import weakref
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
@@ -20,12 +23,18 @@ from dsm_native.health.subscription import Subscription
 
 if TYPE_CHECKING:
     import logging
+    from collections.abc import Callable
 
     from dsm_native.health.failures import NodeEvent
 
 INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`, which is slow to import
 _LOCK = OWN_REGIONS + "log"
 HANDOVER_S = 5.0  # a dead holder's lock is released much sooner
+_UNLINKED = (
+    "cluster %r: its files in %s were unlinked while it is in use, so processes that start now "
+    "get a separate, empty cluster. Restart all its processes. If systemd removed the files at a "
+    "logout, set RemoveIPC=no in logind.conf or run the service as a system user"
+)
 
 _MESSAGES = {
     "dead": (WARNING, "node {0.node} (pid {0.pid}) died, detected by {0.detected_by}"),
@@ -65,7 +74,27 @@ def log_setting(cluster: str, setting: str, old: object, new: object) -> None:
 
 
 class _LogSubscription(Subscription):
-    """Skips events, and the modules that describe them, in a program that does not log."""
+    """Skips events, and the modules that describe them, in a program that does not log.
+
+    Its thread also watches the name of the control segment.
+    """
+
+    def __init__(self, handle: Handle, callback: Callable[[NodeEvent], object]) -> None:
+        self._name = handle.name
+        self._control = os.fsencode(f"/{control_of(handle.name)}")
+        super().__init__(handle, callback, None)
+
+    def _wait(self) -> bool:
+        reader = self._reader
+        if reader.unlinked:
+            return reader.wait()
+        running = reader.wait(self._control)
+        if running and reader.unlinked:  # an orderly stop comes before the unlinking
+            with importing:
+                import logging
+            # Without a handler, `logging` prints this to standard error.
+            logging.getLogger("dsm_native").error(_UNLINKED, self._name, FOLDER)
+        return running
 
     def _import_event_types(self) -> None:
         pass
@@ -85,7 +114,7 @@ class EventLog:
         self._handle = weakref.ref(handle)  # the log must not keep the cluster open
         self._name = handle.name
         self._holds_lock = False
-        self.subscription = _LogSubscription(handle, self._log_event, None)
+        self.subscription = _LogSubscription(handle, self._log_event)
 
     def _log_event(self, event: NodeEvent) -> None:
         if event.kind not in _MESSAGES:

@@ -54,13 +54,16 @@ class Subscription:
                 entry = reader.take()
                 if entry is not None:
                     self._call(entry, sequence)
-                elif not reader.wait():
+                elif not self._wait():
                     break
             # Deliver the events that were recorded before the cluster stopped.
             while not reader.over and (entry := reader.take()) is not None:
                 self._call(entry, reader.next - 1)
         finally:
             reader.release()
+
+    def _wait(self) -> bool:
+        return self._reader.wait()
 
     def _call(self, entry: Any, sequence: int) -> None:
         from dsm_native.health.failures import event_of

@@ -9,10 +9,10 @@ import subprocess
 import sys
 
 import pytest
-from processes import environment, run
+from processes import environment, eventually, run
 
 import dsm_native as dsm
-from dsm_native._base import cgroups
+from dsm_native._base import cgroups, stale_segments
 
 MIB = 1 << 20
 MEMORY_FILES = {
@@ -133,6 +133,17 @@ with dsm.open(sys.argv[1], stripes=16) as cluster:
 """
     result = run(source, name)
     assert result.stdout == "300\n", result.stderr
+
+
+def test_unlinked_segments_are_logged_once(name, caplog):
+    with dsm.open(name, stripes=16) as cluster:
+        cluster["token"] = 1
+        for segment in stale_segments.segments():
+            if stale_segments.belongs(segment, [name]):
+                os.unlink(f"{stale_segments.FOLDER}/{segment}")
+        eventually(lambda: "RemoveIPC" in caplog.text, "the loss of the name is logged")
+        assert cluster["token"] == 1
+    assert caplog.text.count("RemoveIPC") == 1
 
 
 def test_a_checkpoint_syncs_new_parents_and_tolerates_a_refusal(cluster, tmp_path, monkeypatch):
