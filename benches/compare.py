@@ -272,10 +272,10 @@ def arguments() -> argparse.Namespace:
 
 
 def update(path: Path, found: Findings, what: str) -> None:
-    """Puts the rows of some parts in place of the last run's, and notes that it did."""
+    """Replace or add the rows of some parts in the last run's results, and record that."""
     result = json.loads(path.read_text())
-    new = {row["name"]: row for row in table.rows(found) if row["name"] in found.figures}
-    result["rows"] = [new.get(row["name"], row) for row in result["rows"]]
+    old = {row["name"]: row for row in result["rows"] if row["name"] not in found.figures}
+    result["rows"] = [old.get(row["name"], row) for row in table.rows(found)]
     result["raw"] |= found.raw
     result.setdefault("again", []).append(what)
     path.write_text(json.dumps(result, ensure_ascii=False, allow_nan=False))
