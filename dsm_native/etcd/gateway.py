@@ -86,6 +86,10 @@ class GoneError(DSMError):
 class QuotaExceededError(OutcomeUnknownError, StoreFullError):
     """etcd's database is full. etcd applies the writes that cross its quota and then fails them."""
 
+    def __new__(cls, *args: object) -> QuotaExceededError:
+        # Instances have the layout of OSError. tblib, which Dask installs, calls this directly.
+        return OSError.__new__(cls, *args)
+
 
 class _StaleTokenError(AccessDeniedError):
     """The request had no valid token."""
