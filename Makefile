@@ -86,7 +86,7 @@ build/others: | $(VENV)/built
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
 others: build $(VENV)/test build/others
-	$(BIN)/python -m pytest -q -rs -o 'python_files=suite_*.py' tests/others
+	$(BIN)/python -m pytest -q -rsf -n 4 --dist worksteal -o 'python_files=suite_*.py' tests/others
 
 $(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group bench

@@ -35,7 +35,7 @@ def _empty():
     Storage(URI).reset()
 
 
-@pytest.mark.parametrize(("uri", "args", "fixture"), [(URI, {}, None)])
+@pytest.mark.parametrize(("uri", "args", "fixture"), [(URI, {}, None)], ids=["dsm"])
 class OurStorage:
     pass
 
