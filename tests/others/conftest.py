@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
+from contextlib import suppress
 from fnmatch import fnmatch
 
 import ours
@@ -11,6 +12,7 @@ import pytest
 from exclusions import EXCLUDED
 
 import dsm_native as dsm
+from dsm_native.cli import service
 
 PATIENCE_S = 5  # with a test that is expected to fail
 
@@ -25,6 +27,8 @@ def _cluster() -> Iterator[None]:
     with dsm.Cluster(nodes=ours.NODES, stripes=64) as opened:
         ours.cluster = opened
         yield
+    with suppress(dsm.ClusterNotFoundError):
+        service.stop(ours.OPENED)  # adapters let their cluster linger
 
 
 @pytest.fixture(autouse=True)

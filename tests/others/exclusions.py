@@ -18,7 +18,7 @@ BY_VALUE = "arguments are told apart by value, in whatever process: by their pic
 EXCLUDED = {
     "locks.py::LockTest::test_at_fork_reinit": PRIVATE,
     "locks.py::EventTest::test_at_fork_reinit": PRIVATE,
-    "locks.py::*RLockTest::test__is_owned": PRIVATE,
+    "locks.py::Condition*RLockTest::test__is_owned": PRIVATE,
     "locks.py::*RLockTest::test_recursion_count": PRIVATE,
     "locks.py::*RLockTest::test_release_save_unacquired": PRIVATE,
     "locks.py::*::test_repr": NAMES,
