@@ -48,6 +48,7 @@ def test_stubs_agree_with_the_extensions(tmp_path):
     allowed = tmp_path / "allowed"
     allowed.write_text("\n".join(ADDED))
     command = [sys.executable, "-m", "mypy.stubtest", "--ignore-unused-allowlist"]
+    command += ["--mypy-config-file", "pyproject.toml"]  # it names the optional libraries
     result = subprocess.run(
         [*command, "--allowlist", allowed, *MODULES],
         cwd=ROOT, capture_output=True, text=True, timeout=400, check=False,
