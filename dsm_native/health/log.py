@@ -97,14 +97,22 @@ class _LogSubscription(Subscription):
         return running
 
     def _import_event_types(self) -> None:
-        pass
+        # An import in the background can coincide with Ctrl-C. If the module evaluates a string,
+        # as a named tuple does, CPython forgets the interrupt and exits with status 1.
+        self._prepare_logging()
 
     def _call(self, entry: Any, sequence: int) -> None:
-        if "logging" in sys.modules:
-            with importing:
-                import dsm_native.health.failures
-                import dsm_native.sync.locks  # noqa: F401
+        if self._prepare_logging():
             super()._call(entry, sequence)
+
+    def _prepare_logging(self) -> bool:
+        """Return whether the program has a handler, and if so, import what logging needs."""
+        with importing:
+            if get_logger(ERROR) is None:
+                return False
+            import dsm_native.health.failures
+            import dsm_native.sync.locks  # noqa: F401
+        return True
 
 
 class EventLog:

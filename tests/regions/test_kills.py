@@ -247,6 +247,30 @@ def test_ctrl_c_at_any_moment_ends_in_order(name, turn):
     gone(name)
 
 
+BACKGROUND_EXEC = """
+import logging, sys, threading
+import dsm_native as dsm
+
+def audit(event, arguments):
+    if event == "exec" and threading.current_thread() is not threading.main_thread():
+        print(threading.current_thread().name, arguments[0].co_filename, flush=True)
+
+if sys.argv[2] == "handler":
+    logging.basicConfig()
+sys.addaudithook(audit)
+with dsm.Cluster(nodes=2, name=sys.argv[1], stripes=64) as cluster:
+    cluster.map(abs, range(10))
+"""
+
+
+@pytest.mark.parametrize("logs", ["handler", "none"])
+def test_no_background_thread_imports_or_evaluates_code(name, logs):
+    """CPython exits with 1 instead of SIGINT if a thread evaluates a string after Ctrl-C."""
+    command = [sys.executable, "-c", BACKGROUND_EXEC, name, logs]
+    result = subprocess.run(command, env=environment(), capture_output=True, text=True, check=True)
+    assert result.stdout == ""
+
+
 def test_a_second_ctrl_c_leaves_nothing_either(name):
     for delay in (0.0, 0.01, 0.05):
         process, terminal = on_terminal(name)
