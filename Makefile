@@ -8,8 +8,8 @@ SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/
 PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal
 
 .PHONY: help build demo test test-rest test-all test-long others bench microbench wheel test-wheel \
-	wheels tools docs lint types ctest asan tsan sanitizer-programs memcheck kill crash levels sim \
-	mutations litmus fuzz cross release-fixtures clean
+	wheels tools docs lint types ctest asan asan-sim asan-linux tsan sanitizer-programs \
+	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
 
 help:
 	@echo "make demo | test | test-all | test-long | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
@@ -21,11 +21,10 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install -q --upgrade pip
 
-# Installed in place, so that a change of a .py file needs no build, and one of the core compiles
-# what it concerns.
+# Installed in place, so that a changed .py file needs no build, and a C change compiles few files.
 $(VENV)/installed: $(BIN)/python pyproject.toml
 	$(BIN)/python -m pip install -q --group build
-	@echo "installing dsm_native in place: about a minute"
+	@echo "installing dsm_native in place: about two minutes"
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --no-build-isolation -e .
 	@touch $@
 
@@ -33,9 +32,9 @@ $(VENV)/built: $(VENV)/installed $(SOURCES)
 	$(BIN)/python setup.py -q build_ext --inplace
 	@touch $@
 
-# Byte code as pip makes it: under PYTHONDONTWRITEBYTECODE each node would compile the package anew.
+# Under PYTHONDONTWRITEBYTECODE, each node would otherwise compile the modules that it imports.
 build: $(VENV)/built
-	@$(BIN)/python -m compileall -q dsm_native
+	@$(BIN)/python -m compileall -q dsm_native tests
 
 $(VENV)/test: $(VENV)/installed
 	$(BIN)/python -m pip install -q --group test
@@ -77,9 +76,8 @@ test-wheel:
 # Installs everything that the checks of CI need, so that no install runs beside a test.
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
 
-# Suites that others wrote: CPython's of executors, managers, pools, locks and queues, joblib's of
-# Parallel; of caches CPython's, Django's, cachelib's, cachetools', dogpile's, limits' and zict's. Some lie
-# only in the source distributions. And our own tests of several hosts, over Ray.
+# Runs the test suites of other projects against our classes, and our multi-host tests on Ray. Some
+# of those suites ship only in source distributions.
 build/others: | $(VENV)/built
 	$(BIN)/python -m pip install -q --group others
 	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django limits
@@ -114,7 +112,7 @@ $(VENV)/docs: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group docs
 	@touch $@
 
-# The pages of docs/ and the docstrings as a site; a dead link is an error, as every warning is.
+# Builds the manual. Every warning, such as a dead link, is an error.
 docs: $(VENV)/docs
 	$(BIN)/sphinx-build -q -W --keep-going docs build/docs
 	@echo "build/docs/index.html"
@@ -133,11 +131,13 @@ types: $(VENV)/lint
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/style/test_stubs.py
 
-ctest asan tsan:
+ctest asan asan-sim asan-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
 sanitizer-programs:
 	$(MAKE) -C tests/c sanitizer-programs
+
+kill-programs:
 	$(MAKE) -C tests/kill all
 
 # Compiles and links the C core for aarch64. Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
@@ -147,7 +147,7 @@ cross:
 	$(CROSS_CC) -std=gnu11 -O1 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
 	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
 
-# What the skins hand to the core, under Valgrind.
+# Checks the data that the bindings pass to the core, under Valgrind.
 memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
@@ -182,7 +182,7 @@ $(VENV)/fuzz: $(VENV)/installed
 fuzz: build $(VENV)/fuzz
 	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(abspath $(BIN))/python
 
-# What the memory orders of atomics allow between two processes, counted.
+# Counts the outcomes that each memory order allows between two processes.
 litmus:
 	$(MAKE) -C tests/litmus run
 

@@ -1,7 +1,7 @@
-"""Builds the C core as one static library and the Cython skins that link it.
+"""Builds the C core as one static library, and the Cython bindings that link it.
 
-Takes about a minute on two processors. Objects are kept under build/, and only what has changed
-is compiled again: each object's headers are as the compiler told them.
+Object files stay under build/. One is compiled again only if its source or a header that the
+compiler listed for it has changed. DSM_CFLAGS adds compiler flags, which override the defaults.
 """
 
 import os
@@ -14,16 +14,17 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 NATIVE = "dsm_native._native"
-SHARED = f"{NATIVE}._cyutility"  # what all skins have in common of Cython's own code
+SHARED = f"{NATIVE}._cyutility"  # Cython's utility code, shared by all bindings
 CORE = sorted(glob("csrc/*/*.c"))
-# Tests drive the protocol cores from Python; who only installs the package does without.
+# These modules let tests call the protocol cores. An installed package does not contain them.
 IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
 FOR_TESTS = glob("tests/protocols/*.pyx") if IN_PLACE else []
 PROCESSORS = len(os.sched_getaffinity(0))
 FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
-CORE_FLAGS = [*FLAGS, "-O3", "-fPIC", *os.environ.get("DSM_CFLAGS", "").split()]
-SKIN_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
-# The skins of calls that take less than a microsecond: worth the time of -O3.
+USER_FLAGS = os.environ.get("DSM_CFLAGS", "").split()
+CORE_FLAGS = [*FLAGS, "-O3", "-fPIC"]
+BINDING_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
+# Bindings with calls that take less than a microsecond are worth the compile time of -O3.
 HOT = (
     "cache.pyx",
     "codec.pyx",
@@ -38,12 +39,12 @@ HOT = (
     "vector_clock.pyx",
     "view.pyx",
 )
-# The steps of a read are longer than what gcc inlines by itself: calls cost a tenth of a get.
-HOT_FLAGS = [*SKIN_FLAGS, "-O3", "--param=max-inline-insns-single=1000"]
+# The steps of a read exceed gcc's inlining limit, and calling them costs a tenth of a get.
+HOT_FLAGS = [*BINDING_FLAGS, "-O3", "--param=max-inline-insns-single=1000"]
 
 
 def current(target: str, notes: str) -> bool:
-    """Whether the target is newer than all files that the compiler noted as its sources."""
+    """Return whether the target is newer than every file in its dependency list."""
     if not (os.path.exists(target) and os.path.exists(notes)):
         return False
     with open(notes) as file:
@@ -64,7 +65,7 @@ class Build(build_ext):
         def compile_changed(target, source, suffix, arguments, flags, macros) -> None:
             notes = f"{target}.d"
             if not current(target, notes):
-                flags = [*flags, "-MMD", "-MF", notes]
+                flags = [*flags, *USER_FLAGS, "-MMD", "-MF", notes]
                 compile_one(target, source, suffix, arguments, flags, macros)
 
         self.compiler._compile = compile_changed
@@ -75,7 +76,7 @@ class Build(build_ext):
         super().build_extensions()
 
     def build_core(self) -> str:
-        print(f"compiling the core and its skins on {PROCESSORS} processors: about a minute")
+        print(f"compiling the core and its bindings on {PROCESSORS} CPUs: about two minutes")
 
         def build(source: str) -> str:
             return self.compiler.compile([source], self.build_temp, extra_postargs=CORE_FLAGS)[0]
@@ -86,30 +87,32 @@ class Build(build_ext):
         times = [os.path.getmtime(path) for path in objects]
         if not os.path.exists(library) or os.path.getmtime(library) < max(times):
             if os.path.exists(library):
-                os.remove(library)  # or what no source makes any more would stay in it
+                os.remove(library)  # drops the objects of deleted sources
             self.compiler.create_static_lib(objects, "dsm_core", self.build_temp)
         return library
 
 
-def skin(path: str) -> Extension:
+def binding(path: str) -> Extension:
     return Extension(
         path[:-4].replace("/", "."),
         [path],
         include_dirs=["csrc"],
         libraries=["pthread", "rt", "m"],
         depends=glob("csrc/*/*.h"),
-        extra_compile_args=HOT_FLAGS if path.endswith(HOT) else SKIN_FLAGS,
+        extra_compile_args=HOT_FLAGS if path.endswith(HOT) else BINDING_FLAGS,
     )
 
 
-# From Python 3.14 on, the processes in which Cython works import this file.
+# From Python 3.14 on, Cython's worker processes import this file.
 if __name__ == "__main__":
     setup(
         cmdclass={"build_ext": Build},
         ext_modules=cythonize(
             [
-                *map(skin, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
-                Extension(SHARED, [SHARED.replace(".", "/") + ".c"], extra_compile_args=SKIN_FLAGS),
+                *map(binding, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
+                Extension(
+                    SHARED, [SHARED.replace(".", "/") + ".c"], extra_compile_args=BINDING_FLAGS
+                ),
             ],
             nthreads=PROCESSORS,
             shared_utility_qualified_name=SHARED,

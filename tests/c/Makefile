@@ -3,6 +3,8 @@
 #   ctest   release flags, crash points compiled in      asan   AddressSanitizer and UBSan
 #   tsan    ThreadSanitizer, the tests with threads      crash  the crash tests, every round
 #
+# asan has two halves. asan-sim uses no real clock or segment, so it can run beside anything.
+#
 # test_sim_* link the simulated kernel, all others the Linux one; every other object is the same.
 # Flavours live in build directories of their own: ../../build/c/<flavour>/.
 
@@ -30,7 +32,7 @@ SIM_TESTS := $(filter test_sim_%,$(TESTS))
 LINUX_TESTS := $(filter-out test_sim_%,$(TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
-.PHONY: ctest asan tsan sanitizer-programs crash clean
+.PHONY: ctest asan asan-sim asan-linux tsan sanitizer-programs crash clean
 .DEFAULT_GOAL := ctest
 
 # run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
@@ -39,8 +41,8 @@ define run
 	@set -e; printf '%s\n' $(2) | xargs -P $(JOBS) -n 1 sh -c ' \
 	  start=$$(date +%s%N); \
 	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$0 || { echo "$(1): $$0 FAILED"; exit 1; }; \
-	  echo "$(1): $$0 ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"'; \
-	left=$$(ls /dev/shm | grep '^dsm-[0-9]*-ctest-' || true); \
+	  echo "$(1): $$0 ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"'
+	@left=$(if $(filter-out $(SIM_TESTS),$(2)),$$(ls /dev/shm | grep '^dsm-[0-9]*-ctest-' || true)); \
 	if [ -n "$$left" ]; then echo "left in /dev/shm: $$left"; exit 1; fi
 endef
 TEST_TIMEOUT ?= 300
@@ -79,8 +81,13 @@ $(eval $(call flavour,tsan,$(TSAN_CC)))
 ctest: $(addprefix $(OUT)/ctest/,$(TESTS))
 	$(call run,ctest,$(TESTS))
 
-asan: $(addprefix $(OUT)/asan/,$(TESTS))
-	$(call run,asan,$(TESTS))
+asan: asan-sim asan-linux
+
+asan-sim: $(addprefix $(OUT)/asan/,$(SIM_TESTS))
+	$(call run,asan,$(SIM_TESTS))
+
+asan-linux: $(addprefix $(OUT)/asan/,$(LINUX_TESTS))
+	$(call run,asan,$(LINUX_TESTS))
 
 tsan: $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 	$(call run,tsan,$(THREAD_TESTS))
