@@ -271,7 +271,8 @@ _LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync
 
 _hooks.register("attach", lambda: attach)
 _hooks.register("pickle_with_main", lambda: _import("tasks.definitions").pickled)
-_hooks.register("publish_main_names", lambda: _import("tasks.definitions").tell)
+_hooks.register("publish_main_names", lambda: _import("tasks.definitions").publish)
+_hooks.register("open", lambda: open)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native._native.hooks import resolve
@@ -30,7 +29,7 @@ class ClusterLike(Protocol):
     @property
     def closed(self) -> bool: ...
     def close(self) -> None: ...
-    def _backend(self) -> Any: ...
+    def _get_scheduler(self) -> Any: ...
     def region(self, name: str) -> Any: ...
     def cache(self, name: str) -> Any: ...
     def checkpoint(self, path_or_file: Any) -> Any: ...
@@ -38,7 +37,6 @@ class ClusterLike(Protocol):
     def failures(self) -> list[Any]: ...
 
 
-open_again: Callable[..., Any] | None = None  # dsm_native.open, set there
 _all: weakref.WeakSet[ClusterLike] = weakref.WeakSet()
 opened = 0  # counts the additions, so that cached lookups can detect a change
 _kept_alive: dict[str, ClusterLike] = {}
@@ -171,7 +169,7 @@ def reattach_object(cluster: str, kind: str, *arguments: Any) -> Any:
 
 def reattach_scheduler(cluster: str) -> Any:
     """Return this process's task scheduler for the cluster, attaching to it if necessary."""
-    return keep(reattach(cluster))._backend()
+    return keep(reattach(cluster))._get_scheduler()
 
 
 def reattach_region(cluster: str, region: str) -> Any:

@@ -380,7 +380,7 @@ def main() -> None:
     set_current(cluster)
     drive_custom(handle, factory_finder(handle))
     cluster._subtasks = tasks.subtasks
-    definitions.begin()
+    definitions.install_on_node()
     _obey(tasks.endpoint)
     served = threading.Event()
     Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()

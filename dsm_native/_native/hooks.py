@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeAlias
 
 Hook: TypeAlias = Literal[
     "attach",  # dsm_native.attach
+    "open",  # dsm_native.open
     "pickle_with_main",  # pickles a value, and publishes the classes of `__main__` that it uses
     "publish_main_names",  # publishes definitions of `__main__` to the nodes
     "message_class",  # the type of the messages that a user's protocol receives

@@ -156,9 +156,9 @@ class Data(ClusterState):
         if not self._is_observer:
             ensure_nodes(self._handle)  # the nodes propagate changes between the replicas
         if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
-            from dsm_native.tasks.definitions import tell
+            from dsm_native.tasks.definitions import publish
 
-            tell({region.conflict.removeprefix("__main__:").partition(".")[0]})
+            publish({region.conflict.removeprefix("__main__:").partition(".")[0]})
 
     def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
         """Start a session, whose calls on replicated regions observe its earlier calls.

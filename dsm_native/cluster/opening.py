@@ -375,5 +375,4 @@ def _after_fork() -> None:
     _opening = threading.Lock()  # another thread of the parent may have been opening
 
 
-attached.open_again = open
 os.register_at_fork(after_in_child=_after_fork)

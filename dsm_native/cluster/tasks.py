@@ -32,7 +32,7 @@ Result = TypeVar("Result")
 class Tasks(Data):
     """The methods of `Cluster` that run functions on its nodes."""
 
-    _making = threading.Lock()
+    _creation_lock = threading.Lock()
 
     def executor(
         self,
@@ -66,12 +66,18 @@ class Tasks(Data):
             ClosedError: If the cluster is closed.
             UsageError: If `max_tasks_per_child` is set and the cluster has `recovery="none"`.
         """
-        scheduler = self._backend()
+        scheduler = self._get_scheduler()
         from dsm_native.tasks.executor import ClusterExecutor
 
-        limits = max_workers, max_tasks_per_child, read_only_args
         return ClusterExecutor(
-            scheduler, retries, task_timeout, initializer, initargs, True, *limits
+            scheduler,
+            retries,
+            task_timeout,
+            initializer,
+            initargs,
+            max_workers=max_workers,
+            max_tasks_per_child=max_tasks_per_child,
+            read_only_args=read_only_args,
         )
 
     def submit(
@@ -106,11 +112,11 @@ class Tasks(Data):
         Raises:
             ClosedError: If the cluster is closed.
         """
-        executor = self._pool(retries, task_timeout)
+        executor = self._shared_executor(retries, task_timeout)
         if near is not None and region is None:
             region = self.default
-        return executor.submit_to(
-            executor._backend.place(node, near, region), function, args, kwargs
+        return executor._submit_to(
+            executor._scheduler.place(node, near, region), function, args, kwargs
         )
 
     def map(
@@ -147,13 +153,13 @@ class Tasks(Data):
         from dsm_native._base.progress import Bar
         from dsm_native.tasks.maps import run_map
 
-        executor = self._pool(retries, task_timeout)
+        executor = self._shared_executor(retries, task_timeout)
         if progress is not True:
             return run_map(executor, function, items, progress or None)
         with Bar(length_hint(items)) as bar:
             return run_map(executor, function, items, bar.advance)
 
-    def _backend(self) -> Scheduler:
+    def _get_scheduler(self) -> Scheduler:
         """Return this process's scheduler, creating it on first use. A forked child gets its own.
 
         A separate thread creates it, because a signal handler may also need it during the wait.
@@ -178,7 +184,7 @@ class Tasks(Data):
 
     def _create_scheduler(self, depth: int, errors: list[BaseException]) -> None:
         try:
-            with Tasks._making:
+            with Tasks._creation_lock:
                 if not _is_usable(self._scheduler):
                     with importing:
                         from dsm_native.tasks.startup import start_scheduler
@@ -191,12 +197,12 @@ class Tasks(Data):
         except BaseException as error:
             errors.append(error)
 
-    def _pool(self, retries: int, task_timeout: float | None) -> ClusterExecutor:
+    def _shared_executor(self, retries: int, task_timeout: float | None) -> ClusterExecutor:
         if type(retries) is not int:
             retries = parse_count("retries", retries)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
-        scheduler = self._backend()
+        scheduler = self._get_scheduler()
         executor = self._executors.get((retries, task_timeout))
         if executor is None:
             from dsm_native.tasks.executor import ClusterExecutor
@@ -212,7 +218,7 @@ def _is_usable(scheduler: Scheduler | None) -> TypeGuard[Scheduler]:
 
 
 def _after_fork() -> None:
-    Tasks._making = threading.Lock()  # a thread that only the parent has may hold it
+    Tasks._creation_lock = threading.Lock()  # a thread of the parent may have held it
 
 
 os.register_at_fork(after_in_child=_after_fork)

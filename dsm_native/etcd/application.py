@@ -23,6 +23,7 @@ from dsm_native._base.validation import (
     check_region_name,
     redact,
 )
+from dsm_native._native import hooks
 from dsm_native._native.parsing import as_choice
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.follower import Follower
@@ -396,8 +397,7 @@ def arrive(url: str, host_name: str, patience_s: float, token: bytes) -> Applica
     """Where a pickled application arrives: what is read there is no older than what was seen."""
     found = _open.get((url, host_name))
     if found is None or found.closed:
-        assert attached.open_again is not None
-        found = attached.open_again(url, host=host_name, lock_timeout=patience_s)
+        found = hooks.resolve("open")(url, host=host_name, lock_timeout=patience_s)
     found.session(after=token)
     return found
 

@@ -5,7 +5,6 @@ Unless it is given a cluster, a pool starts a private one with one node per proc
 
 from __future__ import annotations
 
-import itertools
 import os
 import threading
 import warnings
@@ -25,7 +24,7 @@ from dsm_native.managed.workers import Preparation, is_measuring_coverage, start
 from dsm_native.nodes.top_level import GuardedScript, find_guarded_script
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.libraries import reduce_for_pool
-from dsm_native.tasks.maps import Chunk
+from dsm_native.tasks.maps import Chunk, chunks_of
 from dsm_native.tasks.read_ahead import ReadAhead
 from dsm_native.tasks.script_globals import WithGlobals
 
@@ -89,7 +88,11 @@ class Pool:
                 raise
         self._processes = processes or cluster.node_count
         self._executor = ClusterExecutor(
-            cluster._backend(), 1, None, first, arguments, False, None, maxtasksperchild
+            cluster._get_scheduler(),
+            initializer=first,
+            initargs=arguments,
+            at_exit=False,
+            max_tasks_per_child=maxtasksperchild,
         )
         self._running = True
         self._results: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -98,14 +101,14 @@ class Pool:
             weakref.finalize(self._own, self._logs.close).atexit = False
             weakref.finalize(self, _forsake, *parts).atexit = False  # it is closed then anyway
             if initializer is not None:  # it may be all that they are to do
-                nothing = self._executor.prepared(int, counted=False)
+                nothing = self._executor._prepare(int, counted=False)
                 for node in range(count):
-                    self._executor.submit_to(node, nothing, (), {})
+                    self._executor._submit_to(node, nothing, (), {})
 
     def _submitter(self, func: Call) -> Callable[[list[Any]], Future[Any]]:
         """Return a function that submits chunks. `func` and its globals are pickled once."""
-        prepared = self._executor.prepared(Chunk(func))
-        return lambda chunk: self._executor.submit_to(-1, prepared, (chunk,), {})
+        prepared = self._executor._prepare(Chunk(func))
+        return lambda chunk: self._executor._submit_to(-1, prepared, (chunk,), {})
 
     # ---- one call --------------------------------------------------------------------------------
 
@@ -215,12 +218,12 @@ class Pool:
         size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
         submit, ahead = self._submitter(func), ReadAhead(2 * self._processes)
         parts: Parts = []
-        for chunk in _chunks(iter(rows), size):
+        for chunk in chunks_of(rows, size):
             parts.append(submit(chunk))
             if blocking:
                 ahead.add(parts[-1])
                 while ahead.is_full(0):
-                    self._executor._backend.wait_until(ahead.has_finished, None)
+                    self._executor._scheduler.wait_until(ahead.has_finished, None)
         return self._noted(AsyncResult(parts, _all, callback, error_callback))
 
     def _imap(
@@ -230,7 +233,7 @@ class Pool:
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         submit = self._submitter(func)
-        chunks = _chunks(_rows(iterable), chunksize)
+        chunks = chunks_of(_rows(iterable), chunksize)
         return self._noted(ResultIterator(submit, chunks, ordered, self._processes))
 
     # ---- its end ---------------------------------------------------------------------------------
@@ -264,7 +267,7 @@ class Pool:
         for result in list(self._results):
             if isinstance(result, ResultIterator):
                 result.stop()
-        self._executor.abandon()
+        self._executor._abandon()
         self._executor.shutdown(wait=False)
         if self._own is not None:
             self._own.close()
@@ -287,17 +290,17 @@ def _run_top_level(cluster: Cluster) -> GuardedScript | None:
     Returns:
         The script, or None if there is none or its top level failed.
     """
-    backend, guarded = cluster._backend(), find_guarded_script()
-    backend.payloads.extension = lambda: reduce_for_pool
+    scheduler, guarded = cluster._get_scheduler(), find_guarded_script()
+    scheduler.payloads.extension = lambda: reduce_for_pool
     if guarded is None:
         return None
-    executor = ClusterExecutor(backend, 0, at_exit=False)
+    executor = ClusterExecutor(scheduler, 0, at_exit=False)
     arguments = guarded, is_measuring_coverage()
     nodes = range(cluster.node_count)
-    starts = [executor.submit_to(node, start_worker, arguments, {}) for node in nodes]
+    starts = [executor._submit_to(node, start_worker, arguments, {}) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]
     if not errors:
-        backend.payloads.extension = partial(WithGlobals, guarded.names)
+        scheduler.payloads.extension = partial(WithGlobals, guarded.names)
         return guarded
     if len(errors) < len(starts):
         cluster.restart_nodes()  # all workers must treat the script's definitions alike
@@ -323,7 +326,7 @@ def _forsake(
     pid: int, results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster
 ) -> None:
     """Finalize an unreferenced pool. Its calls continue, as in `multiprocessing`."""
-    if pid != os.getpid() or cluster.closed or (executor.idle() and not results):
+    if pid != os.getpid() or cluster.closed or (executor._is_idle() and not results):
         cluster.close()
     else:
         threading.Thread(target=_end, args=(results, executor, cluster), daemon=True).start()
@@ -339,10 +342,6 @@ def _same_pool(executor: Any, processes: int, _limit: int | None = None) -> Pool
 
 def _rows(items: Iterable[Any]) -> Iterator[tuple[Any]]:
     return ((item,) for item in items)
-
-
-def _chunks(rows: Iterator[Iterable[Any]], size: int) -> Iterator[list[Any]]:
-    return iter(lambda: [*itertools.islice(rows, size)], [])
 
 
 def _only(results: list[Any]) -> Any:

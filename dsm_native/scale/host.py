@@ -66,7 +66,7 @@ _opening = threading.Lock()
 def _pool(settings: bytes) -> ClusterExecutor:
     with _opening:
         found = _pools.pop(settings, None)
-        if found is None or found._broken or found._backend.foreign or found._backend.gave_up:
+        if found is None or found._broken or found._scheduler.foreign or found._scheduler.gave_up:
             found = _opened(*pickle.loads(settings)[:-1])
             initialized = [each for each in (*_pools, settings) if pickle.loads(each).own]
             for each in initialized[:-INITIALIZED_MAX]:

@@ -20,18 +20,20 @@ def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) 
     """
     if node is not None:
         if near is not None:
-            raise UsageError("node= and near= exclude each other")
+            raise UsageError(
+                "cannot place the task: node= and near= exclude each other; pass only one"
+            )
         if type(node) is not int:
             node = parse_count("node", node)
         if node_state(handle, node) != "up":
             table = node_table(handle)
             serving = sorted(known for known, entry in table.items() if entry[0] == "up")
-            parting = ", which is being removed" if node in table else ""
-            raise UsageError(f"node must be one of {serving}, not {node!r}{parting}")
+            reason = ", which is being removed" if node in table else ""
+            raise UsageError(f"node must be one of {serving}, not {node!r}{reason}")
         return node
     if near is None:
         return -1
     if region is None:
-        raise UsageError("near= needs region=, the region of the key")
-    found = int(primary_node(region.handle, region.index, near))
-    return found if node_state(handle, found) == "up" else -1
+        raise UsageError("cannot place the task: near= needs region=, the region of the key")
+    primary = int(primary_node(region.handle, region.index, near))
+    return primary if node_state(handle, primary) == "up" else -1

@@ -23,14 +23,14 @@ class Lane:
 
 
 class Backlog:
-    """The queues. `gone` has the ids of nodes that are being removed, or are no more."""
+    """The queues of unsent tasks. `gone` holds the ids of removed and departing nodes."""
 
     def __init__(self) -> None:
         self.gone: set[int] = set()
         self.common: deque[Task] = deque()
-        self._nested: dict[int, deque[Task]] = {}  # tasks of tasks, by depth
+        self._nested: dict[int, deque[Task]] = {}  # nested tasks, by depth
         self.bound: list[deque[Task]] = []  # by node id
-        self.lanes: dict[Lane, None] = {}  # those that may have waiting tasks
+        self.lanes: dict[Lane, None] = {}  # the lanes that may have waiting tasks
 
     def __bool__(self) -> bool:
         return bool(
@@ -39,11 +39,11 @@ class Backlog:
 
     @property
     def has_nested(self) -> bool:
-        """Whether there ever were tasks of tasks."""
+        """Whether a nested task was ever queued."""
         return bool(self._nested)
 
     def nested(self) -> deque[Task]:
-        """The tasks of tasks that stand deepest: for these others wait first. Perhaps none."""
+        """Return the deepest nonempty queue of nested tasks, or an empty queue."""
         for depth in sorted(self._nested, reverse=True):
             if self._nested[depth]:
                 return self._nested[depth]
@@ -53,13 +53,13 @@ class Backlog:
         if task.node >= 0:
             if task.node < len(self.bound) and task.node not in self.gone:
                 return self.bound[task.node]
-            task.node = -1  # its node has been removed: it runs on any other
+            task.node = -1  # its node was removed, so any node may run it
         if task.depth:
             return self._nested.setdefault(task.depth, deque())
         return self.common
 
     def add(self, task: Task) -> None:
-        """Queues a task that is new."""
+        """Queue a new task."""
         self._queue_of(task).append(task)
 
     def add_to_lane(self, lane: Lane, task: Task) -> None:
@@ -84,20 +84,20 @@ class Backlog:
                     self.lanes[lane] = None
 
     def put_back(self, task: Task) -> None:
-        """Queues a task that a node had, before all others of its kind."""
+        """Put a task that came back from a node at the front of its queue."""
         self._queue_of(task).appendleft(task)
 
     def take_bound(self, node: int) -> list[Task]:
-        """Empties the queue of what is to run on that node."""
-        return _emptied(self.bound[node])
+        """Remove and return the tasks that are bound to the node."""
+        return _drain(self.bound[node])
 
     def take_free(self) -> list[Task]:
-        """Empties the queues of what may run on any node."""
-        tasks = _emptied(self.common)
+        """Remove and return the tasks that may run on any node."""
+        tasks = _drain(self.common)
         for lane in list(self.lanes):
-            tasks += _emptied(lane.waiting)
+            tasks += _drain(lane.waiting)
         while nested := self.nested():
-            tasks += _emptied(nested)
+            tasks += _drain(nested)
         return tasks
 
     def queues(self) -> list[deque[Task]]:
@@ -106,19 +106,19 @@ class Backlog:
         return [self.common, *self._nested.values(), *self.bound, *lanes]
 
     def queued(self) -> list[Task]:
-        """What is in the queues."""
+        """Return all queued tasks."""
         return [task for queue in self.queues() for task in [*queue]]
 
     def take_all(self) -> list[Task]:
-        """Empties all queues."""
+        """Remove and return all tasks."""
         tasks = self.take_free()
         for node in range(len(self.bound)):
             tasks += self.take_bound(node)
         return tasks
 
 
-def _emptied(queued: deque[Task]) -> list[Task]:
-    """All that was in the deque, which others may empty or fill meanwhile."""
+def _drain(queued: deque[Task]) -> list[Task]:
+    """Remove and return the tasks of a deque that other threads may change concurrently."""
     taken = []
     with contextlib.suppress(IndexError):  # another thread may take the last one
         while queued:

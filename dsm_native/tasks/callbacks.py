@@ -19,24 +19,24 @@ from dsm_native._base.threads import Thread, green, guarded
 
 
 class Calls:
-    """A queue of calls that one thread runs in order after `begin`.
+    """A queue of calls that one thread runs in order after `start`.
 
-    With `ours`, the calls run no user code, and any thread may call `begin`.
+    With `internal`, the calls run no user code, and any thread may call `start`.
     """
 
-    def __init__(self, ours: bool = False) -> None:
-        # Others than the caller's thread put into it, which the queue of gevent does not bear.
-        kinds: Any = queue
-        make = _queue.SimpleQueue if ours or not green() else kinds._PySimpleQueue
-        self.calls: queue.SimpleQueue[Callable[[], None] | None] = make()
-        self._ours = ours
+    def __init__(self, internal: bool = False) -> None:
+        # Other OS threads add calls, which gevent's patched queue does not support.
+        queue_module: Any = queue
+        queue_class = _queue.SimpleQueue if internal or not green() else queue_module._PySimpleQueue
+        self.calls: queue.SimpleQueue[Callable[[], None] | None] = queue_class()
+        self._internal = internal
         self._thread: threading.Thread | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the thread. Concurrent calls are safe, because a second thread is harmless."""
         if self._thread is None:
-            kind = Thread if self._ours else partial(threading.Thread, daemon=True)
-            thread = kind(target=_make, args=(self.calls,))
+            thread_class = Thread if self._internal else partial(threading.Thread, daemon=True)
+            thread = thread_class(target=_run_calls, args=(self.calls,))
             thread.start()
             self._thread = thread
 
@@ -48,23 +48,23 @@ class Calls:
             if thread is not threading.current_thread():
                 thread.join()
 
-    def __del__(self, _ending: Callable[[], bool] = sys.is_finalizing) -> None:
-        if self._thread is not None and not _ending():
+    def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if self._thread is not None and not _is_finalizing():
             self.calls.put(None)
 
 
-def _make(calls: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+def _run_calls(calls: queue.SimpleQueue[Callable[[], None] | None]) -> None:
     while (call := calls.get()) is not None:
         guarded(call)
         del call
-    calls.put(None)  # for another such thread
+    calls.put(None)  # stop a second thread, if one was started
 
 
-tellings = Calls(ours=True)  # of those who wait by `concurrent.futures.wait`: no code of users
+notifications = Calls(internal=True)  # wakes callers of `concurrent.futures.wait`
 
 
-def _begin_again() -> None:
-    tellings.__init__(ours=True)  # type: ignore[misc]  # its thread is the parent's
+def _reset_after_fork() -> None:
+    notifications.__init__(internal=True)  # type: ignore[misc]  # no thread survives a fork
 
 
-os.register_at_fork(after_in_child=_begin_again)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -21,8 +21,8 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import interrupted
 from dsm_native.tasks.backlog import Backlog
 
-GRACE_S = 0.5  # between the signal and the end of the process
-BUSY_LOOK_S = 0.0005  # between two looks at a future that somebody looks at just now
+GRACE_S = 0.5  # between the interrupt and the kill
+RETRY_INTERVAL_S = 0.0005  # between attempts to complete a future that another thread has locked
 
 
 class Cancellation:
@@ -36,36 +36,36 @@ class Cancellation:
         """Mark a future or map as abandoned."""
         self._abandoned.append(receiver)
 
-    def end_all(self) -> None:
+    def cancel_abandoned(self) -> None:
         """End the tasks of all abandoned futures and maps. Runs on the collector thread."""
         while self._abandoned:
             receivers = {self._abandoned.popleft() for _ in range(len(self._abandoned))}
-            for task in self._of(receivers):
+            for task in self._tasks_of(receivers):
                 receiver, function = task.receiver, task.function
                 if receiver is None or function is None:
-                    continue  # answered since we looked; who is withdrawn lets go of both, too
+                    continue  # answered or withdrawn since it was listed
                 error = interrupted(task.index, function)
                 if self._channels[task.channel].withdraw(task):
                     self._complete(receiver, task, error)
                 elif self._channels[task.channel].disown(task, GRACE_S):
                     with contextlib.suppress(NodeLostError):
                         signal_node(self._handle, task.channel, "interrupt")
-                elif not task.kind:  # it runs beside another task, and is left alone
+                elif not task.kind:  # it shares its process with another task, so it continues
                     task.receiver = None
                     self._complete(receiver, task, error)
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:
         """Cancel the unstarted tasks of a map that may still be read. Running tasks continue."""
-        for task in self._of({map_results}):
+        for task in self._tasks_of({map_results}):
             if self._channels[task.channel].withdraw(task):
                 self._complete(map_results, task, error)
 
     def _complete(self, receiver: Any, task: Task, error: BaseException) -> None:
         while not receiver.complete(task.end(error)):
-            time.sleep(BUSY_LOOK_S)
+            time.sleep(RETRY_INTERVAL_S)
 
-    def _of(self, receivers: set[Any]) -> list[Task]:
-        under_way = [task for channel in self._channels for task in channel.under_way()]
+    def _tasks_of(self, receivers: set[Any]) -> list[Task]:
+        in_flight = [task for channel in self._channels for task in channel.under_way()]
         return [
-            task for task in [*self._backlog.queued(), *under_way] if task.receiver in receivers
+            task for task in [*self._backlog.queued(), *in_flight] if task.receiver in receivers
         ]

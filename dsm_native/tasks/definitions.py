@@ -34,61 +34,63 @@ from dsm_native.tasks.namespaces import globals_of
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
 
-REGION = "\0definitions"  # by name, process and script: its pickle, or why there is none
-BYTES_MAX = 16 << 20  # of one definition, with the globals that it takes along
-TAKEN_MAX = 256  # definitions that a node keeps although no task needs them now
+REGION = "\0definitions"  # (name, process, script) -> the pickle, or why pickling failed
+BYTES_MAX = 16 << 20  # per definition, including the globals that it uses
+LOADED_MAX = 256  # the most unused definitions that a node caches
 
-_GLOBALS = (type, FunctionType, *pickling.MADE_OF_FUNCTIONS)
+_GLOBALS = (type, FunctionType, *pickling.WRAPPER_REDUCERS)
 _UNBOUND = object()
-_COUNT = " "  # in place of a name: how many attributes the class has
+_COUNT = " "  # a pseudo-name that is bound to the number of a class's attributes
 
 _Binding = tuple[Mapping[str, Any], str, Any]  # globals or a class's attributes, a name, its value
 
 
 class _Shared:
-    """What this process has put into a cluster, or taken from it."""
+    """The definitions that this process has published to one cluster or loaded from it."""
 
-    any_here = False  # whether this process has ever shared one: each task asks
+    any_published = False  # whether this process has ever published one; checked for each task
 
     def __init__(self, handle: Handle) -> None:
         self.handle = handle
-        # By process, since it may fork, and name: what it was, and what it took along.
-        self.here: dict[tuple[int, str], tuple[Any, list[_Binding]]] = {}
-        self.taken: dict[str, tuple[int, Any]] = {}  # what came from there, with its version
-        self.known = 0  # how many there were when we looked last
+        # (pid, name) -> the definition and its bindings. The pid separates forked children.
+        self.published: dict[tuple[int, str], tuple[Any, list[_Binding]]] = {}
+        self.loaded: dict[str, tuple[int, Any]] = {}  # by key: the version and the definition
+        self.region_size = 0  # the size of the region at the last check
         self._region: RegionCore | None = None
 
-    def region(self, make: bool = False) -> RegionCore | None:
-        if self._region is None and (make or REGION in self.handle.region_numbers()):
+    def region(self, create: bool = False) -> RegionCore | None:
+        if self._region is None and (create or REGION in self.handle.region_numbers()):
             self._region = hidden_region(self.handle, REGION)
         return self._region
 
 
 _clusters: WeakKeyDictionary[ClusterLike, _Shared] = WeakKeyDictionary()
-# On a node. Weak, since functions hold on to what they take along.
+# On a node. The references are weak, because functions keep their globals alive.
 _arrived: WeakValueDictionary[tuple[Script, str], Any] = WeakValueDictionary()
 _arrived_at: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # see script.renewed
 
 
 def _shared(cluster: ClusterLike) -> _Shared:
     shared = _clusters.get(cluster)
-    if shared is None or shared.handle is not cluster._handle:  # it was stopped and made anew
+    if shared is None or shared.handle is not cluster._handle:  # the cluster was recreated
         shared = _clusters[cluster] = _Shared(cluster._handle)
     return shared
 
 
-def _key(name: str, whose: Script) -> str:
-    return f"{name}\0{whose.process}\0{whose.name}"
+def _key(name: str, owner: Script) -> str:
+    return f"{name}\0{owner.process}\0{owner.name}"
 
 
-# ---- where they are defined ------------------------------------------------------------------
+# ---- in the defining process ---------------------------------------------------------------------
 
 
 class _Pickler(pickle.Pickler):
-    """As the plain one; notes what it names of `__main__`."""
+    """A standard pickler that records the names of `__main__` that the pickle refers to."""
 
-    def __init__(self, file: io.BytesIO, keep: Callable[[pickle.PickleBuffer], Any]) -> None:
-        super().__init__(file, 5, buffer_callback=keep)
+    def __init__(
+        self, file: io.BytesIO, buffer_callback: Callable[[pickle.PickleBuffer], Any]
+    ) -> None:
+        super().__init__(file, 5, buffer_callback=buffer_callback)
         self.named: set[str] = set()
 
     def reducer_override(self, value: Any) -> Any:
@@ -98,121 +100,128 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-def pickled(value: Any, keep: Callable[[pickle.PickleBuffer], Any], reducers: Any) -> bytes:
-    """The value's pickle. The nodes of all open clusters know what it names of `__main__`."""
+def pickled(
+    value: Any, buffer_callback: Callable[[pickle.PickleBuffer], Any], reducers: Any
+) -> bytes:
+    """Pickle a value, and publish the `__main__` definitions that it uses to all open clusters."""
     with io.BytesIO() as file:
-        pickler = _Pickler(file, keep)
+        pickler = _Pickler(file, buffer_callback)
         if reducers is not None:
             pickler.dispatch_table = reducers
         pickler.dump(value)
         if pickler.named:
-            tell(pickler.named)
+            publish(pickler.named)
         return file.getvalue()
 
 
-_known: dict[str, Any] = {}  # to all clusters that are open here
-_known_of = (0, 0)
+_published: dict[str, Any] = {}  # already published to all clusters that are open in this process
+_published_for = (0, 0)
 
 
-def tell(names: set[str]) -> None:
-    """The nodes of all open clusters are to know what `__main__` has by these names."""
-    global _known_of
+def publish(names: set[str]) -> None:
+    """Publish these names of `__main__` to the nodes of all open clusters."""
+    global _published_for
     main, now = sys.modules["__main__"], (attached.opened, os.getpid())
-    if now != _known_of:
-        _known.clear()
-        _known_of = now
-    found = {name: getattr(main, name, None) for name in names}
-    if all(_known.get(name) is value for name, value in found.items()):
+    if now != _published_for:
+        _published.clear()
+        _published_for = now
+    current = {name: getattr(main, name, None) for name in names}
+    if all(_published.get(name) is value for name, value in current.items()):
         return
-    with contextlib.suppress(DSMError):  # what has no room for it has none for the value either
+    with contextlib.suppress(DSMError):  # a full cluster will also reject the value
         for cluster in attached.clusters():
             _share(_shared(cluster), names)
-        _known.update(found)
+        _published.update(current)
 
 
 def _share(shared: _Shared, names: set[str]) -> None:
     main, process = sys.modules["__main__"], os.getpid()
     for name in names:
-        found = getattr(main, name, None)
-        before, bindings = shared.here.get((process, name), (None, []))
-        if found is None or (before is found and not _rebound(bindings)):
+        current = getattr(main, name, None)
+        before, bindings = shared.published.get((process, name), (None, []))
+        if current is None or (before is current and not _is_rebound(bindings)):
             continue
-        region = shared.region(make=True)
+        region = shared.region(create=True)
         assert region is not None
-        whose = served()
+        owner = served()
         parts: list[Any] = []
-        if whose.process == process:
-            region.put(_key(name, whose), _definition(found, parts))
+        if owner.process == process:
+            region.put(_key(name, owner), _pickle_definition(current, parts))
             script.renewed += 1
-        elif _key(name, whose) not in region:  # a node's copy may be older than what is there
+        elif _key(name, owner) not in region:  # a node's copy may be older than the stored one
             with contextlib.suppress(VersionConflictError):
-                region.put(_key(name, whose), _definition(found, []), if_version=0)
-        shared.here[process, name] = found, _bindings(parts)
-        _Shared.any_here = True
-        for key in _of_others(region, name, whose):
+                region.put(_key(name, owner), _pickle_definition(current, []), if_version=0)
+        shared.published[process, name] = current, _bindings(parts)
+        _Shared.any_published = True
+        for key in _keys_for_name(region, name, owner):
             if not os.path.exists(f"/proc/{key.split(chr(0))[1]}"):
                 with contextlib.suppress(KeyNotFoundError):
                     region.delete(key)
 
 
 def _bindings(parts: list[Any]) -> list[_Binding]:
-    """What these classes and functions find by name, as of now."""
+    """Return the current values of the names that these classes and functions use."""
     bindings: list[_Binding] = []
     for part in parts:
         if isinstance(part, type):
             bindings.append((vars(part), _COUNT, len(vars(part))))
-        among = vars(part) if isinstance(part, type) else part.__globals__
-        names = [*among] if isinstance(part, type) else globals_of(part.__code__)
-        bindings += [(among, name, among.get(name, _UNBOUND)) for name in names]
+        namespace = vars(part) if isinstance(part, type) else part.__globals__
+        names = [*namespace] if isinstance(part, type) else globals_of(part.__code__)
+        bindings += [(namespace, name, namespace.get(name, _UNBOUND)) for name in names]
     return bindings
 
 
-def _rebound(bindings: list[_Binding]) -> bool:
+def _is_rebound(bindings: list[_Binding]) -> bool:
     return any(
-        len(among) != value if name is _COUNT else among.get(name, _UNBOUND) is not value
-        for among, name, value in bindings
+        len(namespace) != value if name is _COUNT else namespace.get(name, _UNBOUND) is not value
+        for namespace, name, value in bindings
     )
 
 
-def _of_others(region: RegionCore, name: str, whose: Script) -> Iterator[str]:
-    """Keys of what processes of the same script have by that name."""
+def _keys_for_name(region: RegionCore, name: str, owner: Script) -> Iterator[str]:
+    """Yield the keys under which processes of the same script have published the name."""
     for key in region:
         other, _, rest = key.partition("\0")
-        if other == name and rest.partition("\0")[2] == whose.name:
+        if other == name and rest.partition("\0")[2] == owner.name:
             yield key
 
 
-def _definition(found: Any, parts: list[Any]) -> bytes | str:
-    taken = 0
+def _pickle_definition(current: Any, parts: list[Any]) -> bytes | str:
+    buffer_bytes = 0
 
-    def keep(buffer: pickle.PickleBuffer) -> bool:
-        nonlocal taken
-        taken += buffer.raw().nbytes
-        if taken > BYTES_MAX:
-            raise UsageError(f"it takes globals of more than {BYTES_MAX:,} bytes along")
+    def buffer_callback(buffer: pickle.PickleBuffer) -> bool:
+        nonlocal buffer_bytes
+        buffer_bytes += buffer.raw().nbytes
+        if buffer_bytes > BYTES_MAX:
+            raise UsageError(f"the globals that it uses exceed {BYTES_MAX:,} bytes")
         return True
 
     try:
-        data = pickling.pickled(found, keep, by_value=parts)
+        data = pickling.pickled(current, buffer_callback, by_value=parts)
         if len(data) > BYTES_MAX:
-            raise UsageError(f"it takes globals of {len(data):,} bytes along")
+            raise UsageError(
+                f"the globals that it uses take {len(data):,} bytes (limit {BYTES_MAX:,})"
+            )
     except Exception as error:
         return "; ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
     return data
 
 
 def renew(name: str, others: bool) -> None:
-    """Before a task: it finds what is defined here now. others: also what others have named."""
-    cluster = attached.find(name) if others or _Shared.any_here else None
+    """Republish changed definitions before a task is sent.
+
+    With `others`, also publish the names that other processes have published.
+    """
+    cluster = attached.find(name) if others or _Shared.any_published else None
     if cluster is None:
         return
     shared = _shared(cluster)
-    names = {name for _, name in shared.here}
+    names = {name for _, name in shared.published}
     if others:
         region = shared.region()
-        if region is not None and len(region) != shared.known:
+        if region is not None and len(region) != shared.region_size:
             names |= {key.partition("\0")[0] for key in region}
-            shared.known = len(region)
+            shared.region_size = len(region)
     if names:
         _share(shared, names)
 
@@ -223,56 +232,57 @@ def renew(name: str, others: bool) -> None:
 _loading = threading.local()
 
 
-def arrive(name: str, made: Any, number: int) -> None:
-    """Something of the script's has come: from now on that is what its name means.
+def arrive(name: str, definition: Any, number: int) -> None:
+    """Bind a name of the script to a definition that has just been unpickled.
 
-    Unless it came with a definition: then what a task's function refers to is left in its place.
+    A definition that is loaded as part of a published one does not replace the equally recent copy
+    that a task's function uses.
     """
     now = _arrived.get((served(), name))
     least = pickling.number_of(now)
-    if least and _arrived_at.get(now) == script.renewed:  # else its globals may be out of date
+    if least and _arrived_at.get(now) == script.renewed:  # else its globals may be stale
         least += getattr(_loading, "depth", 0)
     if number >= least:
-        _arrived_at[made] = script.renewed
-        _arrived[served(), name] = made
+        _arrived_at[definition] = script.renewed
+        _arrived[served(), name] = definition
         _main().forget(name)
 
 
 def _load(data: bytes | str, name: str) -> Any:
     if isinstance(data, str):
-        whose = served().name or "the session"
+        source = served().name or "the session"
         raise UsageError(
-            f"{name!r} of {whose} cannot come to the nodes: {data}; put it into a module"
+            f"cannot send {name!r} of {source} to the nodes: {data}; put it into a module"
         )
     _loading.depth = 1
     try:
         loaded = pickle.loads(data)
     finally:
         _loading.depth = 0
-    if not pickling.number_of(loaded):  # others than classes and functions do not tell themselves
+    if not pickling.number_of(loaded):  # only classes and functions register themselves
         _arrived[served(), name] = loaded
     return loaded
 
 
 def _find(name: str) -> Any:
-    cluster, whose = attached.own(), served()
+    cluster, owner = attached.own(), served()
     assert cluster is not None
     shared = _shared(cluster)
-    region, place = shared.region(), (whose, name)
+    region, place = shared.region(), (owner, name)
     if region is not None:
-        key = _key(name, whose)
+        key = _key(name, owner)
         data, version = versioned(region, key)
         if version == 0 and place not in _arrived:  # another process of the script may have it
-            key = next(_of_others(region, name, whose), key)
+            key = next(_keys_for_name(region, name, owner), key)
             data, version = versioned(region, key)
-        if version and (place not in _arrived or shared.taken.get(key, (0,))[0] != version):
-            if len(shared.taken) >= TAKEN_MAX:
-                shared.taken.clear()
-            shared.taken[key] = version, _load(data, name)
-    found = _arrived.get(place)
-    if found is None:
+        if version and (place not in _arrived or shared.loaded.get(key, (0,))[0] != version):
+            if len(shared.loaded) >= LOADED_MAX:
+                shared.loaded.clear()
+            shared.loaded[key] = version, _load(data, name)
+    current = _arrived.get(place)
+    if current is None:
         raise AttributeError(f"{sys.modules['__main__']!r} has no attribute {name!r}")
-    return found
+    return current
 
 
 def _main() -> MainModule:
@@ -281,8 +291,8 @@ def _main() -> MainModule:
     return main
 
 
-def begin() -> None:
-    """This process is a node."""
+def install_on_node() -> None:
+    """Replace a node's `__main__` with a module that resolves the submitter's definitions."""
     main = MainModule(sys.modules["__main__"], _find)
     sys.modules.update(dict.fromkeys(pickling.MAIN, main))
     pickling.serve(arrive)

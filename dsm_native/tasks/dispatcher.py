@@ -18,25 +18,25 @@ LARGE_WINDOW = 256
 
 
 class Dispatcher:
-    """Sends what is queued. `own`: the node of which this process is, or -1.
+    """Sends queued tasks to nodes. `own` is the node that this process runs, or -1.
 
-    Any thread may call it, and an interrupt may come between any two calls of a channel.
+    Any thread may call it, and an interrupt may occur between any two calls to a channel.
     """
 
     def __init__(
         self, channels: list[WorkerChannel], backlog: Backlog, wakeup: Wakeup, own: int
     ) -> None:
         self._channels, self._backlog, self._wakeup, self._own = channels, backlog, wakeup, own
-        self._epoch = 0  # of the node table as it was last followed
+        self._epoch = 0  # of the node table at the last update
 
     def follow(self, handle: Handle) -> None:
-        """Takes up nodes that were added and gives up those that are removed, by whomever."""
+        """Update the channels after any process has added or removed nodes."""
         epoch = handle.epoch
         if epoch == self._epoch:
             return
         table, gone = node_table(handle), self._backlog.gone
-        there = max(table, default=-1) + 1
-        while len(self._channels) < min(there, handle.node_count):
+        id_count = max(table, default=-1) + 1
+        while len(self._channels) < min(id_count, handle.node_count):
             self._backlog.bound.append(deque())
             self._channels.append(WorkerChannel(handle, len(self._channels)))
             self._wakeup.nodes = len(self._channels)
@@ -46,11 +46,11 @@ class Dispatcher:
             elif channel.node not in gone:
                 gone.add(channel.node)
                 self._release(channel)
-        if len(self._channels) >= there:  # otherwise we could not map one yet, and look again
+        if len(self._channels) >= id_count:  # else a segment is not mapped yet; retry later
             self._epoch = epoch
 
     def _release(self, channel: WorkerChannel) -> None:
-        """What a node that is removed has not begun runs elsewhere."""
+        """Requeue the unstarted tasks of a node that is being removed."""
         for task in [*channel.under_way(), *self._backlog.bound[channel.node]]:
             task.node = -1
         self._backlog.common.extend(self._backlog.take_bound(channel.node))
@@ -66,7 +66,7 @@ class Dispatcher:
         ]
 
     def feed(self) -> None:
-        """Sends queued tasks: first one to each idle node, then up to the windows."""
+        """Send one queued task to each idle node, and then fill the windows."""
         common, bound = self._backlog.common, self._backlog.bound
         serving = self._serving()
         if self._backlog.lanes:
@@ -83,15 +83,17 @@ class Dispatcher:
                 channel.offer(bound[channel.node], LARGE_WINDOW)
         if not common:
             return
-        moving = _moving(serving)
+        unblocked = _unblocked(serving)
         for limit in (1, LARGE_WINDOW):
-            for channel in moving:
+            for channel in unblocked:
                 if common:
                     channel.offer(common, limit)
 
     def _feed_nested(self, serving: list[WorkerChannel]) -> None:
-        """Tasks of tasks go where they begin at once: to nodes that are idle or wait, and to our
-        own, where the task that asks for them will wait."""
+        """Send nested tasks to nodes that can start them immediately.
+
+        Those are the idle or waiting nodes, and this node, whose submitting task will wait.
+        """
         ready = [channel for channel in serving if channel.node == self._own or channel.idle()]
         for channel in sorted(ready or serving, key=self._order):
             if nested := self._backlog.nested():
@@ -101,14 +103,14 @@ class Dispatcher:
         return channel.in_flight, channel.node == self._own
 
     def balance(self) -> None:
-        """Takes back for idle nodes what others have not begun."""
+        """Move unstarted tasks from the fullest node to idle nodes."""
         for channel in self._channels:
             if channel.in_flight > 1:
                 break
         else:
-            return  # as after each single task, whose round trip pays for all below
+            return  # the usual case for single tasks, whose latency the code below would add to
         serving = self._serving()
-        if self._backlog.common or all(channel.in_flight for channel in _moving(serving)):
+        if self._backlog.common or all(channel.in_flight for channel in _unblocked(serving)):
             return
         fullest = max(serving, key=lambda channel: channel.in_flight)
         if fullest.in_flight > 1:
@@ -116,28 +118,33 @@ class Dispatcher:
             self.feed()
 
     def relieve(self) -> None:
-        """The same where tasks of other processes hold ours up, or where a node was idle when a
-        task of a task went there, and is not any more."""
+        """Requeue tasks that are stuck on a busy node.
+
+        The node may be running another process's tasks, or may have become busy after a nested task
+        was sent to it.
+        """
         if not any(channel.in_flight for channel in self._channels):
             return
         if any(channel.idle() and not channel.in_flight for channel in self._serving()):
-            held_up = [channel for channel in self._channels if not channel.idle()]
+            blocked = [channel for channel in self._channels if not channel.idle()]
         elif self._own >= 0:
-            held_up = [channel for channel in self._channels if channel.node != self._own]
+            blocked = [channel for channel in self._channels if channel.node != self._own]
         else:
             return
-        taken: deque[Task] = deque()
+        reclaimed: deque[Task] = deque()
         try:
-            for channel in held_up:
-                channel.reclaim(LARGE_WINDOW, taken)
+            for channel in blocked:
+                channel.reclaim(LARGE_WINDOW, reclaimed)
         finally:
-            for task in reversed(taken):
+            for task in reversed(reclaimed):
                 self._backlog.put_back(task)
-        if taken:
+        if reclaimed:
             self.feed()
 
 
-def _moving(channels: list[WorkerChannel]) -> list[WorkerChannel]:
-    """Without nodes that are still inside the task for which others were taken back from them: it
-    may be long, and these are not to be sent there again and again."""
+def _unblocked(channels: list[WorkerChannel]) -> list[WorkerChannel]:
+    """Exclude nodes that are still in the task that caused a reclaim, unless all of them are.
+
+    That task may be long, and the reclaimed tasks must not return to its node repeatedly.
+    """
     return [channel for channel in channels if not channel.stands()] or channels

@@ -6,7 +6,6 @@ Several executors may use the same nodes at once. Each has its own initializer, 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import threading
 import time
@@ -27,7 +26,7 @@ from dsm_native.regions.region import Region
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
-from dsm_native.tasks.maps import Chunk, Counted, Star, flat, results_of, start_map
+from dsm_native.tasks.maps import Chunk, Counted, Star, chunks_of, flat, results_of, start_map
 from dsm_native.tasks.pickling import tasks_are_submitted
 from dsm_native.tasks.read_ahead import ReadAhead
 
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
-_open: weakref.WeakSet[ClusterExecutor]
+_open_executors: weakref.WeakSet[ClusterExecutor]
 
 
 class ClusterExecutor(futures.Executor):
@@ -52,7 +51,7 @@ class ClusterExecutor(futures.Executor):
 
     def __init__(
         self,
-        backend: Scheduler,
+        scheduler: Scheduler,
         retries: int = 1,
         task_timeout: float | None = None,
         initializer: Callable[..., object] | None = None,
@@ -70,41 +69,46 @@ class ClusterExecutor(futures.Executor):
             max_tasks_per_child = check_count(
                 "max_tasks_per_child", max_tasks_per_child, 1, 1 << 62
             )
-            if unpacked(watching(backend._handle))[1] == "none":
+            if unpacked(watching(scheduler._handle))[1] == "none":
                 raise UsageError(
-                    f"cannot use max_tasks_per_child on cluster {backend.name!r}: with "
+                    f"cannot use max_tasks_per_child on cluster {scheduler.name!r}: with "
                     "recovery='none' its nodes are not replaced; use another recovery setting"
                 )
         self._settings = retries, task_timeout, initializer, tuple(initargs), at_exit
-        self._width, self._task_limit = max_workers, max_tasks_per_child
+        self._worker_limit, self._task_limit = max_workers, max_tasks_per_child
         self._read_only = read_only_args
         self._retries = check_count("retries", retries, 0, 1_000_000)
         self._timeout = 0.0 if task_timeout is None else check_seconds("task_timeout", task_timeout)
-        self._lock = threading.RLock()  # of beginnings, which pickle the initializer
-        self._shut = False
-        self._begin(backend)
+        self._lock = threading.RLock()  # guards setup, which pickles the initializer
+        self._is_shut_down = False
+        self._bind(scheduler)
 
-    def _begin(self, backend: Scheduler) -> None:
+    def _bind(self, scheduler: Scheduler) -> None:
         self._functions: Functions | None = None
         self._broken: BaseException | None = None
         self._futures: set[TaskFuture[Any]] = set()
-        self._unfinished_maps: set[MapResults] = set()  # maps that are not done
-        self.calls = Calls()  # of add_done_callback
-        self._lane = None if self._width is None else Lane(self._width)
-        self._payloads = backend.payloads.read_only() if self._read_only else backend.payloads
+        self._unfinished_maps: set[MapResults] = set()
+        self._callbacks = Calls()  # runs the callbacks of `add_done_callback`
+        self._lane = None if self._worker_limit is None else Lane(self._worker_limit)
+        self._payloads = scheduler.payloads.read_only() if self._read_only else scheduler.payloads
         if self._settings[-1]:
-            _open.add(self)
-        self._backend = backend  # last: by that, other threads know that all is there
+            _open_executors.add(self)
+        self._scheduler = scheduler  # set last: other threads take it as the end of setup
 
     def __reduce__(self) -> tuple[Any, ...]:
-        limits = self._width, self._task_limit, self._read_only
-        return _reattach_object, (self._backend.name, *self._settings, *limits)
+        return _reattach_object, (
+            self._scheduler.name,
+            *self._settings,
+            self._worker_limit,
+            self._task_limit,
+            self._read_only,
+        )
 
     @property
     def _max_workers(self) -> int:
         """The number of tasks that run at once. Dask reads this, as on the standard executors."""
-        nodes = max(1, len(self._backend.channels) - len(self._backend._backlog.gone))
-        return min(nodes, self._width or nodes)
+        nodes = max(1, len(self._scheduler.channels) - len(self._scheduler._backlog.gone))
+        return min(nodes, self._worker_limit or nodes)
 
     # ---- submitting ----------------------------------------------------------------------------
 
@@ -112,6 +116,11 @@ class ClusterExecutor(futures.Executor):
         self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> TaskFuture[Result]:
         """Schedule `fn(*args, **kwargs)` on a node, without blocking.
+
+        Args:
+            fn: The function.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
 
         Returns:
             The task's future.
@@ -122,25 +131,25 @@ class ClusterExecutor(futures.Executor):
             ClosedError: If the cluster is closed.
             Exception: Any error from pickling the function or its arguments.
         """
-        return self.submit_to(-1, fn, args, kwargs)
+        return self._submit_to(-1, fn, args, kwargs)
 
-    def submit_to(
+    def _submit_to(
         self, node: int, fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> TaskFuture[Any]:
-        """Submit a call to one node, or to any with -1. `fn` may be a result of `prepared`."""
+        """Submit a call to one node, or to any with -1. `fn` may be a result of `_prepare`."""
         self._check()
-        backend = self._backend
+        scheduler = self._scheduler
         entry = self._entry(fn)
         body: Any
         payloads, encoder = None, self._payloads
         sent_before = encoder.sent_bytes
         if len(args) == 1 and not kwargs:
             body, codec = args[0], 0
-            if not plain(backend._handle, body):
+            if not plain(scheduler._handle, body):
                 body, codec, payloads = encoder.encode(body)
         else:
             body, codec, payloads = encoder.encode_call(args, kwargs)
-        future: TaskFuture[Any] = TaskFuture(backend, self)
+        future: TaskFuture[Any] = TaskFuture(scheduler, self)
         task = Task(entry, future, -1, body, codec, self._retries, node, self._timeout)
         task.payloads = payloads
         future._task = task
@@ -148,14 +157,14 @@ class ClusterExecutor(futures.Executor):
             future._argument_bytes = encoder.sent_bytes - sent_before + len(body)
         try:
             self._futures.add(future)
-            backend.submit((task,), self._lane if node < 0 else None)
-        except BaseException:  # nobody has the future, so nobody wants the task
+            scheduler.submit((task,), self._lane if node < 0 else None)
+        except BaseException:  # the caller gets no future, so drop the task
             task.receiver = None
             self._futures.discard(future)
             raise
         return future
 
-    def prepared(self, fn: Callable[..., Any], counted: bool = True) -> Function:
+    def _prepare(self, fn: Callable[..., Any], counted: bool = True) -> Function:
         """Pickle the function once for many tasks. `counted` applies `max_tasks_per_child`."""
         self._check()
         return self._entry(fn, counted=counted)
@@ -164,46 +173,46 @@ class ClusterExecutor(futures.Executor):
         functions = self._functions
         if functions is None:
             with self._lock:
-                functions = self._functions = self._functions or self._own_functions()
+                functions = self._functions = self._functions or self._create_functions()
         if self._task_limit is not None and counted and type(function) is not Function:
             function = Counted(function, self._task_limit)
         entry = function if type(function) is Function else functions.entry(function, mapped)
-        self._backend.forget_surplus()
-        self._backend.follow(entry)
+        self._scheduler.release_unused()
+        self._scheduler.follow(entry)
         return entry
 
-    def _own_functions(self) -> Functions:
-        """Those after the initializer. How that travels is known when there are tasks."""
+    def _create_functions(self) -> Functions:
+        """Return the executor's function table. The initializer is pickled at the first task."""
         _, _, initializer, arguments, _ = self._settings
-        functions = self._backend.functions
+        functions = self._scheduler.functions
         if initializer is None:
             return functions
         tasks_are_submitted()
-        return functions.after(initializer, arguments)
+        return functions.with_initializer(initializer, arguments)
 
     def _check(self) -> None:
-        if self._backend.foreign:
+        if self._scheduler.foreign:
             with self._lock:
-                if self._backend.foreign:
-                    self._begin(reattach_scheduler(self._backend.name))
+                if self._scheduler.foreign:
+                    self._bind(reattach_scheduler(self._scheduler.name))
         if self._broken is not None:
             raise InitializerError(str(self._broken)) from self._broken
-        if self._shut:
+        if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-        self._backend.check_open()
+        self._scheduler.check_open()
 
-    def read(self, task: Outcome) -> tuple[bool, Any]:
+    def _read_outcome(self, task: Outcome) -> tuple[bool, Any]:
         """Decode an answered task's outcome, as `Payloads.read` does."""
-        good, value = self._backend.payloads.read(task)
-        if not good and isinstance(value, InitializerError):
+        succeeded, value = self._scheduler.payloads.read(task)
+        if not succeeded and isinstance(value, InitializerError):
             self._broken = value
-        return good, value
+        return succeeded, value
 
-    def result_of(self, entry: Any) -> Any:
+    def _result_of(self, entry: Any) -> Any:
         """Return the result for an entry of a `MapResults`, or raise its exception."""
         if type(entry) is Outcome:
-            good, entry = self.read(entry)
-            if not good:
+            succeeded, entry = self._read_outcome(entry)
+            if not succeeded:
                 try:
                     raise entry
                 finally:
@@ -234,6 +243,9 @@ class ClusterExecutor(futures.Executor):
             buffersize: The most tasks that are submitted before their results are taken. They are
                 also limited to about 32 MiB. By default, the iterables are consumed at once.
 
+        Returns:
+            An iterator that yields each result, or raises the task's exception.
+
         Raises:
             ValueError: If `chunksize` or `buffersize` is less than 1.
         """
@@ -243,13 +255,12 @@ class ClusterExecutor(futures.Executor):
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
             results = self._buffered(fn, iterables, end, buffersize)
-            next(results)  # submits the first ones
+            next(results)  # submits the first tasks
             return results
         self._check()
         if chunksize > 1:
             rows = zip(*iterables, strict=False)
-            chunks = iter(lambda: [*itertools.islice(rows, chunksize)], [])
-            map_results = start_map(self, Chunk(fn), chunks)
+            map_results = start_map(self, Chunk(fn), chunks_of(rows, chunksize))
             return flat(results_of(self, map_results, end))
         if len(iterables) == 1:
             map_results = start_map(self, fn, iterables[0])
@@ -281,9 +292,9 @@ class ClusterExecutor(futures.Executor):
                 yield waiting.pop(0).result()
         finally:
             for future in waiting:
-                self._backend.abandon(future)
+                self._scheduler.abandon(future)
 
-    # ---- ending --------------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------------
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more tasks. The nodes keep running.
@@ -292,42 +303,42 @@ class ClusterExecutor(futures.Executor):
             wait: Whether to wait until the remaining tasks have finished.
             cancel_futures: Whether to cancel the tasks that have not started.
         """
-        self._shut = True
-        if self._backend.foreign:
-            return  # what was submitted is the parent process's
+        self._is_shut_down = True
+        if self._scheduler.foreign:
+            return  # the submitted tasks belong to the parent process
         if cancel_futures:
             for future in list(self._futures):
                 future.cancel()
             for map_results in list(self._unfinished_maps):
-                self._backend.cancel(map_results, futures.CancelledError())
+                self._scheduler.cancel(map_results, futures.CancelledError())
         if wait:
-            with contextlib.suppress(ClosedError):  # the cluster's end was that of all tasks
-                self._backend.wait_until(self.idle, None)
-            self.calls.close()
+            with contextlib.suppress(ClosedError):  # closing the cluster ended all tasks
+                self._scheduler.wait_until(self._is_idle, None)
+            self._callbacks.close()
 
-    def abandon(self) -> None:
+    def _abandon(self) -> None:
         """Cancel the tasks that have not started, and interrupt those that are running."""
         for receiver in [*self._futures, *self._unfinished_maps]:
-            self._backend.abandon(receiver)
+            self._scheduler.abandon(receiver)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Call `shutdown`. After Ctrl-C in the block, abandon the executor's tasks first."""
         if kind is not None and issubclass(kind, KeyboardInterrupt):
-            self.abandon()
+            self._abandon()
         self.shutdown()
 
-    def hold(self) -> None:
+    def _keep_alive(self) -> None:
         """Keep the executor alive until its maps have finished."""
         if self._settings[-1]:
-            busy = self._backend.busy
-            busy.difference_update([pool for pool in list(busy) if pool.idle()])
+            busy = self._scheduler.busy
+            busy.difference_update([executor for executor in list(busy) if executor._is_idle()])
             busy.add(self)
 
-    def idle(self) -> bool:
+    def _is_idle(self) -> bool:
         """Return whether all submitted tasks have finished."""
         return not self._futures and not self._unfinished_maps
 
-    # ---- placing -------------------------------------------------------------------------------
+    # ---- placement -------------------------------------------------------------------------------
 
     def at(
         self, *, node: int | None = None, near: Any = None, region: Region | None = None
@@ -338,8 +349,15 @@ class ClusterExecutor(futures.Executor):
             node: The id of the node.
             near: A key. The node that holds its primary replica is used.
             region: The region of that key.
+
+        Returns:
+            An object with a `submit` method.
+
+        Raises:
+            UsageError: If the node is not running, both `node` and `near` are given, or `near` is
+                given without `region`.
         """
-        return Placed(self, self._backend.place(node, near, region))
+        return Placed(self, self._scheduler.place(node, near, region))
 
 
 def _reattach_object(cluster: str, *settings: Any) -> ClusterExecutor:
@@ -349,26 +367,35 @@ def _reattach_object(cluster: str, *settings: Any) -> ClusterExecutor:
 class Placed:
     """Submits an executor's calls to one node. `ClusterExecutor.at` creates it."""
 
-    def __init__(self, pool: ClusterExecutor, node: int) -> None:
-        self._pool = pool
+    def __init__(self, executor: ClusterExecutor, node: int) -> None:
+        self._executor = executor
         self.node = node
 
     def submit(
         self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> TaskFuture[Result]:
-        """Schedule `fn(*args, **kwargs)` on the node and return its future."""
-        return self._pool.submit_to(self.node, fn, args, kwargs)
+        """Schedule `fn(*args, **kwargs)` on the selected node, without blocking.
+
+        Args:
+            fn: The function.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The task's future.
+        """
+        return self._executor._submit_to(self.node, fn, args, kwargs)
 
 
-_open = weakref.WeakSet()
+_open_executors = weakref.WeakSet()
 
 
 def _finish_all() -> None:
-    """At the interpreter's end, what was submitted is done first, as the standard library does."""
-    for pool in list(_open):
-        pool.shutdown(wait=True)
+    """Finish all submitted tasks at interpreter exit, as the standard executors do."""
+    for executor in list(_open_executors):
+        executor.shutdown(wait=True)
 
 
 threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
-# A forked child ends without waiting for what its parent submitted.
-os.register_at_fork(after_in_child=_open.clear)
+# A forked child exits without waiting for its parent's tasks.
+os.register_at_fork(after_in_child=_open_executors.clear)

@@ -22,8 +22,8 @@ from dsm_native.tasks.namespaces import Afresh, globals_of, name_of
 from dsm_native.tasks.payloads import Encoded
 from dsm_native.tasks.pickling import is_importable, tasks_are_submitted
 
-KNOWN_MAX = 512  # functions that the nodes keep although nobody needs them now
-KNOWN_BYTES_MAX = 1 << 20  # … and the bytes of their pickles
+KNOWN_MAX = 512  # the most unused functions that the nodes cache
+KNOWN_BYTES_MAX = 1 << 20  # the limit on the total size of their pickles
 _DEPTH_MAX = 3
 _CONSTANT = (types.ModuleType, types.BuiltinFunctionType, Region)
 _ATOMS = (int, float, complex, str, bytes, bool, type(None))
@@ -34,18 +34,18 @@ class _Unstable(Exception):  # noqa: N818 - it never leaves this module
 
 
 def fingerprint(function: Any) -> tuple[Any, ...] | None:
-    """Something that changes when the function's bytes would; None if that cannot be told."""
+    """Return a value that changes whenever the function's pickle would, or None if unknown."""
     try:
-        return tuple(_prints(function, _DEPTH_MAX))
+        return tuple(_fingerprint_parts(function, _DEPTH_MAX))
     except _Unstable:
         return None
 
 
-def _prints(function: Any, depth: int) -> list[Any]:
+def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
     if type(function) is not types.FunctionType or depth == 0 or function.__dict__:
         raise _Unstable
-    # An object's number is its own as long as it lives: so it is kept.
-    prints: list[Any] = [(id(function.__code__), function.__code__)]
+    # An id is unique only while its object is alive, so the fingerprint refers to the object.
+    parts: list[Any] = [(id(function.__code__), function.__code__)]
     try:
         values = [cell.cell_contents for cell in function.__closure__ or ()]
     except ValueError:  # a cell that is still empty
@@ -58,33 +58,33 @@ def _prints(function: Any, depth: int) -> list[Any]:
     for value in values:
         kind = type(value)
         if kind in _ATOMS:
-            prints.append((kind, value or repr(value)))  # 0.0 equals -0.0
+            parts.append((kind, value or repr(value)))  # 0.0 equals -0.0
         elif isinstance(value, _CONSTANT) or (
             isinstance(value, type | types.FunctionType) and is_importable(value)
         ):
-            prints.append((id(value), value))
+            parts.append((id(value), value))
         elif value is not function:
-            prints += _prints(value, depth - 1)
-    return prints
+            parts += _fingerprint_parts(value, depth - 1)
+    return parts
 
 
 def _has_state(value: Any) -> bool:
-    """Whether a callable brings objects along that a call may change, beside what functions do."""
+    """Return whether a callable holds mutable objects other than a function's globals."""
     if type(value) is partial:
         return any(map(_has_state, (value.func, *value.args, *value.keywords.values())))
     if isinstance(value, types.MethodType | types.BuiltinMethodType):
         return _has_state(value.__self__)
-    if type(value).__module__.startswith("dsm_native."):  # handles, and what wraps a function
+    if type(value).__module__.startswith("dsm_native."):  # handles and function wrappers
         return _has_state(getattr(value, "__dict__", {}).get("function"))
     plain = type(value) in _ATOMS or isinstance(value, (type, types.FunctionType, *_CONSTANT))
     return not plain and not is_importable(value)
 
 
 class Functions:
-    """The functions of one process, or of one executor that has an initializer.
+    """The function table of one process, or of one executor that has an initializer.
 
-    A function has its number, and its place at the nodes, as long as somebody refers to its entry:
-    tasks do, and so do we for the latest ones. May be used by any number of threads.
+    A function retains its number and stays cached on the nodes while its entry is referenced,
+    either by a task or by the list of recent functions. Thread-safe.
     """
 
     def __init__(self, encode: Callable[[Any], Encoded]) -> None:
@@ -94,39 +94,40 @@ class Functions:
         self._setup: Function | None = None
         self._by_identity: dict[int, tuple[Any, Any, Function]] = {}
         self._by_payload: dict[Any, int] = {}  # see Noted
-        self._latest: deque[tuple[int, Function]] = deque()  # with the identity it is known by
+        self._latest: deque[tuple[int, Function]] = deque()  # each with its key in `_by_identity`
         self._latest_bytes = 0
-        self._large: deque[Function] = deque(maxlen=1)  # the latest one that no record can hold
-        self._lock = threading.Lock()  # of what is kept
+        self._large: deque[Function] = deque(maxlen=1)  # the last one too large for a record
+        self._lock = threading.Lock()  # guards `_latest` and `_latest_bytes`
 
-    def after(self, initializer: Any, arguments: tuple[Any, ...]) -> Functions:
-        """The functions of an executor, before which its initializer is to run in each process."""
-        own = Functions(self._encode)
-        own.gone, own._numbers, own._large = self.gone, self._numbers, self._large
+    def with_initializer(self, initializer: Any, arguments: tuple[Any, ...]) -> Functions:
+        """Return a table whose functions run after the initializer in each worker."""
+        table = Functions(self._encode)
+        table.gone, table._numbers, table._large = self.gone, self._numbers, self._large
         call = (initializer, arguments)
-        own._setup = own._new(self._encode(call), None, name_of(initializer))
-        return own
+        table._setup = table._new(self._encode(call), None, name_of(initializer))
+        return table
 
     def entry(self, function: Any, mapped: bool = False) -> Function:
-        """The function's number and bytes; what cannot be pickled raises here.
+        """Return the function's number and pickle. Pickling errors are raised here.
 
-        An object begins each task as it is now; if `mapped`, the first of the map on each node.
+        Each task gets a callable object in its current state. With `mapped`, only the map's first
+        task on each node does.
         """
-        known = self._by_identity.get(id(function))
-        if known is not None and known[0] is function:
-            printed = known[1]
-            if printed is True or printed == fingerprint(function):
-                return known[2]
+        cached = self._by_identity.get(id(function))
+        if cached is not None and cached[0] is function:
+            signature = cached[1]
+            if signature is True or signature == fingerprint(function):
+                return cached[2]
         tasks_are_submitted()
-        printed = True if is_importable(function) else fingerprint(function)
-        if printed is None and type(function) is not types.FunctionType and _has_state(function):
+        signature = True if is_importable(function) else fingerprint(function)
+        if signature is None and type(function) is not types.FunctionType and _has_state(function):
             if mapped:
                 return self._new(self._encode(function), self._setup, name_of(function))
             return self._numbered(self._encode(Afresh(function)), name_of(function))
         entry = self._numbered(self._encode(function), name_of(function))
-        if printed is not None and not entry.payloads:
-            self._by_identity[id(function)] = function, printed, entry
-            self._keep(id(function), entry)
+        if signature is not None and not entry.payloads:
+            self._by_identity[id(function)] = function, signature, entry
+            self._retain(id(function), entry)
         return entry
 
     def _numbered(self, encoded: Encoded, name: str) -> Function:
@@ -135,7 +136,7 @@ class Functions:
         if entry is None:
             entry = self._new(encoded, setup, name)
             if not entry.payloads:
-                self._keep(0, entry)
+                self._retain(0, entry)
         if entry.payloads:
             self._large.append(entry)
         return entry
@@ -143,18 +144,18 @@ class Functions:
     def _new(self, encoded: Encoded, setup: Function | None, name: str) -> Function:
         return Function(next(self._numbers), encoded, setup, name, self.gone, self._by_payload)
 
-    def _keep(self, identity: int, entry: Function) -> None:
-        let_go: list[Any] = []  # once the lock is free: as they go, they may run anything
+    def _retain(self, identity: int, entry: Function) -> None:
+        evicted: list[Any] = []  # released after the lock, because finalizers may run any code
         with self._lock:
             self._latest.append((identity, entry))
             self._latest_bytes += len(entry.payload)
             while len(self._latest) > KNOWN_MAX or self._latest_bytes > KNOWN_BYTES_MAX:
                 identity, entry = self._latest.popleft()
                 self._latest_bytes -= len(entry.payload)
-                let_go.append(entry)
+                evicted.append(entry)
                 if identity in self._by_identity and self._by_identity[identity][2] is entry:
-                    let_go.append(self._by_identity.pop(identity))
+                    evicted.append(self._by_identity.pop(identity))
 
-    def rest(self) -> None:
-        """Nothing is under way: what takes much memory is not kept for a next call."""
+    def release_large(self) -> None:
+        """Release the last large function. Called when no task is in flight."""
         self._large.clear()

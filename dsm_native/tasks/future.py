@@ -15,7 +15,7 @@ from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
 from dsm_native._native.parsing import optional_timeout
 from dsm_native._native.worker_channel import Task
-from dsm_native.tasks.callbacks import tellings
+from dsm_native.tasks.callbacks import notifications
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
@@ -31,36 +31,37 @@ class TaskFuture(futures.Future[Result]):
     next caller tries again.
     """
 
-    _argument_bytes = 0  # that were encoded for the task
+    _argument_bytes = 0  # the encoded size of the task's arguments
     _read_bytes = 0
 
-    def __init__(self, backend: Scheduler, pool: ClusterExecutor) -> None:
-        # The base class's fields; its own constructor would make a condition only to drop it.
+    def __init__(self, scheduler: Scheduler, executor: ClusterExecutor) -> None:
+        # Set the base class's fields here, because its constructor creates a condition that would
+        # be discarded.
         self._condition = Condition()
         self._state = "PENDING"
         self._result = self._exception = None
         self._waiters = []
         self._done_callbacks: list[Callable[[futures.Future[Any]], object]] = []
-        self._backend = backend
-        self._pool = pool
+        self._scheduler = scheduler
+        self._executor = executor
         self._task: Task | None = None
         self._unread: Task | None = None
 
     def __repr__(self) -> str:
-        unread = self._unread  # of which the base class knows nothing
+        unread = self._unread  # the base class would report a result of None
         if unread is None:
             return super().__repr__()
-        what = "a result" if unread.kind == RESULT else "an exception"
-        return f"<{type(self).__name__} at {id(self):#x} state=finished, {what} not read yet>"
+        outcome = "a result" if unread.kind == RESULT else "an exception"
+        return f"<{type(self).__name__} at {id(self):#x} state=finished, {outcome} not read yet>"
 
     def complete(self, task: Task) -> bool:
         """Store the answered task. Return False if the future is locked. Safe to repeat."""
         if self._waiters:
-            tellings.begin()
-        if not complete(self, task, tellings.calls, self._pool.calls.calls):
+            notifications.start()
+        if not complete(self, task, notifications.calls, self._executor._callbacks.calls):
             return False
         self._task = None
-        self._pool._futures.discard(self)
+        self._executor._futures.discard(self)
         return True
 
     def _result_bytes(self) -> int:
@@ -74,13 +75,17 @@ class TaskFuture(futures.Future[Result]):
         return len(outcome) if type(outcome) in (bytes, str) else 0
 
     def cancel(self) -> bool:
-        """Cancel the task if no node has started it, and return whether it is cancelled."""
+        """Cancel the task if no node has started it.
+
+        Returns:
+            True if the task is cancelled, False if it is running or has finished.
+        """
         task = self._task
         if not self.done():
-            if task is None or not self._backend.withdraw(task):
+            if task is None or not self._scheduler.withdraw(task):
                 return False
             self._task = None
-            self._pool._futures.discard(self)
+            self._executor._futures.discard(self)
         cancelled = super().cancel()
         if cancelled and self._state == "CANCELLED":
             self.set_running_or_notify_cancel()
@@ -89,14 +94,17 @@ class TaskFuture(futures.Future[Result]):
     def running(self) -> bool:
         """Return whether a node has started the task and not finished it."""
         task = self._task
-        return not self.done() and task is not None and self._backend.running(task)
+        return not self.done() and task is not None and self._scheduler.running(task)
 
     def add_done_callback(self, fn: Callable[[futures.Future[Any]], object]) -> None:
         """Call `fn(self)` in a thread of the executor when the task finishes, or now if it has.
 
         The callback may wait for other tasks. Its exceptions go to `sys.unraisablehook`.
+
+        Args:
+            fn: The callback. It receives this future.
         """
-        self._pool.calls.begin()
+        self._executor._callbacks.start()
         super().add_done_callback(fn)
 
     def call_back(self) -> None:
@@ -108,22 +116,28 @@ class TaskFuture(futures.Future[Result]):
         if not self.done():
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
-                if not self._backend.wait_until(self.done, optional_timeout(timeout), sleepers):
+                if not self._scheduler.wait_until(self.done, optional_timeout(timeout), sleepers):
                     raise TimeoutError
             except KeyboardInterrupt:
-                self._backend.abandon(self)
+                self._scheduler.abandon(self)
                 raise
 
     def _read(self) -> None:
         unread = self._unread
         if unread is not None:
             self._read_bytes = self._result_bytes()
-            keep(self, unread, *self._pool.read(unread))
+            keep(self, unread, *self._executor._read_outcome(unread))
 
     def result(self, timeout: float | None = None) -> Result:
         """Return the task's result or raise its exception.
 
         Ctrl-C during the wait also ends the task. A timeout does not.
+
+        Args:
+            timeout: The most seconds to wait. None waits indefinitely.
+
+        Returns:
+            The value that the task's function returned.
 
         Raises:
             TimeoutError: If the task does not finish within `timeout` seconds.
@@ -133,18 +147,31 @@ class TaskFuture(futures.Future[Result]):
             self._await(timeout)
             self._read()
             if isinstance(self._exception, BaseException):
-                raise self._exception.with_traceback(None)  # where it was raised is in its cause
+                raise self._exception.with_traceback(None)  # the cause has the remote traceback
             return super().result()
         finally:
-            del self  # or the exception's traceback would refer to who refers to the exception
+            del self  # break the cycle from the exception through this frame to the future
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return the task's exception or None. It waits as `result` does."""
+        """Wait for the task and return its exception.
+
+        Ctrl-C during the wait also ends the task. A timeout does not.
+
+        Args:
+            timeout: The most seconds to wait. None waits indefinitely.
+
+        Returns:
+            The exception, or None if the task succeeded.
+
+        Raises:
+            TimeoutError: If the task does not finish within `timeout` seconds.
+            CancelledError: If the task was cancelled.
+        """
         self._await(timeout)
         try:
             self._read()
         except KeyboardInterrupt:
             raise
-        except BaseException as error:  # so result() does not return either
+        except BaseException as error:  # `result` would raise this error too
             return error
         return super().exception()

@@ -19,12 +19,12 @@ from dsm_native.exceptions import UsageError
 
 
 def is_refused(error: BaseException) -> bool:
-    """Whether `multiprocessing` has refused to pickle something because no child is being made."""
+    """Return whether `multiprocessing` refused to pickle an object outside of a spawn."""
     return type(error) is RuntimeError and "through inheritance" in str(error)
 
 
 def advise(error: Exception) -> None:
-    """Notes what to do about such a refusal."""
+    """Add the remedy to the error if it is such a refusal."""
     if is_refused(error):
         error.add_note(
             "nodes inherit such objects only through initargs and the globals of a task's "
@@ -34,7 +34,7 @@ def advise(error: Exception) -> None:
 
 
 class Descriptor:
-    """One of this process, which `detach` opens anew in another."""
+    """A file descriptor of this process, which `detach` reopens in another process."""
 
     def __init__(self, descriptor: int) -> None:
         self._path = f"/proc/{os.getpid()}/fd/{descriptor}"
@@ -53,22 +53,22 @@ class Descriptor:
 
 
 class _Spawning(list[Any]):
-    """Stands for the child that is being made, and has what it is to inherit."""
+    """Replaces the `Popen` of a child being spawned, and lists the objects that it inherits."""
 
     def duplicate_for_child(self, descriptor: int) -> int:
         return descriptor
 
-    def DupFd(self, descriptor: int) -> Any:  # noqa: N802 - its name there
+    def DupFd(self, descriptor: int) -> Any:  # noqa: N802 - named by multiprocessing
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
             return Descriptor(descriptor)
         from multiprocessing import resource_sharer
 
-        return resource_sharer.DupFd(descriptor)  # for one node alone
+        return resource_sharer.DupFd(descriptor)  # only one node can receive it
 
 
 @contextlib.contextmanager
 def spawning() -> Iterator[list[Any]]:
-    """This thread may pickle them meanwhile. Yields those that it does: they are to be kept."""
+    """Let this thread pickle inheritable objects. Yields a list of those to keep alive."""
     context: Any = sys.modules["multiprocessing.context"]
     before, child = context.get_spawning_popen(), _Spawning()
     try:
@@ -79,7 +79,7 @@ def spawning() -> Iterator[list[Any]]:
 
 
 def note(value: Any) -> None:
-    """An object of `multiprocessing` is being pickled."""
+    """Record a `multiprocessing` object that is being pickled, or refuse it if it has no name."""
     child = sys.modules["multiprocessing.context"].get_spawning_popen()
     if type(child) is not _Spawning:
         return

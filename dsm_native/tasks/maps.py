@@ -20,26 +20,26 @@ if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
 
-TOLD_S = 0.1  # between two times that a map tells how far it is
-AHEAD_LEAST, AHEAD_MOST = 2, 512  # tasks per node that are made before earlier ones are done
+PROGRESS_INTERVAL_S = 0.1  # between progress reports
+AHEAD_MIN, AHEAD_MAX = 2, 512  # tasks per node that are created ahead of the results
 ALL = 1 << 60
 
 
 class RunningMaps:
-    """How far the maps of this process are, for who looks at the cluster."""
+    """Publishes the progress of this process's maps for monitoring."""
 
     def __init__(self, wakeup: Wakeup) -> None:
         self._wakeup = wakeup
-        self._running: dict[int, tuple[int, int]] = {}  # items done, items in all
+        self._running: dict[int, tuple[int, int]] = {}  # finished items and total items
 
-    def tell(self, supply: Supply, done: int, items: int) -> None:
-        """So many are done, of so many at least."""
+    def report(self, supply: Supply, done: int, items: int) -> None:
+        """Record that `done` of at least `items` items have finished."""
         _, known = self._running.get(id(supply.receiver), (0, 0))
         self._running[id(supply.receiver)] = (done, max(items, known))
         self._publish()
 
     def forget(self, supply: Supply) -> None:
-        """The map has ended."""
+        """Remove a map that has ended."""
         self._running.pop(id(supply.receiver), None)
         self._publish()
 
@@ -54,70 +54,78 @@ class RunningMaps:
         )
 
 
-def _supply(pool: ClusterExecutor, function: Any, items: Iterable[Any], at_once: bool) -> Supply:
-    backend = pool._backend
-    nodes = max(1, len(backend.channels))
-    limits = (ALL, ALL) if at_once else (AHEAD_LEAST * nodes, AHEAD_MOST * nodes)
-    map_results = MapResults(*limits, pool._unfinished_maps)
-    entry = pool._entry(function, mapped=True)
-    return Supply(entry, map_results, iter(items), pool._payloads, pool._retries, pool._timeout)
+def _supply(
+    executor: ClusterExecutor, function: Any, items: Iterable[Any], at_once: bool
+) -> Supply:
+    scheduler = executor._scheduler
+    nodes = max(1, len(scheduler.channels))
+    min_ahead, max_ahead = (ALL, ALL) if at_once else (AHEAD_MIN * nodes, AHEAD_MAX * nodes)
+    map_results = MapResults(min_ahead, max_ahead, executor._unfinished_maps)
+    entry = executor._entry(function, mapped=True)
+    return Supply(
+        entry, map_results, iter(items), executor._payloads, executor._retries, executor._timeout
+    )
 
 
-def start_map(pool: ClusterExecutor, function: Any, items: Iterable[Any]) -> MapResults:
-    """Queues a task per item; the results are gathered by index."""
-    supply = _supply(pool, function, items, at_once=True)
-    pool.hold()
+def start_map(executor: ClusterExecutor, function: Any, items: Iterable[Any]) -> MapResults:
+    """Queue one task per item, and return the object that collects the results by index."""
+    supply = _supply(executor, function, items, at_once=True)
+    executor._keep_alive()
     try:
         while supply.more:
-            pool._backend.submit(supply, pool._lane)
+            executor._scheduler.submit(supply, executor._lane)
     except BaseException:
-        pool._backend.abandon(supply.receiver)
-        pool._unfinished_maps.discard(supply.receiver)  # an interrupt may have cut it
+        executor._scheduler.abandon(supply.receiver)
+        executor._unfinished_maps.discard(supply.receiver)  # setup may have been interrupted
         raise
     return supply.receiver
 
 
-def results_of(pool: ClusterExecutor, map_results: MapResults, end: float | None) -> Iterator[Any]:
-    """Yields the results in order, by `end`. What it has yielded it refers to no more."""
+def results_of(
+    executor: ClusterExecutor, map_results: MapResults, end: float | None
+) -> Iterator[Any]:
+    """Yield the results in order until the deadline `end`, retaining none of them."""
     try:
         for index in range(len(map_results.results)):
-            yield _result(pool, map_results.results, index, end)
+            yield _result(executor, map_results.results, index, end)
     finally:
         if map_results.missing:
-            pool._backend.abandon(map_results)
-        del map_results  # which refers to the exception, whose traceback refers to this frame
+            executor._scheduler.abandon(map_results)
+        del map_results  # break the cycle through an exception's traceback
 
 
-def each_of(pool: ClusterExecutor, map_results: MapResults) -> list[Any]:
-    """All results in order, and the exception in place of one that there is none of. Blocks."""
-    found: list[Any] = []
+def each_of(executor: ClusterExecutor, map_results: MapResults) -> list[Any]:
+    """Wait for all results and return them in order, with the exception of each failed task."""
+    outcomes: list[Any] = []
     try:
         for index in range(len(map_results.results)):
             try:
-                found.append(_result(pool, map_results.results, index, None))
+                outcomes.append(_result(executor, map_results.results, index, None))
             except Exception as error:
-                found.append(error)
+                outcomes.append(error)
     finally:
         if map_results.missing:
-            pool._backend.abandon(map_results)
-    return found
+            executor._scheduler.abandon(map_results)
+    return outcomes
 
 
-def _result(pool: ClusterExecutor, results: list[Any], index: int, end: float | None) -> Any:
+def _result(executor: ClusterExecutor, results: list[Any], index: int, end: float | None) -> Any:
     if results[index] is MISSING:
-        _await_result(pool, results, index, end)
+        _await_result(executor, results, index, end)
     entry, results[index] = results[index], None
-    return pool.result_of(entry)
+    return executor._result_of(entry)
 
 
-def _await_result(pool: ClusterExecutor, results: list[Any], index: int, end: float | None) -> None:
-    left = None if end is None else end - time.monotonic()
-    if not pool._backend.wait_until(lambda: results[index] is not MISSING, left):
+def _await_result(
+    executor: ClusterExecutor, results: list[Any], index: int, end: float | None
+) -> None:
+    remaining = None if end is None else end - time.monotonic()
+    if not executor._scheduler.wait_until(lambda: results[index] is not MISSING, remaining):
         raise TimeoutError
 
 
 class Star:
-    """Calls with the items of a tuple as arguments."""
+    """Calls a function with the items of a tuple as its arguments."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
@@ -127,7 +135,7 @@ class Star:
 
 
 class Chunk(Star):
-    """Calls for each row of a list, and returns the list of results."""
+    """Calls a function for each row of a list, and returns the list of results."""
 
     def __call__(self, rows: Any) -> Any:
         function = self.function
@@ -151,8 +159,14 @@ class Counted:
                 leave_soon()
 
 
+def chunks_of(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
+    """Return an iterator over lists of `size` rows. The last list may be shorter."""
+    remaining = iter(rows)
+    return iter(lambda: [*itertools.islice(remaining, size)], [])
+
+
 def flat(lists: Iterator[list[Any]]) -> Iterator[Any]:
-    """The items of the lists, each let go of as it is passed on."""
+    """Yield the items of the lists, removing each from its list."""
     for items in lists:
         items.reverse()
         while items:
@@ -160,65 +174,64 @@ def flat(lists: Iterator[list[Any]]) -> Iterator[Any]:
 
 
 def run_map(
-    pool: ClusterExecutor,
+    executor: ClusterExecutor,
     function: Callable[[Any], Any],
     items: Iterable[Any],
     progress: Callable[[int], None] | None,
 ) -> list[Any]:
-    """All results in order; the first failure is raised once nothing of the map runs any more."""
-    supply = _supply(pool, function, items, at_once=False)
-    pool._backend.maps.tell(supply, 0, length_hint(items))
+    """Return all results in order. Raise the first failure after the map's tasks have stopped."""
+    supply = _supply(executor, function, items, at_once=False)
+    executor._scheduler.maps.report(supply, 0, length_hint(items))
     try:
-        return _run(pool, supply, progress)
-    except Exception as error:  # of a task, of an item, or of `progress`
-        _end(pool._backend, supply.receiver)
+        return _run(executor, supply, progress)
+    except Exception as error:  # from a task, the iterable or `progress`
+        _cancel_and_wait(executor._scheduler, supply.receiver)
         if isinstance(error.__cause__, RemoteTraceback):
-            error.__traceback__ = None  # where it was raised is in its cause
+            error.__traceback__ = None  # the cause has the remote traceback
         raise
     finally:
-        pool._backend.maps.forget(supply)
+        executor._scheduler.maps.forget(supply)
         if supply.receiver.missing:
-            pool._backend.abandon(supply.receiver)
-            pool._unfinished_maps.discard(supply.receiver)  # an interrupt may have cut it
+            executor._scheduler.abandon(supply.receiver)
+            executor._unfinished_maps.discard(supply.receiver)  # setup may have been interrupted
 
 
 def _run(
-    pool: ClusterExecutor, supply: Supply, progress: Callable[[int], None] | None
+    executor: ClusterExecutor, supply: Supply, progress: Callable[[int], None] | None
 ) -> list[Any]:
-    # Items are made, results are read, and `progress` is called between the waits: all of these may
-    # run anything.
-    backend, map_results, results = pool._backend, supply.receiver, supply.receiver.results
-    read = told = 0
+    # Iterating, unpickling and `progress` may run any code, so they happen between the waits.
+    scheduler, map_results, results = executor._scheduler, supply.receiver, supply.receiver.results
+    read = reported = 0
     shown_at = time.monotonic()
 
-    def news() -> bool:
+    def has_work() -> bool:
         if map_results.failure is not None or (supply.more and map_results.hungry()):
             return True
-        return (progress is not None and told < len(results) - map_results.missing) or (
+        return (progress is not None and reported < len(results) - map_results.missing) or (
             results[read] is not MISSING
         )
 
     while supply.more or read < len(results):
         if supply.more and map_results.hungry():
-            backend.submit(supply, pool._lane)
+            scheduler.submit(supply, executor._lane)
         else:
-            backend.wait_until(news, TOLD_S)
+            scheduler.wait_until(has_work, PROGRESS_INTERVAL_S)
         if map_results.failure is not None:
-            _end(backend, map_results)
-            pool.result_of(map_results.failure)
-        while progress is not None and told < len(results) - map_results.missing:
-            told += 1
+            _cancel_and_wait(scheduler, map_results)
+            executor._result_of(map_results.failure)
+        while progress is not None and reported < len(results) - map_results.missing:
+            reported += 1
             progress(1)
         while read < len(results) and results[read] is not MISSING:
             if type(results[read]) is Outcome:
-                results[read] = pool.result_of(results[read])
+                results[read] = executor._result_of(results[read])
             read += 1
-        if time.monotonic() - shown_at >= TOLD_S:
+        if time.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
             shown_at = time.monotonic()
-            backend.maps.tell(supply, len(results) - map_results.missing, len(results))
+            scheduler.maps.report(supply, len(results) - map_results.missing, len(results))
     return results
 
 
-def _end(backend: Scheduler, map_results: MapResults) -> None:
-    backend.abandon(map_results)
-    backend.wait_until(lambda: not map_results.missing, None)
+def _cancel_and_wait(scheduler: Scheduler, map_results: MapResults) -> None:
+    scheduler.abandon(map_results)
+    scheduler.wait_until(lambda: not map_results.missing, None)

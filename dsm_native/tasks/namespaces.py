@@ -22,14 +22,14 @@ from typing import Any
 
 from dsm_native.nodes import script
 
-ORIGIN = "__dsm_origin__"  # among copied globals: which ones they are a copy of
-SENT = "__dsm_sent__"  # among shared globals: the values that came last, whatever became of them
+ORIGIN = "__dsm_origin__"  # in copied globals: the id of the original globals
+SENT = "__dsm_sent__"  # in shared globals: the values last received, even if since rebound
 
 Globals = dict[str, Any]
 
 
 class Afresh:
-    """Around a callable that is unpickled again for each task, since one may change it."""
+    """Wraps a callable that is unpickled again for each task, because a task may mutate it."""
 
     def __init__(self, function: Any) -> None:
         self.function = function
@@ -39,69 +39,74 @@ class Afresh:
 
 
 def _afresh() -> Afresh:
-    """Called before what it holds is unpickled. Without an initializer, the first copy takes the
-    place of one: so globals and classes keep what tasks leave there, as those of a function do."""
-    if _here.loading is not None and not _here.loading.owned:
-        _here.loading.initialized = False
+    """Create an empty `Afresh` before its callable is unpickled.
+
+    Without an initializer, the first copy acts as one. Globals and classes then retain the changes
+    of tasks, as they do for a plain function.
+    """
+    if _state.loading is not None and not _state.loading.owned:
+        _state.loading.initialized = False
     return Afresh(None)
 
 
-class _Named:
-    """The script's functions that have come with one: their names mean these copies for it."""
+class _NamedFunctions:
+    """The script functions that arrived with a task function. Their names resolve to them."""
 
-    in_force: tuple[object, int] | None = None
+    active: tuple[object, int] | None = None
 
     def __init__(self) -> None:
         self.arrivals: dict[FunctionType, Callable[[], None]] = {}
         self._token = object()
 
     def restore(self) -> None:
-        if _Named.in_force != (self._token, script.renewed):
+        if _NamedFunctions.active != (self._token, script.renewed):
             for arrive in self.arrivals.values():
                 arrive()
-            _Named.in_force = self._token, script.renewed
+            _NamedFunctions.active = self._token, script.renewed
 
 
-class _Here(threading.local):
+class _ThreadState(threading.local):
     loading: Namespaces | None = None
     running: Namespaces | None = None
-    brought: list[Callable[[], None]]  # each restores a part of what is being loaded
-    named: _Named
+    restorers: list[Callable[[], None]]  # each restores part of the state being loaded
+    named: _NamedFunctions
 
 
-_here = _Here()
-_in_force: weakref.WeakKeyDictionary[type, weakref.ref[_Attributes]] = weakref.WeakKeyDictionary()
+_state = _ThreadState()
+_active_attributes: weakref.WeakKeyDictionary[type, weakref.ref[_Attributes]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class _Attributes:
-    """Those that a class has now, with what is done to them until others take their place."""
+    """A snapshot of a class's attributes. It tracks changes until another snapshot replaces it."""
 
-    def __init__(self, kind: type, names: Iterable[str]) -> None:
-        self.kind = kind
+    def __init__(self, cls: type, names: Iterable[str]) -> None:
+        self.cls = cls
         self.save(names)
-        _in_force[kind] = weakref.ref(self)
+        _active_attributes[cls] = weakref.ref(self)
 
     def save(self, names: Iterable[str]) -> None:
-        now = vars(self.kind)
+        now = vars(self.cls)
         self.values = {name: now[name] for name in names if name in now}
 
     def restore(self) -> None:
-        if _in_force.get(self.kind) is not weakref.ref(self):
-            _put_aside(self.kind)
+        if _active_attributes.get(self.cls) is not weakref.ref(self):
+            _deactivate(self.cls)
             for name, value in self.values.items():
-                if vars(self.kind).get(name, self) is not value:
-                    setattr(self.kind, name, value)
-            _in_force[self.kind] = weakref.ref(self)
+                if vars(self.cls).get(name, self) is not value:
+                    setattr(self.cls, name, value)
+            _active_attributes[self.cls] = weakref.ref(self)
 
 
-def _put_aside(kind: type) -> None:
-    former = _in_force.pop(kind, lambda: None)()
-    if former is not None:
-        former.save(former.values)
+def _deactivate(cls: type) -> None:
+    previous = _active_attributes.pop(cls, lambda: None)()
+    if previous is not None:
+        previous.save(previous.values)
 
 
 class Namespaces:
-    """Those that one initializer shares with the tasks after it, or those of one function."""
+    """The globals and classes of one initializer and its tasks, or of one function."""
 
     def __init__(self) -> None:
         self.shared: dict[int, Globals] = {}  # by origin
@@ -109,67 +114,74 @@ class Namespaces:
         self.own_names: set[tuple[int, str]] = set()
         self.own_classes: dict[type, _Attributes] = {}
         self.initialized = True
-        self.owned = False  # whether it was said what is the worker's own
+        self.owned = False  # whether the worker's own names have been determined
 
     def load(self, decode: Callable[..., Any], *encoded: Any) -> Any:
-        """What is decoded; its functions live here."""
+        """Decode a value whose functions use these namespaces."""
         try:
-            _here.loading, _here.brought, _here.named = self, [], _Named()
+            _state.loading, _state.restorers, _state.named = self, [], _NamedFunctions()
             return decode(*encoded)
         finally:
-            _here.loading, _here.brought = None, []
-            vars(_here).pop("named", None)
+            _state.loading, _state.restorers = None, []
+            vars(_state).pop("named", None)
 
     def load_function(self, decode: Callable[..., Any], *encoded: Any) -> Any:
-        """The same for what is kept, and called again when others have brought other values."""
-        function, brought, named = self.load(lambda: (decode(*encoded), _here.brought, _here.named))
+        """Decode a task function for the cache.
+
+        Each call first restores the state that it came with.
+        """
+        function, restorers, named = self.load(
+            lambda: (decode(*encoded), _state.restorers, _state.named)
+        )
         if type(function) is FunctionType and function.__name__ not in function.__globals__:
-            named.arrivals.pop(function, None)  # it has no use for its own name
+            named.arrivals.pop(function, None)  # it does not refer to its own name
         if named.arrivals:
-            brought.append(named.restore)
+            restorers.append(named.restore)
         name = name_of(function)
         if type(function) is Afresh:
             function = partial(self._call_afresh, [function], (decode, *encoded))
             if not self.owned:
-                self._own()
-        brought += [attributes.restore for attributes in self.own_classes.values()]
-        if not brought:
+                self._claim_names()
+        restorers += [attributes.restore for attributes in self.own_classes.values()]
+        if not restorers:
             if _wrapped(function) is not None:
                 function.__qualname__ = name
             return function
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            for restore in brought:
+            for restore in restorers:
                 restore()
             try:
-                _here.running = self
+                _state.running = self
                 return function(*args, **kwargs)
             finally:
-                _here.running = None
+                _state.running = None
 
         call.__qualname__ = name
         return call
 
-    def _call_afresh(self, unused: list[Afresh], how: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _call_afresh(
+        self, unused: list[Afresh], load_args: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
         try:
             copy = unused.pop()
         except IndexError:
             copy = None
-        return (copy or self.load(*how)).function(*args, **kwargs)
+        return (copy or self.load(*load_args)).function(*args, **kwargs)
 
     def initialize(self, decode: Callable[..., Any], *encoded: Any) -> None:
-        """Runs the initializer."""
+        """Decode and run the initializer."""
         self.initialized = False
         initializer, arguments = self.load(decode, *encoded)
         initializer(*arguments)
-        self._own()
+        self._claim_names()
 
-    def _own(self) -> None:
+    def _claim_names(self) -> None:
         self.own_names = {(at, name) for at, names in self.shared.items() for name in [*names]}
         self.initialized = self.owned = True
 
     def update(self, namespace: Globals, values: Globals) -> None:
-        """Takes over what the script has changed, unless it is the worker's."""
+        """Apply the values that the script has changed, except those that the worker owns."""
         sent = namespace[SENT]
         for name, value in values.items():
             if name not in sent or sent[name] is not value:
@@ -185,15 +197,15 @@ def _wrapped(function: Any) -> Any:
 
 
 def name_of(function: Any) -> str:
-    """What a callable is called in messages and on the dashboard: not by what wraps it."""
+    """Return the name of the unwrapped callable, for messages and the dashboard."""
     while (inner := _wrapped(function)) is not None:
         function = inner
     return str(getattr(function, "__qualname__", None) or type(function).__qualname__)
 
 
-@lru_cache(maxsize=1024)  # asked at each submit, of the same few functions
+@lru_cache(maxsize=1024)  # each submit calls this, mostly for the same functions
 def globals_of(code: CodeType) -> frozenset[str]:
-    """The names of the globals that the code uses, or the functions and classes in it."""
+    """Return the global names that the code and its nested functions and classes use."""
     steps = dis.get_instructions(code)
     names = [step.argval for step in steps if "GLOBAL" in step.opname or step.opname == "LOAD_NAME"]
     inner = [globals_of(one) for one in code.co_consts if type(one) is CodeType]
@@ -201,59 +213,59 @@ def globals_of(code: CodeType) -> frozenset[str]:
 
 
 def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:
-    """Makes a function that is being unpickled, among the globals that it is to have."""
-    within = _here.loading
-    if within is None:
+    """Create a function that is being unpickled, with shared globals if there are any."""
+    loading = _state.loading
+    if loading is None:
         return make(code, copied, *more)
-    if not within.initialized:
-        within.shared.setdefault(copied[ORIGIN], {**copied, SENT: {}})
-    return make(code, within.shared.get(copied[ORIGIN], copied), *more)
+    if not loading.initialized:
+        loading.shared.setdefault(copied[ORIGIN], {**copied, SENT: {}})
+    return make(code, loading.shared.get(copied[ORIGIN], copied), *more)
 
 
-def name_function(made: FunctionType, arrive: Callable[[], None]) -> None:
-    """Has the name of a function that is unpickled mean it: now, and for what has brought it."""
-    _Named.in_force = None
+def name_function(function: FunctionType, arrive: Callable[[], None]) -> None:
+    """Bind an unpickled function to its name, now and before each task that it arrived with."""
+    _NamedFunctions.active = None
     arrive()
-    if _here.loading is not None:
-        _here.named.arrivals[made] = arrive
+    if _state.loading is not None:
+        _state.named.arrivals[function] = arrive
 
 
 def restore_before_calls(restore: Callable[[], None]) -> None:
     """Have the function that is being unpickled call `restore` before each of its tasks."""
-    if _here.loading is not None:
-        _here.brought.append(restore)
+    if _state.loading is not None:
+        _state.restorers.append(restore)
 
 
 def take_globals(namespace: Globals, values: Globals) -> Globals:
-    """Takes what such a function has brought, if it shares its globals; returns what is left."""
-    if _here.loading is None or SENT not in namespace:
+    """Merge a function's values into its globals if they are shared. Return the unmerged values."""
+    if _state.loading is None or SENT not in namespace:
         return values
-    _here.loading.update(namespace, values)
-    _here.brought.append(partial(_here.loading.update, namespace, values))
+    _state.loading.update(namespace, values)
+    _state.restorers.append(partial(_state.loading.update, namespace, values))
     return {}
 
 
 def globals_to_send(namespace: Globals, values: Globals) -> Globals:
-    """What a function takes along from here: not the initializer's connections and models."""
+    """Return the globals to pickle with a function, without those that the initializer set."""
     sent = namespace.get(SENT)
     return values if sent is None else {name: sent[name] for name in values if name in sent}
 
 
-def set_up_class(kind: type, names: Iterable[str], set_up: Callable[[], None]) -> None:
-    """Has these attributes of a class that is being unpickled set, unless they are to stay."""
-    within = _here.loading
-    if within is None and _here.running is not None and kind in _here.running.classes:
-        return  # a stored object's, or a result's: the task has brought its own
-    if within is not None and kind in within.own_classes:
-        attributes = within.own_classes[kind]
+def set_up_class(cls: type, names: Iterable[str], set_up: Callable[[], None]) -> None:
+    """Set the attributes of a class that is being unpickled, unless the current ones must stay."""
+    loading = _state.loading
+    if loading is None and _state.running is not None and cls in _state.running.classes:
+        return  # loaded with a stored object or a result; the task's own version wins
+    if loading is not None and cls in loading.own_classes:
+        attributes = loading.own_classes[cls]
         attributes.restore()
     else:
-        _put_aside(kind)
+        _deactivate(cls)
         set_up()
-        if within is None:
+        if loading is None:
             return
-        attributes = _Attributes(kind, names)
-        within.classes.add(kind)
-        if not within.initialized:
-            within.own_classes[kind] = attributes
-    _here.brought.append(attributes.restore)
+        attributes = _Attributes(cls, names)
+        loading.classes.add(cls)
+        if not loading.initialized:
+            loading.own_classes[cls] = attributes
+    _state.restorers.append(attributes.restore)

@@ -29,71 +29,77 @@ from dsm_native._native.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
 
 DEPTH_MAX = 100
-GRACE_S = 0.002  # who has asked for something may not wait for it yet
-STILL_S = 0.1  # without using the processor; as much again for each task that runs here already
+GRACE_S = 0.002  # a task that has just submitted may not be waiting yet
+STALL_S = 0.1  # without CPU use before a task counts as blocked, per running task
 IDLE_SLICES = 10
 ORPHAN_GRACE_S = 0.4
 
 
 class _Run:
-    """A task that runs here, and what it has asked for."""
+    """A task that runs on this node, and the tasks that it has submitted."""
 
     def __init__(self, depth: int, serial: int = 0, thread: int | None = None) -> None:
         self.depth, self.serial = depth, serial
-        self.thread = thread  # as the kernel numbers it
-        self.asked: deque[Task] = deque()
-        self._used, self._since = "", 0.0  # processor time, and when it last grew
+        self.thread = thread  # the native thread id
+        self.submitted: deque[Task] = deque()
+        self._used, self._since = "", 0.0  # the CPU time, and when it last increased
 
-    def stands(self, still_s: float) -> bool:
-        """Whether something is not done that it has asked for, or it has not moved for so long."""
-        while self.asked and self.asked[0].receiver is None:
-            self.asked.popleft()
-        if self.asked:
+    def is_blocked(self, stall_s: float) -> bool:
+        """Return whether the task has unfinished subtasks, or has used no CPU for `stall_s`."""
+        while self.submitted and self.submitted[0].receiver is None:
+            self.submitted.popleft()
+        if self.submitted:
             return True
-        used, now = _processor_time(self.thread), time.monotonic()
+        used, now = _cpu_time(self.thread), time.monotonic()
         if used != self._used:
             self._used, self._since = used, now
-        return now - self._since >= still_s
+        return now - self._since >= stall_s
 
 
 class Subtasks:
-    """The threads of one node process. `ask` is for any thread of a task."""
+    """The task threads of one node process. Any thread of a task may call `register`."""
 
     def __init__(self, endpoint: WorkerEndpoint) -> None:
         self._endpoint = endpoint
         self.pid = os.getpid()
-        self.leaving = False  # a new process is to take this one's place once its tasks are done
+        self.leaving = False  # whether the process is to be replaced when its tasks finish
         self._main = _Run(0)
         self._main_thread = threading.main_thread().native_id
-        self._runs: list[_Run] = []  # in threads of their own
+        self._runs: list[_Run] = []  # the tasks that have their own threads
         self._orphan = (0, 0.0)  # the latest task that was interrupted, and when
-        self._mine = threading.local()
-        Thread(self._help, name="dsm subtasks").start()
+        self._local = threading.local()
+        Thread(self._serve_nested, name="dsm subtasks").start()
 
     def _main_run(self) -> _Run:
-        """What the main thread is doing; threads that a task has started count as its own."""
+        """Return the main thread's task. Threads that a task has started count as that task."""
         if self._main.serial != self._endpoint.task:
             self._main = _Run(self._endpoint.depth, self._endpoint.task, self._main_thread)
         return self._main
 
     @property
     def depth(self) -> int:
-        """How many tasks wait for the one that the calling thread runs."""
-        return (getattr(self._mine, "run", None) or self._main_run()).depth
+        """The nesting depth of the task that the calling thread runs."""
+        return (getattr(self._local, "run", None) or self._main_run()).depth
 
-    def ask(self, tasks: Iterable[Task]) -> Iterator[Task]:
-        """A task submits these. UsageError, before the first one is made, when too many tasks wait
-        for tasks."""
-        run = getattr(self._mine, "run", None) or self._main_run()
+    def register(self, tasks: Iterable[Task]) -> Iterator[Task]:
+        """Record tasks that the calling task submits.
+
+        Raises:
+            UsageError: If the nesting is too deep. No task has been created at that point.
+        """
+        run = getattr(self._local, "run", None) or self._main_run()
         if run.depth >= DEPTH_MAX:
-            raise UsageError(f"tasks wait for tasks {DEPTH_MAX} deep on node {self._endpoint.node}")
-        return self._noted(run, tasks)
+            raise UsageError(
+                f"cannot submit a task on node {self._endpoint.node}: tasks are nested "
+                f"{DEPTH_MAX} deep, which is the limit; reduce the depth of the recursion"
+            )
+        return self._record(run, tasks)
 
-    def _noted(self, run: _Run, tasks: Iterable[Task]) -> Iterator[Task]:
+    def _record(self, run: _Run, tasks: Iterable[Task]) -> Iterator[Task]:
         try:
-            for task in tasks:  # those of a map are made here, and may fail to be
+            for task in tasks:  # a map creates its tasks here, which may raise
                 task.depth = run.depth + 1
-                run.asked.append(task)
+                run.submitted.append(task)
                 yield task
         finally:
             self._endpoint.call()
@@ -105,19 +111,19 @@ class Subtasks:
 
     @property
     def idle(self) -> bool:
-        """Whether no thread but the main one is inside a task."""
+        """Whether no thread other than the main thread is running a task."""
         return not self._runs
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """While a task of this node waits for others: it has room for one that they need."""
+        """Mark the calling task as waiting, so that the node can start a task that it needs."""
         self._endpoint.pause(True)
         try:
             yield
         finally:
             self._endpoint.pause(False)
 
-    def _help(self) -> None:
+    def _serve_nested(self) -> None:
         try:
             while True:
                 self._endpoint.await_call(IDLE_SLICES)
@@ -125,13 +131,13 @@ class Subtasks:
                 self._endpoint.slow.look_around()
                 time.sleep(GRACE_S)
                 while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
-                    if self._endpoint.nested and not (self._there_is_room() and self._begin()):
+                    if self._endpoint.nested and not (self._can_start() and self._start_deepest()):
                         self._endpoint.await_call(1)
         except ClosedError:
             pass  # the main thread ends the process
 
     def _end_orphan(self) -> None:
-        """Ends the main thread's task if who asked for it is gone, and cannot (cancellation.py)."""
+        """End the main thread's task if its submitter has died and so cannot cancel it."""
         if not self._endpoint.orphaned():
             return
         serial, now = self._endpoint.task, time.monotonic()
@@ -141,14 +147,18 @@ class Subtasks:
         elif now - self._orphan[1] > ORPHAN_GRACE_S:
             end_at_once()
 
-    def _there_is_room(self, but: _Run | None = None) -> bool:
-        """Whether all tasks that run here, but for that one, wait or stand still."""
+    def _can_start(self, excluded: _Run | None = None) -> bool:
+        """Return whether all running tasks other than `excluded` are waiting or blocked."""
         if not self._endpoint.inside:
             return False  # the main thread is about to take the next one
-        still_s = STILL_S * (1 + len(self._runs))
-        return all(run.stands(still_s) for run in [self._main_run(), *self._runs] if run is not but)
+        stall_s = STALL_S * (1 + len(self._runs))
+        return all(
+            run.is_blocked(stall_s)
+            for run in [self._main_run(), *self._runs]
+            if run is not excluded
+        )
 
-    def _begin(self) -> bool:
+    def _start_deepest(self) -> bool:
         entry = self._endpoint.deepest()
         if entry is None:
             return False
@@ -158,13 +168,13 @@ class Subtasks:
         return True
 
     def _run(self, run: _Run, entry: Any) -> None:
-        self._mine.run, run.thread = run, threading.get_native_id()
+        self._local.run, run.thread = run, threading.get_native_id()
         try:
             while entry is not None:
                 run.depth = entry[0]
                 self._endpoint.run_now(entry)
-                run.asked.clear()
-                entry = self._endpoint.deepest() if self._there_is_room(run) else None
+                run.submitted.clear()
+                entry = self._endpoint.deepest() if self._can_start(run) else None
         except ClosedError:
             pass  # the main thread ends the process
         finally:
@@ -173,16 +183,16 @@ class Subtasks:
 
 
 def end_at_once() -> None:
-    """Kills this node's process and, with it, the programs that its tasks have started."""
+    """Kill this node's process and the programs that its tasks have started."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _processor_time(thread: int | None) -> str:
-    """What a thread of ours has used; "" if that cannot be told."""
+def _cpu_time(thread: int | None) -> str:
+    """Return the CPU time of a thread of this process, or "" if it cannot be read."""
     try:
         with open(f"/proc/self/task/{thread}/stat") as file:
             return " ".join(file.read().rpartition(")")[2].split()[11:13])
-    except OSError:  # it has not begun, or has ended, or we have no descriptor left to look
+    except OSError:  # the thread is not running, or no file descriptor is free
         return ""

@@ -39,20 +39,22 @@ class RemoteTraceback(Exception):  # noqa: N818 - it is a cause, not an error of
         return f'\n"""\n{self.args[0]}"""'
 
 
-class _Made:
-    """Stands for an exception whose class cannot be called with its `args` alone.
+class _WithoutInit:
+    """Wraps an exception whose class cannot be called with its `args` alone.
 
-    Unpickles as the exception itself, made without its `__init__`, as it was when it was raised.
+    It unpickles as the exception itself, with the same state but without calling `__init__`.
     """
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _made, (type(self.error), self.error.args, dict(self.error.__dict__))
+        return _rebuild_exception, (type(self.error), self.error.args, dict(self.error.__dict__))
 
 
-def _made(kind: type[BaseException], args: tuple[Any, ...], state: dict[str, Any]) -> BaseException:
+def _rebuild_exception(
+    kind: type[BaseException], args: tuple[Any, ...], state: dict[str, Any]
+) -> BaseException:
     error = kind.__new__(kind, *args)
     error.args = args
     error.__dict__.update(state)
@@ -60,25 +62,25 @@ def _made(kind: type[BaseException], args: tuple[Any, ...], state: dict[str, Any
 
 
 def failure(error: BaseException, extension: Extension | None = None) -> tuple[bytes, str]:
-    """The pickled exception, and its traceback as text. Whatever the exception is, never raises."""
-    trace = "".join(_told(_formatted, error))
-    for form in (error, _Made(error)):
+    """Return the pickled exception and its traceback as text. Never raises."""
+    trace = "".join(_describe(_format_traceback, error))
+    for form in (error, _WithoutInit(error)):
         try:
             data = pickled(form, extension=extension)
             if isinstance(pickle.loads(data), BaseException):
                 return data, trace
-        except BaseException:  # it runs code of the exception's own, which may even want to exit
+        except BaseException:  # the exception's own code may raise anything, even SystemExit
             continue
-    # An exception that does not survive pickling is told as text.
-    return pickle.dumps(RuntimeError("".join(_told(repr, error))), 5), trace
+    # An exception that does not survive pickling is sent as text.
+    return pickle.dumps(RuntimeError("".join(_describe(repr, error))), 5), trace
 
 
-def _formatted(error: BaseException) -> list[str]:
-    return traceback.format_exception(type(error), error, _of_user(error.__traceback__))
+def _format_traceback(error: BaseException) -> list[str]:
+    return traceback.format_exception(type(error), error, _user_frames(error.__traceback__))
 
 
-def _of_user(trace: TracebackType | None) -> TracebackType | None:
-    """The trace without those of our functions that call a user's."""
+def _user_frames(trace: TracebackType | None) -> TracebackType | None:
+    """Return the traceback without the leading frames of dsm_native."""
     while trace is not None:
         folder, name = os.path.split(trace.tb_frame.f_code.co_filename)
         if name not in _CALLERS or "dsm_native" not in folder:
@@ -88,31 +90,35 @@ def _of_user(trace: TracebackType | None) -> TracebackType | None:
 
 
 def _with_lines(trace: str) -> str:
-    """Puts in the lines of source that this process knows and the node did not."""
+    """Add the source lines that this process has and the node did not."""
 
-    def completed(place: re.Match[str]) -> str:
-        line = linecache.getline(place[1], int(place[2])).strip()
-        return place[0] + f"    {line}\n" * bool(line)
+    def add_line(match: re.Match[str]) -> str:
+        line = linecache.getline(match[1], int(match[2])).strip()
+        return match[0] + f"    {line}\n" * bool(line)
 
-    return _WITHOUT_LINE.sub(completed, trace)
+    return _WITHOUT_LINE.sub(add_line, trace)
 
 
-def _told(teller: Callable[[BaseException], Iterable[str]], error: BaseException) -> Iterable[str]:
+def _describe(
+    formatter: Callable[[BaseException], Iterable[str]], error: BaseException
+) -> Iterable[str]:
     try:
-        return list(teller(error))
-    except BaseException as why:
-        return [f"{type(error).__qualname__}, which cannot be told: {type(why).__qualname__}\n"]
+        return list(formatter(error))
+    except BaseException as cause:
+        return [
+            f"{type(error).__qualname__}, which cannot be formatted: {type(cause).__qualname__}\n"
+        ]
 
 
 def failure_of(data: bytes, trace: str) -> BaseException:
-    """The exception again, with its trace as the cause."""
+    """Unpickle an exception, and set its remote traceback as the cause."""
     error: BaseException
     try:
-        told = pickle.loads(data)
-        error = told if isinstance(told, BaseException) else RuntimeError(repr(told))
+        loaded = pickle.loads(data)
+        error = loaded if isinstance(loaded, BaseException) else RuntimeError(repr(loaded))
     except KeyboardInterrupt:
         raise
-    except BaseException as why:  # sys.exit() too
-        error = why.with_traceback(None)  # which refers to this frame
+    except BaseException as cause:  # sys.exit() too
+        error = cause.with_traceback(None)  # the traceback refers to this frame
     error.__cause__ = RemoteTraceback(_with_lines(trace))
     return error

@@ -60,28 +60,29 @@ from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.pickling import Extension, pickled
 from dsm_native.tasks.spill import SpillFile, allocate, folder
 
-REGION = "\0payloads"  # no user's region begins with a zero
+REGION = "\0payloads"  # user region names cannot start with a null character
 LARGE_BYTES = 32768
-INLINE_BYTES = RECORD_BYTES_MAX - 2048  # what a record holds beside a payload's own description
-# Bytes of the keys, buffers, bytes of the body, its checksum. The body, which is the sizes of the
-# buffers and the pickle, follows the keys; if it is too long for a record, it is stored first.
+INLINE_BYTES = RECORD_BYTES_MAX - 2048  # a record's capacity, less the payload's description
+# The length of the keys, the number of buffers, the length of the body and its checksum. The body
+# holds the buffer sizes and the pickle. It follows the keys, or is stored before the buffers if it
+# is too long for a record.
 _HEAD = struct.Struct("<HIQQ")
 _ALIGNMENT = 64
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
 READ_ONLY = "r."
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
-# Codecs whose payload begins with the bytes of a key.
+# Codecs whose payload refers to stored buffers by key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
 
-Encoded = tuple[bytes, int, Any]  # payload, codec, what must live as long as it is needed
+Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
 
 
 _ATOMS = {int, float, complex, bool, str, bytes, type(None)}
 
 
 class _Raw:
-    """Stands for long `bytes`, which pickle would copy into its stream."""
+    """Wraps large `bytes`, which pickle would otherwise copy into its stream."""
 
     __slots__ = ("data",)
 
@@ -92,20 +93,20 @@ class _Raw:
         return bytes, (pickle.PickleBuffer(self.data),)
 
 
-def _shielded(value: Any) -> Any:
-    """The value with _Raw in place of long `bytes`, also those that stand in a tuple or a dict."""
+def _wrap_large_bytes(value: Any) -> Any:
+    """Wrap large `bytes` in `_Raw`, including those directly inside a tuple or dict."""
     kind = type(value)
     if kind is bytes:
         return _Raw(value) if len(value) > LARGE_BYTES else value
     if kind is tuple:
-        return tuple(map(_shielded, value)) if _has_long(value) else value
-    # A dict of atoms: nothing in it can refer to it, so nobody sees that it is another.
-    if kind is dict and _has_long(value.values()) and {*map(type, value.values())} <= _ATOMS:
-        return {name: _shielded(item) for name, item in value.items()}
+        return tuple(map(_wrap_large_bytes, value)) if _has_large_bytes(value) else value
+    # Atoms cannot refer to their dict, so replacing it with a copy is not observable.
+    if kind is dict and _has_large_bytes(value.values()) and {*map(type, value.values())} <= _ATOMS:
+        return {name: _wrap_large_bytes(item) for name, item in value.items()}
     return value
 
 
-def _has_long(items: Iterable[Any]) -> bool:
+def _has_large_bytes(items: Iterable[Any]) -> bool:
     for item in items:  # noqa: SIM110 - called for each item of a map
         if type(item) is bytes and len(item) > LARGE_BYTES:
             return True
@@ -115,24 +116,24 @@ def _has_long(items: Iterable[Any]) -> bool:
 _numbers = itertools.count()
 
 
-def place_of(keys: list[bytes]) -> bytes:
-    """Keys of one sender as a description holds them."""
+def join_keys(keys: list[bytes]) -> bytes:
+    """Join the keys of one sender into the compact form that a payload contains."""
     if len(keys) == 1:
         return keys[0]
     return b",".join([keys[0], *(key[key.rindex(b".") + 1 :] for key in keys[1:])])
 
 
-def keys_at(place: bytes) -> tuple[bytes, ...]:
-    """The keys again."""
-    if b"," not in place:
-        return (place,)
-    first, *others = place.split(b",")
+def split_keys(joined: bytes) -> tuple[bytes, ...]:
+    """Split the result of `join_keys` into the original keys."""
+    if b"," not in joined:
+        return (joined,)
+    first, *others = joined.split(b",")
     sender = first[: first.rindex(b".") + 1]
     return first, *(sender + number for number in others)
 
 
 def _parts(stored: list[memoryview], sizes: tuple[int, ...]) -> list[memoryview]:
-    """The buffers that `keep` has stored: one behind the other, or each by itself."""
+    """Return the buffers that `store_buffers` stored, either in one object or separately."""
     if len(stored) > 1:
         return stored
     parts, start = [], 0
@@ -160,19 +161,21 @@ def _copy(view: memoryview) -> memoryview:
 
 
 class Payloads:
-    """Encodes and decodes on behalf of one process; opens the region when it is first needed.
+    """Encodes and decodes task data for one process. The region is opened at first use.
 
-    to: the participant that results are for; None: what is sent are tasks, for any node.
+    Args:
+        handle: The cluster.
+        to: The participant that receives the results, or None for data that any node may read.
     """
 
     shares_tensors = False  # a node cannot keep a result alive until the submitter has mapped it
 
     def __init__(self, handle: Handle, to: int | None = None) -> None:
         self._handle = handle
-        self._place = handle.participant
-        # In every key, so that what a killed process left can be told.
-        self._sender = f"{self._place}-{os.getpid()}>{'' if to is None else to}."
-        self.stored_bytes = 0  # ever
+        self._slot = handle.participant
+        # Every key has this prefix, which identifies the leftovers of a killed process.
+        self._sender = f"{self._slot}-{os.getpid()}>{'' if to is None else to}."
+        self.stored_bytes = 0  # a running total
         self._region: RegionCore | None = None
         self._is_shm_small: bool | None = None
         self.spill: SpillFile | None = None  # the submitter's file
@@ -185,39 +188,39 @@ class Payloads:
         return self._region
 
     def encode(self, value: Any) -> Encoded:
-        """One value: an argument that stands alone, or a result."""
-        taken_along = handed(self._handle, value)
-        if taken_along is not value:
-            return self._encode(taken_along, PICKLE, SPLIT_PICKLE)
+        """Encode a single argument or a result."""
+        with_session = handed(self._handle, value)
+        if with_session is not value:
+            return self._encode(with_session, PICKLE, SPLIT_PICKLE)
         arrays = arrays_among((value,), LARGE_BYTES)
         if arrays is not None:
             return self._store(arrays, (value,), b"", ARRAY)
-        return self._encode(_shielded(value), PICKLE, SPLIT_PICKLE)
+        return self._encode(_wrap_large_bytes(value), PICKLE, SPLIT_PICKLE)
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Encoded:
-        """All arguments of a call."""
-        args = tuple(_shielded(value) for value in args)
-        kwargs = {name: _shielded(value) for name, value in kwargs.items()}
+        """Encode all arguments of a call."""
+        args = tuple(_wrap_large_bytes(value) for value in args)
+        kwargs = {name: _wrap_large_bytes(value) for name, value in kwargs.items()}
         call = (args, kwargs)
-        taken_along = handed(self._handle, call)
-        if taken_along is not call:
-            return self._encode(taken_along, CALL, SPLIT_CALL)
+        with_session = handed(self._handle, call)
+        if with_session is not call:
+            return self._encode(with_session, CALL, SPLIT_CALL)
         arrays = arrays_among(args, LARGE_BYTES)
         if arrays is not None:
             rest, large, shared = self._pickled((arrays.without(args), kwargs))
-            # One of them may be among what is large in the rest, and must not become two.
+            # A large buffer in `rest` may be one of the arrays, and must retain its identity.
             if not large and not shared and len(rest) <= INLINE_BYTES:
                 return self._store(arrays, args, rest, CALL_ARRAYS)
         return self._encode(call, CALL, SPLIT_CALL)
 
     def _store(self, arrays: Arrays, values: tuple[Any, ...], rest: bytes, codec: int) -> Encoded:
-        place, held = self.keep(arrays.bytes_of(values))
-        return arrays.description(place, rest), codec, held
+        joined, held = self.store_buffers(arrays.bytes_of(values))
+        return arrays.description(joined, rest), codec, held
 
-    def keep(self, parts: list[Any]) -> tuple[bytes, Any]:
-        """Stores buffers: where they are, for `keys_at`, and what keeps them there.
+    def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
+        """Store buffers. Return their joined keys and the objects that keep them stored.
 
-        Here as one object, which stays until somebody deletes it: the receiver.
+        This class stores them as one object, which the receiver deletes.
         """
         key = self.store_together(self.new_key(), parts)
         return key, (key,)
@@ -264,7 +267,7 @@ class Payloads:
         return self._is_shm_small and free - size < total // 4
 
     def new_key(self) -> bytes:
-        """A key that is never used again."""
+        """Return a key that is never reused."""
         return f"{self._sender}{next(_numbers)}".encode()
 
     def _pickled(self, value: Any) -> tuple[bytes, list[memoryview], list[Any] | None]:
@@ -272,7 +275,7 @@ class Payloads:
         buffers: list[memoryview] = []
         shared: list[Any] | None = [] if self.shares_tensors else None
 
-        def keep(buffer: pickle.PickleBuffer) -> bool:
+        def buffer_callback(buffer: pickle.PickleBuffer) -> bool:
             raw = buffer.raw()
             if raw.nbytes <= LARGE_BYTES:
                 return True
@@ -280,7 +283,7 @@ class Payloads:
             return False
 
         extension = None if self.extension is None else self.extension()
-        data = pickled(value, keep, buffers.clear, extension=extension, shared=shared)
+        data = pickled(value, buffer_callback, buffers.clear, extension=extension, shared=shared)
         return data, buffers, shared
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:
@@ -289,14 +292,17 @@ class Payloads:
         return payload, codec, (held, shared) if shared else held
 
     def pack(self, data: bytes, buffers: list[memoryview], small: int, large: int) -> Encoded:
-        """A pickle and what was left out of it: `small` if it is all in a record, else `large`."""
+        """Pack a pickle and its buffers.
+
+        The codec is `small` if one record fits all, else `large`.
+        """
         body = struct.pack(f"<{len(buffers)}Q", *(buffer.nbytes for buffer in buffers)) + data
         inline = len(body) <= INLINE_BYTES
         if inline and not buffers:
             return data, small, ()
-        place, held = self.keep(buffers if inline else [body, *buffers])
-        head = _HEAD.pack(len(place), len(buffers), len(body), 0 if inline else checksum(body))
-        return head + place + (body if inline else b""), large, held
+        joined, held = self.store_buffers(buffers if inline else [body, *buffers])
+        head = _HEAD.pack(len(joined), len(buffers), len(body), 0 if inline else checksum(body))
+        return head + joined + (body if inline else b""), large, held
 
     def open(self, task: Task) -> tuple[bytes, ...]:
         """Copy an answered task's buffers into private memory and return their keys.
@@ -315,9 +321,9 @@ class Payloads:
         return keys
 
     def read(self, task: Outcome) -> tuple[bool, Any]:
-        """What an answered task came to: whether it is a result; the result, or the exception.
+        """Return `(True, result)` or `(False, exception)` for an answered task.
 
-        Unpickles, which may run anything and raise anything: the caller holds nothing.
+        Unpickling may run any code and raise any exception, so the caller must hold no lock.
         """
         value = task.outcome
         if task.kind == ENDED:
@@ -329,8 +335,8 @@ class Payloads:
         if task.kind == RESULT:
             return True, value
         if task.kind == REFUSED:
-            why = f"the initializer failed on node {task.channel}:\n{value}"
-            return False, InitializerError(why)
+            message = f"the initializer failed on node {task.channel}:\n{value}"
+            return False, InitializerError(message)
         return False, failure_of(*value)
 
     def _load(
@@ -349,7 +355,9 @@ class Payloads:
         if codec in (PICKLE, CALL):
             return pickle.loads(payload)
         if codec not in STORED:
-            raise CorruptError(f"a payload of unknown codec {codec}")
+            raise CorruptError(
+                f"cannot decode task data: unknown codec {codec}; submit the task again"
+            )
         stored = [self._load(key, self.spill, private) for key in self.keys_of(codec, payload)]
         return self._decode(codec, payload, stored)
 
@@ -363,14 +371,15 @@ class Payloads:
             for position, array in arrays:
                 args[position] = array
             return args, kwargs
-        named, count, length, check = _HEAD.unpack_from(payload)
-        body: Any = payload[_HEAD.size + named :]
+        keys_length, count, length, check = _HEAD.unpack_from(payload)
+        body: Any = payload[_HEAD.size + keys_length :]
         if not body:
             first, *others = stored
             body = first[:length]
             if checksum(body) != check:
                 raise CorruptError(
-                    f"the pickle of payload {self.keys_of(codec, payload)[0]!r} does not verify"
+                    f"cannot decode task data {self.keys_of(codec, payload)[0]!r}: its checksum "
+                    "does not match; submit the task again"
                 )
             stored = others or [first[_padded(length) :]]
         sizes = struct.unpack_from(f"<{count}Q", body)
@@ -378,14 +387,14 @@ class Payloads:
 
     @staticmethod
     def keys_of(codec: int, payload: bytes) -> tuple[bytes, ...]:
-        """The keys of the payloads that an encoded value needs."""
+        """Return the keys of the stored buffers that an encoded value refers to."""
         if codec not in STORED:
             return ()
         at = ARRAYS_HEAD_BYTES if codec in (ARRAY, CALL_ARRAYS) else _HEAD.size
-        return keys_at(payload[at : at + int.from_bytes(payload[:2], "little")])
+        return split_keys(payload[at : at + int.from_bytes(payload[:2], "little")])
 
     def drop(self, keys: Iterable[bytes]) -> None:
-        """Deletes payloads; whoever looks at them keeps his view."""
+        """Delete stored buffers. Existing views of them stay valid."""
         for key in keys:
             offset = spill_offset(key)
             if offset is None:
@@ -395,31 +404,38 @@ class Payloads:
                 self.spill.free(offset)
 
     def forget_predecessors(self) -> None:
-        """Deletes what was of, or for, whoever had this place before: perhaps this very process."""
+        """Delete the data addressed to earlier users of this participant slot.
+
+        That may include an earlier scheduler of this process.
+        """
         for key in self._keys():
-            if f">{self._place}." in key:
+            if f">{self._slot}." in key:
                 self.drop((key.encode(),))
 
-    def forget_results(self, place: int, pid: int) -> None:
-        """Deletes what a process that has ended had for us, but could not send any more."""
+    def forget_results(self, slot: int, pid: int) -> None:
+        """Delete the results that an exited process stored for this one but never sent."""
         for key in self._keys():
-            if key.startswith(f"{place}-{pid}>{self._place}."):
+            if key.startswith(f"{slot}-{pid}>{self._slot}."):
                 self.drop((key.encode(),))
 
     def forget_dead(self, dead: Container[tuple[int, int]]) -> None:
-        """Deletes what is of tasks of killed processes: of those who have no place any more, or as
-        a node (place, incarnation) have one until the next comes."""
-        keys = self._keys()  # first: who has a place by then has not left these
-        living = {
+        """Delete the task data of killed processes.
+
+        `dead` lists the (slot, incarnation) of dead nodes, which occupy their slots until they are
+        replaced.
+        """
+        # Read first, so that the owner of each key is listed below if it is alive.
+        keys = self._keys()
+        live_pids = {
             str(entry["index"]): str(entry["pid"])
             for entry in (self._handle.participants() if keys else [])
             if entry["alive"] and (entry["index"], entry["incarnation"]) not in dead
         }
         for key in keys:
             sender, _, rest = key.partition(">")
-            place, _, pid = sender.partition("-")
+            slot, _, pid = sender.partition("-")
             receiver = rest.partition(".")[0]
-            if receiver not in living or (place == receiver and living[place] != pid):
+            if receiver not in live_pids or (slot == receiver and live_pids[slot] != pid):
                 self.drop((key.encode(),))
 
     def _keys(self) -> list[str]:

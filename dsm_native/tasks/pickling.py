@@ -42,21 +42,20 @@ Extension = Callable[[Any, Callable[[Any], Any]], Any]
 
 MAIN = ("__main__", "__mp_main__")
 _unimportable: set[str] = set()
-_marks: list[bytes] = []  # their names, as pickles have them
+_encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
 _uses_reducers = False  # whether a plain pickle has ever had to be redone
 _arrive: Callable[[str, Any, int], None]
-_numbers: WeakKeyDictionary[Any, int] = (
-    WeakKeyDictionary()
-)  # of what `__main__` defines: as it came
+# The sequence number of each definition of `__main__`.
+_numbers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 _next = itertools.count(1)
-_is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()  # of classes that went or came
+_is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()  # for classes sent or received
 
 
 def pickled(
     value: Any,
-    keep: Callable[[pickle.PickleBuffer], Any] | None = None,
-    begin_again: Callable[[], None] = lambda: None,
+    buffer_callback: Callable[[pickle.PickleBuffer], Any] | None = None,
+    on_restart: Callable[[], None] = lambda: None,
     arrays: Callable[[Any], Any] | None = None,
     by_value: list[Any] | None = None,
     extension: Extension | None = None,
@@ -66,8 +65,8 @@ def pickled(
 
     Args:
         value: The value.
-        keep: Called with each buffer. It returns True to keep the buffer inside the pickle.
-        begin_again: Called when pickling restarts, which voids the buffers passed so far.
+        buffer_callback: Called with each buffer. If it returns True, the buffer stays in-band.
+        on_restart: Called when pickling restarts, which voids the buffers passed so far.
         arrays: Returns the reduction of a numpy array, or None for the default.
         by_value: Receives the classes and functions that are pickled by value.
         extension: Gets the first chance to reduce each object.
@@ -75,30 +74,32 @@ def pickled(
             are unpickled. Without this list, such tensors are copied.
     """
 
-    def keep_plain(buffer: pickle.PickleBuffer) -> Any:
+    def plain_callback(buffer: pickle.PickleBuffer) -> Any:
         if is_read_only(buffer):
             raise _NeedsReducersError
-        return keep is None or keep(buffer)
+        return buffer_callback is None or buffer_callback(buffer)
 
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            data = _dump_by_name(value, keep_plain, begin_again, shared)
+            data = _dump_by_name(value, plain_callback, on_restart, shared)
             special = b"main__" in data or b"multiprocessing" in data
             special = special or (extension is not None and (b"loguru" in data or b"tqdm" in data))
-            if not special and not (_marks and any(mark in data for mark in _marks)):
+            if not special and not (
+                _encoded_names and any(mark in data for mark in _encoded_names)
+            ):
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
-            pass  # of those that cloudpickle cannot pickle either, it tells
-        except RuntimeError as error:  # the same, as `multiprocessing` raises it
+            pass  # cloudpickle either succeeds or reports the error
+        except RuntimeError as error:  # `multiprocessing` refuses with a plain RuntimeError
             if type(error) is not RuntimeError:
                 raise
-    begin_again()
-    # In a spawned child; elsewhere that is another name for __main__.
+    on_restart()
+    # `__mp_main__` is a real module only in a spawned child. Elsewhere it aliases `__main__`.
     if getattr(sys.modules.get(MAIN[1]), "__name__", None) == MAIN[1] not in _unimportable:
         _send_by_value(MAIN[1])
     with io.BytesIO() as file:
         try:
-            pickler = _Pickler(file, 5, buffer_callback=keep)
+            pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
             pickler.arrays, pickler.by_value = arrays, by_value
             pickler.extension, pickler.shared = extension, shared
             pickler.containers = containers.reducers(False)
@@ -107,11 +108,11 @@ def pickled(
             if not isinstance(error, UsageError) and not inheritance.is_refused(error):
                 _name_global(value, error)
             inheritance.advise(error)
-            if _marks:
+            if _encoded_names:
                 error.add_note(
-                    f"{', '.join(sorted(_unimportable))} had tasks run while it was imported, so "
-                    f"what is in it travels by value; nodes import it once those are under "
-                    f'`if __name__ == "__main__":` or in a function'
+                    f"{', '.join(sorted(_unimportable))} ran tasks while it was imported, so its "
+                    "definitions are pickled by value; to let nodes import it, move those calls "
+                    'under `if __name__ == "__main__":` or into a function'
                 )
             raise
         return file.getvalue()
@@ -122,19 +123,19 @@ class _NeedsReducersError(pickle.PicklingError):
 
 
 def _dump_by_name(
-    value: Any, keep: Any, begin_again: Callable[[], None], shared: list[Any] | None
+    value: Any, buffer_callback: Any, on_restart: Callable[[], None], shared: list[Any] | None
 ) -> bytes:
     """Pickle with the C pickler. The reducers cost microseconds, so they are used once needed."""
     global _uses_reducers
     if not _uses_reducers and not plain_pickle_may_copy():
         try:
-            data = pickle.dumps(value, 5, buffer_callback=keep)
+            data = pickle.dumps(value, 5, buffer_callback=buffer_callback)
             if not needs_reducers(data):
                 return data
         except _NeedsReducersError:
             pass
         _uses_reducers = True
-        begin_again()
+        on_restart()
     table = containers.reducers(False)
     if "numpy" in sys.modules:
         table = table | {kind: one for kind, one in reducers().items() if one is reduce_array}
@@ -142,7 +143,7 @@ def _dump_by_name(
     if tensor is not None:
         table = {**table, tensor: functools.partial(_reduce_container, table[tensor], shared)}
     with io.BytesIO() as file:
-        pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+        pickler = pickle.Pickler(file, 5, buffer_callback=buffer_callback)
         pickler.dispatch_table = {**table, **copyreg.dispatch_table}
         pickler.dump(value)
         return file.getvalue()
@@ -156,7 +157,7 @@ def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any
 
 
 class Pickled:
-    """A pickle with the buffers that it lacks; sent on, it arrives as the value."""
+    """A pickle and its out-of-band buffers. When pickled again, it unpickles as the value."""
 
     def __init__(self, data: bytes, *buffers: pickle.PickleBuffer) -> None:
         self._parts = pickle.PickleBuffer(data), *buffers
@@ -170,7 +171,7 @@ def _unpickled(data: bytes, *buffers: Any) -> Any:
 
 
 def _name_global(function: Any, error: Exception) -> None:
-    """Notes which global of a function that goes by value, or of a method, cannot go along."""
+    """Add a note that names each unpicklable global of a function or of a class's methods."""
     if isinstance(function, type):
         for method in vars(function).values():
             _name_global(method, error)
@@ -181,12 +182,12 @@ def _name_global(function: Any, error: Exception) -> None:
             cloudpickle.dumps(function.__globals__.get(name))
         except Exception:
             error.add_note(
-                f"{function.__qualname__}() takes the global {name!r} along to the nodes, which "
-                f"cannot be pickled: make it inside the function; a lock is Cluster.lock(name)"
+                f"{function.__qualname__}() uses the global {name!r}, which cannot be pickled for "
+                "the nodes; create it inside the function, or use Cluster.lock(name) for a lock"
             )
 
 
-# What `functools` and `typing` make of a function or class goes by value where that does.
+# Wrappers from `functools` and `typing` are pickled by value if the wrapped definition is.
 
 
 def _cached(function: Any, maxsize: int | None, typed: bool) -> Any:
@@ -200,9 +201,9 @@ def _reduce_cached(value: Any) -> Any:
 
 
 def _property(function: Any, name: str) -> Any:
-    made = functools.cached_property(function)
-    made.__set_name__(object, name)
-    return made
+    descriptor = functools.cached_property(function)
+    descriptor.__set_name__(object, name)
+    return descriptor
 
 
 def _reduce_property(value: Any) -> Any:  # Python 3.11 has a lock in it
@@ -216,22 +217,22 @@ def _reduce_new_type(value: Any) -> Any:
 
 
 def _dispatching(registry: dict[type, Any]) -> Any:
-    made = functools.singledispatch(registry[object])
+    dispatcher = functools.singledispatch(registry[object])
     for kind, function in registry.items():
-        made.register(kind, function)
-    return made
+        dispatcher.register(kind, function)
+    return dispatcher
 
 
 _DISPATCH = _dispatching({object: _dispatching}).__code__
 
 
 def _reduce_code(code: CodeType) -> Any:
-    """With the name of its file, which newer versions of cloudpickle leave out: for tracebacks."""
+    """Reduce code with its file name, which tracebacks need and newer cloudpickle omits."""
     make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
     return make, tuple(code.co_filename if one == "<dynamic-code>" else one for one in arguments)
 
 
-MADE_OF_FUNCTIONS: dict[type, Callable[[Any], Any]] = {
+WRAPPER_REDUCERS: dict[type, Callable[[Any], Any]] = {
     functools._lru_cache_wrapper: _reduce_cached,
     functools.cached_property: _reduce_property,
     NewType: _reduce_new_type,
@@ -239,9 +240,9 @@ MADE_OF_FUNCTIONS: dict[type, Callable[[Any], Any]] = {
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """As cloudpickle's, and as that of `multiprocessing` for connections, sockets and the like.
+    """cloudpickle's pickler, plus the reducers of `multiprocessing` for connections and sockets.
 
-    A manager's proxy takes its key along: whoever gets it may use it.
+    A manager's proxy is pickled with its authentication key, so that any receiver can use it.
     """
 
     arrays: Callable[[Any], Any] | None
@@ -250,7 +251,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     shared: list[Any] | None
     containers: containers.Reducers
     dispatch_table = ChainMap(
-        {**MADE_OF_FUNCTIONS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
+        {**WRAPPER_REDUCERS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
     )
 
     def reducer_override(self, value: Any) -> Any:
@@ -268,7 +269,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if str(type(value).__module__).startswith("multiprocessing."):
                 inheritance.note(value)
             reducer = reduction.ForkingPickler._extra_reducers.get(type(value))
-            # PyTorch's would share a tensor with the sender, and for one receiver alone.
+            # PyTorch's reducer shares the tensor with the sender and supports only one receiver.
             if reducer is not None and not type(value).__module__.startswith("torch"):
                 return reducer(value)
         managers: Any = sys.modules.get("multiprocessing.managers")
@@ -284,7 +285,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return rebuild, (function, token, serializer, {**settings, **key})
 
 
-# What goes by value out of `__main__` is known on a node by its name, too: see definitions.py.
+# A node also binds definitions of `__main__` to their names (definitions.py).
 
 
 def _known_by_name(value: Any, reduction: Any) -> Any:
@@ -292,15 +293,16 @@ def _known_by_name(value: Any, reduction: Any) -> Any:
     if isinstance(value, type):
         _is_original.setdefault(value, True)
         if issubclass(value, enum.Enum):
-            members = {name: _given_to(value[name]) for name in arguments[3]}
+            members = {name: _member_attributes(value[name]) for name in arguments[3]}
             set_up, state = _set_up_enum, (*state, set_up, members)
         elif vars(value).get("__slots__"):
-            # Set afterwards they are none, and the copy's objects would not fit the original.
+            # Slots take effect only at class creation. Without them, instances of the copy would
+            # not match the original class.
             arguments[3]["__slots__"] = vars(value)["__slots__"]
     else:
-        among, slots = value.__globals__, state[1]
-        arguments[1][namespaces.ORIGIN] = among.get(namespaces.ORIGIN, id(among))
-        slots["__globals__"] = namespaces.globals_to_send(among, slots["__globals__"])
+        namespace, slots = value.__globals__, state[1]
+        arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
+        slots["__globals__"] = namespaces.globals_to_send(namespace, slots["__globals__"])
         make, arguments = namespaces.function_among, (make, *arguments)
     name = value.__qualname__
     number = 0
@@ -309,42 +311,44 @@ def _known_by_name(value: Any, reduction: Any) -> Any:
     return make, arguments, (set_up, state, name, number), None, None, _set_up
 
 
-def _given_to(member: enum.Enum) -> dict[str, Any]:
-    """What its `__init__` has set, without which cloudpickle makes it again."""
+def _member_attributes(member: enum.Enum) -> dict[str, Any]:
+    """Return the attributes that the member's `__init__` set, which cloudpickle omits."""
     return {name: value for name, value in vars(member).items() if not name[0] == name[-1] == "_"}
 
 
-def _set_up_enum(made: Any, state: Any) -> None:
+def _set_up_enum(cls: Any, state: Any) -> None:
     *state, set_up, members = state
-    set_up(made, state)
+    set_up(cls, state)
     for name, attributes in members.items():
-        vars(made[name]).update(attributes)
+        vars(cls[name]).update(attributes)
 
 
-def number_of(made: Any) -> int:
-    """What `serve` tells of: 0 for what is neither a class nor a function of a script."""
-    return _numbers.get(made, 0) if isinstance(made, type | FunctionType) else 0
+def number_of(definition: Any) -> int:
+    """Return the sequence number of a script's class or function, or 0 for any other value."""
+    return _numbers.get(definition, 0) if isinstance(definition, type | FunctionType) else 0
 
 
-def _set_up(made: Any, state: Any) -> None:
+def _set_up(definition: Any, state: Any) -> None:
     set_up, state, name, number = state
-    if not isinstance(made, type):
+    if not isinstance(definition, type):
         slots = state[1]
-        slots["__globals__"] = namespaces.take_globals(made.__globals__, slots["__globals__"])
-        set_up(made, state)
-    elif not _is_original.setdefault(made, False):  # which is not to get its copy's attributes
-        namespaces.set_up_class(made, state[0], functools.partial(set_up, made, state))
-    made.__qualname__ = name  # that of classes in classes is not in their state
+        slots["__globals__"] = namespaces.take_globals(definition.__globals__, slots["__globals__"])
+        set_up(definition, state)
+    elif not _is_original.setdefault(definition, False):  # the original must not be overwritten
+        namespaces.set_up_class(definition, state[0], functools.partial(set_up, definition, state))
+    definition.__qualname__ = name  # the state of a nested class lacks it
     if number and _on_node:
-        _numbers[made] = number
-        if isinstance(made, type):
-            _arrive(name, made, number)
+        _numbers[definition] = number
+        if isinstance(definition, type):
+            _arrive(name, definition, number)
         else:
-            namespaces.name_function(made, functools.partial(_arrive, name, made, number))
+            namespaces.name_function(
+                definition, functools.partial(_arrive, name, definition, number)
+            )
 
 
-def goes_by_value(module: str) -> bool:
-    """Whether what is in the module travels by value."""
+def is_pickled_by_value(module: str) -> bool:
+    """Return whether the module's definitions are pickled by value."""
     if module in MAIN:
         return True
     return bool(_unimportable) and any(
@@ -353,9 +357,9 @@ def goes_by_value(module: str) -> bool:
 
 
 def is_importable(function: Any) -> bool:
-    """Whether the name under which the function is known leads to it in another process too."""
+    """Return whether another process can import the function by its qualified name."""
     module = getattr(function, "__module__", None)
-    if module is None or goes_by_value(module):
+    if module is None or is_pickled_by_value(module):
         return False
     found: Any = sys.modules.get(module)
     for part in getattr(function, "__qualname__", "").split("."):
@@ -366,89 +370,93 @@ def is_importable(function: Any) -> bool:
 def _send_by_value(module: str) -> None:
     cloudpickle.register_pickle_by_value(sys.modules[module])
     _unimportable.add(module)
-    _marks.append(module.encode())
+    _encoded_names.append(module.encode())
 
 
 def tasks_are_submitted() -> None:
-    """Notes modules that have tasks run while they are imported; UsageError if a node does that."""
+    """Mark the modules now being imported as pickled by value. Raise UsageError on a node."""
     for module in being_imported():
         if _on_node:
             raise UsageError(
-                f"module {module!r} is imported on a node for a task, and must not have tasks run "
-                f'by that; put it under `if __name__ == "__main__":` or into a function'
+                f"cannot submit tasks while module {module!r} is being imported on a node; "
+                'move the call under `if __name__ == "__main__":` or into a function'
             )
-        if not goes_by_value(module):
+        if not is_pickled_by_value(module):
             _send_by_value(module)
 
 
 class _Finder:
-    """Stands before Python's own finders on a node, and leaves nearly everything to them."""
+    """A node's first import finder. It defers to the standard finders for most modules."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, _target: Any = None) -> ModuleSpec | None:
-        """Nothing is imported while it is pickled: what is not imported here came by value."""
+        """Refuse imports by the pickler, and patch the modules in `_PATCHES` as they load.
+
+        If a definition's module is not imported on this node, the definition arrived by value.
+        """
         frame = sys._getframe(1)
         while frame.f_back and frame.f_globals.get("__name__") == "importlib._bootstrap":
             frame = frame.f_back
         if frame.f_code in (pickled.__code__, _dump_by_name.__code__):
             raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
-        if name not in _AMENDED:
+        if name not in _PATCHES:
             return None
         spec = PathFinder.find_spec(name, path)
         loader: Any = spec and spec.loader
         load = loader.exec_module
 
-        def load_and_amend(module: Any) -> None:
+        def load_and_patch(module: Any) -> None:
             load(module)
-            _AMENDED[name](module)
+            _PATCHES[name](module)
 
-        loader.exec_module = load_and_amend
+        loader.exec_module = load_and_patch
         return spec
 
 
-# A pool or process that a task starts would look in the node's __main__ for what is the script's.
+# A child that a task starts would search the node's `__main__` for the script's definitions.
 
 
-def _amend(reduction: Any) -> None:
+def _patch_reduction(reduction: Any) -> None:
     reduction.ForkingPickler.reducer_override = _reduce_for_children
 
 
 def _reduce_for_children(_pickler: Any, value: Any) -> Any:
-    if isinstance(value, (type, FunctionType, *MADE_OF_FUNCTIONS)) and value.__module__ == MAIN[0]:
+    if isinstance(value, (type, FunctionType, *WRAPPER_REDUCERS)) and value.__module__ == MAIN[0]:
         return _arrive_in_child, (pickled(value), id(value), number_of(value))
     return NotImplemented
 
 
 def _arrive_in_child(data: bytes, address: int, number: int) -> Any:
-    _amend(sys.modules["multiprocessing.reduction"])  # it may be sent on, or back
-    for known in _numbers.keyrefs():  # a forked child has it, among its initializer's globals
-        if id(made := known()) == address and number_of(made) == number:
-            return made
+    _patch_reduction(sys.modules["multiprocessing.reduction"])  # the child may pickle it again
+    for known in _numbers.keyrefs():  # a forked child has it, with the initializer's globals
+        if id(definition := known()) == address and number_of(definition) == number:
+            return definition
     return cloudpickle.loads(data)
 
 
 def _track_no_memory(tracker: Any) -> None:
-    """A node's resource tracker would delete every `SharedMemory` that a task has opened."""
+    """Stop a node's resource tracker from deleting each `SharedMemory` that a task opens."""
 
-    def but_memory(tell: Callable[[str, str], None], name: str, rtype: str) -> None:
+    def unless_shared_memory(notify: Callable[[str, str], None], name: str, rtype: str) -> None:
         if rtype != "shared_memory":
-            tell(name, rtype)
+            notify(name, rtype)
 
-    tracker.register = functools.partial(but_memory, tracker.register)
-    tracker.unregister = functools.partial(but_memory, tracker.unregister)
+    tracker.register = functools.partial(unless_shared_memory, tracker.register)
+    tracker.unregister = functools.partial(unless_shared_memory, tracker.unregister)
 
 
-_AMENDED = {
-    "multiprocessing.reduction": _amend,
+_PATCHES = {
+    "multiprocessing.reduction": _patch_reduction,
     "multiprocessing.resource_tracker": _track_no_memory,
 }
 
 
 def serve(arrive: Callable[[str, Any, int], None]) -> None:
-    """This process is a node: it imports modules for tasks, and never for their results.
+    """Set up a node, which imports modules for tasks but never to pickle their results.
 
-    arrive: told of each class and function of a script's top level that has come by value, with a
-    number that is greater for what was defined later.
+    Args:
+        arrive: Called with the name, the object and the sequence number of each top-level class or
+            function of a script that arrives by value. Later definitions have higher numbers.
     """
     global _on_node, _arrive
     _on_node, _arrive = True, arrive

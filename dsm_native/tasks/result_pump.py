@@ -39,11 +39,11 @@ class ResultPump:
 
     def __init__(self, wakeup: Wakeup, handle: Handle) -> None:
         self._wakeup, self._handle = wakeup, handle
-        self._place = threading.RLock()  # held by the thread that pumps
+        self._role = threading.RLock()  # held by the thread that pumps
         self._listening = False
-        self._sleepers: deque[Any] = deque()  # a lock for each of them
+        self._sleepers: deque[Any] = deque()  # one lock per sleeping thread
 
-    def tell(self) -> None:
+    def wake_sleepers(self) -> None:
         """Wake the sleeping threads after a result was delivered."""
         with contextlib.suppress(IndexError):
             while self._sleepers:
@@ -60,21 +60,21 @@ class ResultPump:
         deadline = None if timeout is None else time.monotonic() + timeout
         while not done():
             scheduler.check_process()
-            left = SLICE_S if deadline is None else min(SLICE_S, deadline - time.monotonic())
-            if left <= 0:
+            remaining = SLICE_S if deadline is None else min(SLICE_S, deadline - time.monotonic())
+            if remaining <= 0:
                 return False
             scheduler.check_running()
             pump = partial(self._pump, scheduler, done, deadline)
-            if green() or not call_holding(self._place, pump):
-                _sleep(done, left, self._sleepers if sleepers is None else sleepers)
+            if green() or not call_holding(self._role, pump):
+                _sleep(done, remaining, self._sleepers if sleepers is None else sleepers)
         return True
 
     def _pump(self, scheduler: Scheduler, done: Callable[[], bool], deadline: float | None) -> None:
-        again = self._listening  # further down on this stack
+        is_reentrant = self._listening  # an outer frame of this thread is pumping
         changes = self._wakeup.changes()
         try:
             self._listening = True
-            if not again:
+            if not is_reentrant:
                 self._wakeup.lead()
             while not scheduler.closed():
                 changes = self._wakeup.changes()
@@ -83,19 +83,19 @@ class ResultPump:
                     return
                 self._wakeup.listen_first(self._handle, changes, 1)
         finally:
-            if not again:
+            if not is_reentrant:
                 self._listening = False
                 self._wakeup.leave(changes)
 
 
-def _sleep(done: Callable[[], bool], left: float, sleepers: deque[Any]) -> None:
-    """Sleeps until somebody releases the lock that it adds to the sleepers."""
-    told = threading.Lock()
-    told.acquire()
-    sleepers.append(told)
+def _sleep(done: Callable[[], bool], remaining: float, sleepers: deque[Any]) -> None:
+    """Add a lock to `sleepers`, and sleep until it is released or the time is up."""
+    wakeup = threading.Lock()
+    wakeup.acquire()
+    sleepers.append(wakeup)
     try:
         if not done():
-            told.acquire(timeout=left)
+            wakeup.acquire(timeout=remaining)
     finally:
         with contextlib.suppress(ValueError):
-            sleepers.remove(told)
+            sleepers.remove(wakeup)

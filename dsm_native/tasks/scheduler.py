@@ -60,20 +60,20 @@ if TYPE_CHECKING:
 
 BUSY_S = 0.002  # how long a window should keep its node busy
 IDLE_SLICES = 20
-BUSY_LOOKS = 20  # at futures that somebody else looks at just now …
-BUSY_LOOK_S = 0.0005  # … and the time between two of them
-END_TIMEOUT_S = 5.0
+DELIVERY_ATTEMPTS = 20  # attempts to complete a future that another thread has locked
+RETRY_INTERVAL_S = 0.0005  # between those attempts
+JOIN_TIMEOUT_S = 5.0
 
 _schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 
 
-def _disown() -> None:
+def _mark_foreign() -> None:
     for scheduler in list(_schedulers):
         scheduler.foreign = True
         scheduler.payloads.close()
 
 
-os.register_at_fork(after_in_child=_disown)
+os.register_at_fork(after_in_child=_mark_foreign)
 
 
 def workload_of(handle: Handle) -> Workload | None:
@@ -85,10 +85,13 @@ def workload_of(handle: Handle) -> Workload | None:
 
 
 class Scheduler:
-    """What this process has to run on the nodes.
+    """Runs this process's tasks on the nodes of one cluster.
 
-    subtasks: if it is itself a node's. depth: how many tasks may wait for its own, if it was begun
-    by a task.
+    Args:
+        handle: The cluster.
+        processes: Starts or watches the node processes.
+        subtasks: The node's subtask state, if this process is a node.
+        depth: The number of enclosing tasks, if a task started this process.
     """
 
     def __init__(
@@ -100,7 +103,7 @@ class Scheduler:
     ) -> None:
         self._handle = handle
         self.name = handle.name
-        self.foreign = False  # in a forked child: the mailboxes are the parent's alone
+        self.foreign = False  # True in a forked child, which must not use the parent's mailboxes
         self.gave_up = False
         self.payloads = TaskPayloads(handle)
         _schedulers.add(self)
@@ -108,10 +111,10 @@ class Scheduler:
         self.functions = Functions(self.payloads.encode_function)
         self.processes = processes
         self._subtasks = subtasks
-        self.busy: set[Any] = set()  # executors with maps that may not be done
+        self.busy: set[Any] = set()  # keeps executors with unfinished maps alive
         self._depth = depth
-        self.channels: list[WorkerChannel] = []  # one per node id there ever was
-        self._late: dict[int, Task] = {}  # nodes whose process was killed for a task's time-out
+        self.channels: list[WorkerChannel] = []  # by node id, including removed nodes
+        self._timed_out: dict[int, Task] = {}  # by node: the task for whose timeout it was killed
         self._backlog = Backlog()
         self._wakeup = Wakeup(handle)
         self.maps = RunningMaps(self._wakeup)
@@ -122,63 +125,66 @@ class Scheduler:
         self._arrived: deque[Any] = deque()
         self._result_pump = ResultPump(self._wakeup, handle)
         self._watch = Watch()
-        self._lent: Any = None  # what the nodes know of this process refers to that
-        self._kept_out = False  # a node has no room yet to be told of us
-        self._closed = ""  # why no more tasks are taken
+        self._settings_buffers: Any = None  # keeps the buffers of the last sent settings alive
+        self._open_pending = False  # a node cannot accept this process's channel yet
+        self._closed = ""  # the reason that no more tasks are accepted
         name = f"dsm collector of {handle.name}"
         collected = weakref.ref(self), self._wakeup
         self._collector = Thread(_collect, collected, name=name, ends=True)
 
-    # ---- starting and ending -------------------------------------------------------------------
+    # ---- starting and stopping -------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begins to send, to all nodes that there are."""
+        """Open a channel to each node and start the collector."""
         self._follow_nodes()
         self._collector.start()
 
     def stop(self) -> None:
-        """Takes no more tasks, and ends the collector's thread."""
+        """Stop accepting tasks, and stop the collector thread."""
         self._closed = self._closed or f"cluster {self._handle.name!r} was closed"
         self._wakeup.over = True
         self._wakeup.wake_second()
-        self._collector.join(END_TIMEOUT_S)
+        self._collector.join(JOIN_TIMEOUT_S)
 
     def close(self) -> None:
-        """What is not done ends in ClosedError."""
+        """Stop, and fail all unfinished tasks with ClosedError."""
         self.stop()
-        self._fail(self._everything(), ClosedError(f"{self._closed} before the task was done"))
-        self.functions.rest()
+        self._fail(self._take_unfinished(), ClosedError(f"{self._closed} before the task was done"))
+        self.functions.release_large()
         with contextlib.suppress(DSMError):  # the cluster may have stopped
             self.payloads.sweep()
         self.payloads.close()
 
-    def _everything(self) -> list[Task]:
-        under_way = [task for channel in self.channels for task in channel.under_way()]
+    def _take_unfinished(self) -> list[Task]:
+        in_flight = [task for channel in self.channels for task in channel.under_way()]
         arrived = [entry for entry in self._arrived if isinstance(entry, Task)]
-        return [*self._backlog.take_all(), *arrived, *under_way]
+        return [*self._backlog.take_all(), *arrived, *in_flight]
 
     def _fail(self, tasks: Iterable[Task], error: BaseException) -> None:
         for task in tasks:
             while not complete_task(task.end(error)):
-                time.sleep(BUSY_LOOK_S)
+                time.sleep(RETRY_INTERVAL_S)
 
-    # ---- handing out ---------------------------------------------------------------------------
+    # ---- sending ---------------------------------------------------------------------------------
 
     def check_process(self) -> None:
-        """ForkedError in a forked child."""
+        """Raise ForkedError in a forked child."""
         if self.foreign:
             raise ForkedError(
-                f"process {os.getpid()} was forked from the one that submitted this; it has an "
-                f"executor, and results, of its own"
+                f"cannot wait for the task in process {os.getpid()}: it was submitted before the "
+                "fork, and only the parent receives its result; submit it again in this process"
             )
 
     def check_running(self) -> None:
-        """ClosedError if no more tasks are taken."""
+        """Raise ClosedError if the scheduler accepts no more tasks."""
         if self._closed:
             raise ClosedError(self._closed)
 
     def check_open(self) -> None:
-        """ClosedError if no more tasks are taken; ForkedError in a forked child."""
+        """Raise if this process cannot submit tasks.
+
+        Retry the nodes if all have failed to start.
+        """
         self.check_process()
         self.check_running()
         if self.processes.nobody_left():
@@ -188,12 +194,12 @@ class Scheduler:
     def submit(self, tasks: Iterable[Task], lane: Lane | None = None) -> None:
         """Queue tasks and send as many as the windows admit. A lane limits their nodes."""
         if self._subtasks is not None:
-            tasks = self._subtasks.ask(tasks)
+            tasks = self._subtasks.register(tasks)
         if lane is not None:
             for task in tasks:
                 task.depth = task.depth or self._depth
                 self._backlog.add_to_lane(lane, task)
-        elif type(tasks) is Supply and not self._depth:  # for any node; they are made here
+        elif type(tasks) is Supply and not self._depth:  # unbound tasks, created as they are read
             self._backlog.common.extend(tasks)
         else:
             for task in tasks:
@@ -202,52 +208,52 @@ class Scheduler:
                 self._backlog.add(task)
         self._dispatcher.feed()
         for node in self.processes.forsaken():
-            self._judge(node)
-        if self._closed:  # closed since the caller's look
-            self._fail(self._everything(), ClosedError(self._closed))
+            self._fail_if_unstartable(node)
+        if self._closed:  # closed since the caller checked
+            self._fail(self._take_unfinished(), ClosedError(self._closed))
 
     def place(self, node: int | None, near: Any, region: Region | None) -> int:
-        """The number of the node asked for, -1 for any."""
+        """Return the id of the selected node, or -1 for any node."""
         return node_of(self._handle, node, near, region)
 
     def withdraw(self, task: Task) -> bool:
-        """Whether the task had not begun; then it never will."""
+        """Withdraw the task if it has not started. Return whether it was withdrawn."""
         return not self.foreign and self.channels[task.channel].withdraw(task)
 
     def running(self, task: Task) -> bool:
-        """Whether a node has begun the task."""
+        """Return whether a node has started the task."""
         return self.channels[task.channel].begun(task)
 
-    # ---- taking in -----------------------------------------------------------------------------
+    # ---- receiving -------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Takes what has come, hands it out, sends what there is room for. Does not wait."""
+        """Receive and deliver results, and refill the windows. Does not wait."""
         if self.foreign:
             return
         for channel in self.channels:
             try:
                 if channel.incarnation and channel.take(self._arrived):
                     channel.adapt(BUSY_S)
-            except CorruptError:  # its successor's mailbox is empty
+            except CorruptError:  # the replacement starts with an empty mailbox
                 self.processes.kill(channel.node)
-        self._hand_out()
-        self.forget_surplus()
-        self._result_pump.tell()
+        self._deliver()
+        self.release_unused()
+        self._result_pump.wake_sleepers()
         if self._backlog:
             self._dispatcher.feed()
         self._dispatcher.balance()
 
-    def _hand_out(self) -> None:
-        for _ in range(BUSY_LOOKS):
+    def _deliver(self) -> None:
+        for _ in range(DELIVERY_ATTEMPTS):
             if deliver(self._arrived, self._complete):
                 return
-            time.sleep(BUSY_LOOK_S)
+            time.sleep(RETRY_INTERVAL_S)
 
-    # An interrupt may come anywhere in these, and another thread may do the same meanwhile. Then
-    # they are called again with the same entry: what cannot be done twice comes last.
+    # These methods may be interrupted anywhere, or run concurrently in another thread. They are
+    # then called again with the same entry, so the step that cannot be repeated comes last.
 
     def _complete(self, entry: Any) -> bool:
-        """Deals with what has arrived; False if that is not possible just now."""
+        """Process a received entry. Return False if its future is locked."""
         if not isinstance(entry, Task):
             self.payloads.drop(Payloads.keys_of(*entry))
             return True
@@ -257,25 +263,29 @@ class Scheduler:
         self.payloads.drop(keys)
         return True
 
-    def _encode_settings(self, now: NodeEnvironment) -> tuple[bytes, int]:
+    def _encode_settings(self, environment: NodeEnvironment) -> tuple[bytes, int]:
         spill = self.payloads.spill
-        now = now._replace(spill=None if spill is None else spill.address)
-        payload, codec, self._lent = self.payloads.encode(now)
+        environment = environment._replace(spill=None if spill is None else spill.address)
+        payload, codec, self._settings_buffers = self.payloads.encode(environment)
         return payload, codec
 
-    def _tell(self, channel: WorkerChannel, now: NodeEnvironment) -> bool:
-        payload, codec = self._encode_settings(now)
+    def _send_settings(self, channel: WorkerChannel, environment: NodeEnvironment) -> bool:
+        payload, codec = self._encode_settings(environment)
         return channel.tell(SETTING, codec, 0, 0, payload)
 
     def follow(self, function: Function) -> None:
-        """Before a function is used: tells the nodes what has changed around this process."""
+        """Before a function is used, send changed definitions and settings to the nodes."""
         watch = self._watch
         renew(self.name, function.number > watch.newest)
         if not watch.is_due(function.number):
             return
-        now = watch.news(function.number)
-        open_ones = [channel for channel in self.channels if now and channel.incarnation]
-        if now and not all(self._tell(channel, now) for channel in open_ones):
+        environment = watch.news(function.number)
+        open_channels = [
+            channel for channel in self.channels if environment and channel.incarnation
+        ]
+        if environment and not all(
+            self._send_settings(channel, environment) for channel in open_channels
+        ):
             watch.look_again()
 
     # ---- waiting -------------------------------------------------------------------------------
@@ -286,10 +296,16 @@ class Scheduler:
         timeout: float | None,
         sleepers: deque[Any] | None = None,
     ) -> bool:
-        """Waits, taking in results for everybody if nobody else does, until `done()`.
+        """Wait until `done()` is true, receiving results for all threads unless another one does.
 
-        False when the time is over. `done` runs no code of users. The locks in `sleepers` are
-        released when it may have become true; without it, whoever takes in results tells of each.
+        Args:
+            done: The condition. It must run no user code.
+            timeout: The most seconds to wait, or None.
+            sleepers: Locks that are released when the condition may have become true. Without them,
+                the caller is woken after every delivery.
+
+        Returns:
+            False if the timeout expired.
         """
         if self._subtasks is None:
             return self._result_pump.wait_until(self, done, timeout, sleepers)
@@ -297,58 +313,61 @@ class Scheduler:
             return self._result_pump.wait_until(self, done, timeout, sleepers)
 
     def collect(self) -> tuple[int, int]:
-        """One round of the collector: the changes that it knows of, and how long it may wait."""
+        """Run one collector round. Return the change counter and the time slices to wait."""
         changes = self._wakeup.changes()
-        self._cancellation.end_all()
+        self._cancellation.cancel_abandoned()
         self.processes.look_around(bool(self._backlog))
         self._follow_nodes()
         self.pump()
         self.workload.publish()
-        for channel in self.channels:  # what was done in time has been taken in, late as we are
-            late = channel.overdue()
-            if late is not None:
-                self._late[channel.node] = late
+        for channel in self.channels:  # results that were on time have been received above
+            timed_out = channel.overdue()
+            if timed_out is not None:
+                self._timed_out[channel.node] = timed_out
                 self.processes.kill(channel.node)
         if not any(channel.in_flight for channel in self.channels):
-            self.functions.rest()
+            self.functions.release_large()
         others = self._subtasks is not None or self._wakeup.others()
         if others:
             self._dispatcher.relieve()
         busy = others and any(channel.in_flight for channel in self.channels)
-        watchful = busy or self._kept_out or self.processes.waits_for_one()
-        watchful = watchful or any(channel.timed for channel in self.channels)
-        return changes, 1 if watchful else IDLE_SLICES
+        poll_often = busy or self._open_pending or self.processes.waits_for_one()
+        poll_often = poll_often or any(channel.timed for channel in self.channels)
+        return changes, 1 if poll_often else IDLE_SLICES
 
     def give_up(self, error: BaseException) -> None:
-        """Without a collector, nodes are not replaced and nobody tells of results: ends all tasks,
-        and takes no more. The next call of the cluster's begins anew, with another scheduler."""
-        why = f"cluster {self._handle.name!r} can run no more tasks: {error!r}"
-        self._closed = str(error) if isinstance(error, ClosedError) else why
+        """Fail all tasks and accept no more, because the collector has failed.
+
+        Without it, nodes are not replaced and results are not delivered. The cluster creates a new
+        scheduler at its next call.
+        """
+        reason = f"cluster {self._handle.name!r} can run no more tasks: {error!r}"
+        self._closed = str(error) if isinstance(error, ClosedError) else reason
         self.gave_up = True
-        self._fail(self._everything(), ClosedError(self._closed))
+        self._fail(self._take_unfinished(), ClosedError(self._closed))
 
     def closed(self) -> bool:
-        """Whether no more tasks are taken."""
+        """Return whether the scheduler accepts no more tasks."""
         return bool(self._closed)
 
-    # ---- nodes that end and come: for the collector's thread -------------------------------------
+    # ---- nodes that exit or join (collector thread only) -----------------------------------------
 
     def _follow_nodes(self) -> None:
         self._dispatcher.follow(self._handle)
-        news = self._kept_out = False
+        changed = self._open_pending = False
         for channel in self.channels:
             serving = channel.serving()
             if channel.incarnation not in (0, serving):
                 self._reap(channel)
-                news = True
+                changed = True
             elif channel.incarnation and not channel.intact():
                 self.processes.kill(channel.node)
             if serving and not channel.incarnation and channel.node not in self._backlog.gone:
                 opened = self._open(channel, serving)
-                news, self._kept_out = news or opened, self._kept_out or not opened
+                changed, self._open_pending = changed or opened, self._open_pending or not opened
             if not channel.incarnation:
-                self._judge(channel.node)
-        if news:
+                self._fail_if_unstartable(channel.node)
+        if changed:
             self._dispatcher.feed()
             self._wakeup.wake_first()
 
@@ -357,25 +376,25 @@ class Scheduler:
         return channel.open(serving, codec, payload)
 
     def _reap(self, channel: WorkerChannel) -> None:
-        """A process has ended: what it had begun counts a try, and what it had not is queued."""
+        """Requeue the tasks of an exited process. Each task that it had started uses one retry."""
         with contextlib.suppress(CorruptError):
             channel.take(self._arrived)
-        self._hand_out()
-        late = self._late.pop(channel.node, None)
+        self._deliver()
+        timed_out = self._timed_out.pop(channel.node, None)
         last = self.processes.ended(channel.node, channel.pid)
-        begun, queued = channel.abandon()
+        started, queued = channel.abandon()
         for task in reversed(queued):
             self._backlog.put_back(task)
-        for task in reversed(begun):
-            task.tries += late is None or task is late
+        for task in reversed(started):
+            task.tries += timed_out is None or task is timed_out
             if task.tries > task.retries:
-                self._fail([task], lost(task, last, late))
+                self._fail([task], lost(task, last, timed_out))
             else:
                 self._backlog.put_back(task)
         self.payloads.forget_results(1 + channel.node, channel.pid)
 
-    def _judge(self, node: int) -> None:
-        """Fails the tasks that wait for a node that cannot be started."""
+    def _fail_if_unstartable(self, node: int) -> None:
+        """Fail the tasks that wait for a node that cannot be started."""
         last = self.processes.given_up(node)
         if last is None or not self._backlog:
             return
@@ -384,27 +403,27 @@ class Scheduler:
             tasks += self._backlog.take_free()
         self._fail(tasks, given_up(last))
 
-    # ---- what nobody wants any more --------------------------------------------------------------
+    # ---- cancellation and cleanup ----------------------------------------------------------------
 
     def abandon(self, receiver: Any) -> None:
-        """Nobody waits for that future or map any more: its tasks end soon. Does not block."""
+        """Have the collector end the tasks of a future or map. Does not block."""
         if not self.foreign:
             self._cancellation.add(receiver)
             self._wakeup.wake_second()
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:
-        """Takes back what has not begun of a map; the rest runs on."""
+        """Cancel the unstarted tasks of a map. Running tasks continue."""
         if not self.foreign:
             self._cancellation.cancel(map_results, error)
 
-    def forget_surplus(self) -> None:
-        """Lets the nodes drop functions that nobody needs, and deletes what was lent to tasks."""
+    def release_unused(self) -> None:
+        """Release unreferenced functions on the nodes, and delete unreferenced buffers."""
         forget(self.functions.gone, self.channels)
         self.payloads.sweep()
 
 
 def _collect(reference: weakref.ref[Scheduler], wakeup: Wakeup) -> None:
-    """The collector's thread; a scheduler that nobody else refers to ends with its cluster."""
+    """Run the collector. The weak reference lets an unused scheduler end with its cluster."""
     while True:
         scheduler = reference()
         if scheduler is None or scheduler.closed():
@@ -412,7 +431,7 @@ def _collect(reference: weakref.ref[Scheduler], wakeup: Wakeup) -> None:
         try:
             changes, slices = scheduler.collect()
         except BaseException as error:
-            scheduler.give_up(error)  # nobody is to wait for what will not come
+            scheduler.give_up(error)  # or callers would wait forever
             if isinstance(error, ClosedError):  # the cluster has stopped
                 break
             raise

@@ -3,7 +3,7 @@
 Both sides have the script's top-level functions and classes, so those are pickled by name. Every
 other function of the script is pickled by value and uses the receiver's globals.
 
-A function or class takes along the globals that it uses, each with a digest of its pickle. So a
+A function or class is sent with the globals that it uses, each with a digest of its pickle. So a
 worker also sees values that the script set under its guard, as a forked worker does. The worker
 keeps its own object in these cases:
 
@@ -12,7 +12,7 @@ keeps its own object in these cases:
 - The digest has not changed since the last task. Caches and counters then persist.
 - The initializer uses or sets the global.
 
-Results take no globals along.
+Results are sent without globals.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from dsm_native._native.payload import checksum
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes import script
 from dsm_native.tasks import inheritance, libraries, namespaces
-from dsm_native.tasks.pickling import MADE_OF_FUNCTIONS, MAIN, Pickled, pickled
+from dsm_native.tasks.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 
-_DEFINITIONS = (type, FunctionType, *MADE_OF_FUNCTIONS)
+_DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
 # Attributes through which a decorator or descriptor refers to a function.
 _WRAPPERS: dict[type, tuple[str, ...]] = {
@@ -52,7 +52,7 @@ _Binding = tuple[type | None, str, int | None, Any]
 
 # On a worker, by owner and name:
 _digests: dict[tuple[type | None, str], int] = {}  # of the value that arrived last
-_owned: set[tuple[type | None, str]] = set()  # by the initializer
+_owned: set[tuple[type | None, str]] = set()  # used or set by the initializer
 _unpicklable: dict[str, str] = {}  # the reason, by the name of the global
 
 
@@ -146,7 +146,7 @@ class WithGlobals(ByName):
         if id(value) in seen:
             return
         if seen and isinstance(value, _DEFINITIONS) and self._has_name(value):
-            related.append(value)  # it takes its own globals along
+            related.append(value)  # it is pickled with its own globals
             return
         seen.add(id(value))
         parts: list[Any] = []
@@ -163,7 +163,7 @@ class WithGlobals(ByName):
             for cell in value.__closure__ or ():
                 with contextlib.suppress(ValueError):  # an empty cell
                     parts.append(cell.cell_contents)
-        elif type(value) in MADE_OF_FUNCTIONS and type(value) is not cached_property:
+        elif type(value) in WRAPPER_REDUCERS and type(value) is not cached_property:
             parts = [getattr(value, "__wrapped__", None)]
         else:
             parts = [getattr(value, name) for name in _WRAPPERS.get(type(value), ())]

@@ -17,23 +17,23 @@ from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
 from dsm_native._native.payload import StoredBuffer, address, checksum, living
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks import inheritance
-from dsm_native.tasks.payloads import READ_ONLY, Encoded, Payloads, place_of, spill_offset
+from dsm_native.tasks.payloads import READ_ONLY, Encoded, Payloads, join_keys, spill_offset
 from dsm_native.tasks.spill import SpillFile
 
-BUFFERS_MAX = 64  # of one call that are shared; more are stored together, for this call alone
-_ENDS_BYTES = 1024  # compared first: a buffer that is filled anew mostly differs there
+BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
+_ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 
 
 class TaskPayloads(Payloads):
-    """Encodes what tasks get. For any thread; the scheduler's calls `sweep`."""
+    """Encodes functions and arguments. Thread-safe. The scheduler calls `sweep`."""
 
     shares_tensors = True
 
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, handle.participant)
         self._known: dict[Any, int] = {}  # see Noted
-        self._gone: list[bytes] = []  # keys of what nobody needs any more
-        self.sent_bytes = 0  # ever, including buffers that were stored already
+        self._unreferenced: list[bytes] = []  # the keys of buffers that are no longer referenced
+        self.sent_bytes = 0  # a running total, including buffers that were already stored
         self.spill = SpillFile.create()
 
     def read_only(self) -> TaskPayloads:
@@ -48,7 +48,7 @@ class TaskPayloads(Payloads):
             self.spill.close()
 
     def encode_function(self, function: Any) -> Encoded:
-        """A function, or an initializer with its arguments."""
+        """Encode a function, or an initializer with its arguments."""
         try:
             return self._encode(function, PICKLE, SPLIT_PICKLE)
         except RuntimeError as error:
@@ -58,32 +58,35 @@ class TaskPayloads(Payloads):
             payload, codec, held = self._encode(function, PICKLE, SPLIT_PICKLE)
         return payload, codec, (held, inherited)
 
-    def keep(self, parts: list[Any]) -> tuple[bytes, Any]:
-        """Stores what is not stored yet; see Payloads.keep."""
+    def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
+        """Store the buffers that are not stored yet. See `Payloads.store_buffers`."""
         self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
-            entry = StoredBuffer(self.new_key(), self._gone)  # first, in case of an interrupt
+            entry = StoredBuffer(
+                self.new_key(), self._unreferenced
+            )  # first, in case of an interrupt
             key = self.store_together(entry.key, parts)
             if key != entry.key:
-                entry = StoredBuffer(key, self._gone)
+                entry = StoredBuffer(key, self._unreferenced)
             return entry.key, entry
         entries = [self._store_once(part) for part in parts]
-        return place_of([entry.key for entry in entries]), entries
+        return join_keys([entry.key for entry in entries]), entries
 
     def _store_once(self, part: Any) -> StoredBuffer:
-        # A buffer is known by where it lies. A pickle, made anew each time, by what it holds.
-        where = checksum(part) if type(part) is bytes else address(part)
-        place = (type(part), where, len(part))
-        entry: StoredBuffer | None = living(self._known, place)
-        if entry is None or not self._has_now(entry, part):
-            entry = StoredBuffer(self.new_key(), self._gone, self._known, place)
+        # A buffer is identified by its address. A pickle is a new object each time, so it is
+        # identified by its checksum.
+        locator = checksum(part) if type(part) is bytes else address(part)
+        identity = (type(part), locator, len(part))
+        entry: StoredBuffer | None = living(self._known, identity)
+        if entry is None or not self._is_current(entry, part):
+            entry = StoredBuffer(self.new_key(), self._unreferenced, self._known, identity)
             key = self.store(entry.key, [part])
             if key != entry.key:
-                entry = StoredBuffer(key, self._gone, self._known, place)
+                entry = StoredBuffer(key, self._unreferenced, self._known, identity)
                 entry.check = checksum(part)
         return entry
 
-    def _has_now(self, entry: StoredBuffer, part: Any) -> bool:
+    def _is_current(self, entry: StoredBuffer, part: Any) -> bool:
         if spill_offset(entry.key) is not None:
             return bool(entry.check == checksum(part))
         try:
@@ -98,8 +101,8 @@ class TaskPayloads(Payloads):
         return bool(entry.check == checksum(part))
 
     def sweep(self) -> None:
-        """Deletes what nobody needs any more."""
-        for key in self._gone[:]:
+        """Delete the buffers that are no longer referenced."""
+        for key in self._unreferenced[:]:
             self.drop((key,))
             with contextlib.suppress(ValueError):  # another thread was faster
-                self._gone.remove(key)  # not before: an interrupt may come
+                self._unreferenced.remove(key)  # last, in case of an interrupt

@@ -36,7 +36,7 @@ class Progress(NamedTuple):
 
     done: int = 0
     total: int = 0
-    unsent: int = 0  # that no node has yet
+    unsent: int = 0  # not yet sent to a node
 
 
 class Workload:

@@ -109,7 +109,7 @@ def test_writers_go_on_once_a_hung_holder_is_fenced(watched):
 
     watched["held"] = b"first"
     pool = watched.executor(retries=0)
-    future = pool.submit_to(0, overwrite, (0,), {})
+    future = pool._submit_to(0, overwrite, (0,), {})
     eventually(lambda: len(watched["held"]) > 5, "the node writes")
     pid = node_of(watched, 0).pid
     stop_inside(pid, lambda: watched.default.put("held", b"probe", timeout=0.02))

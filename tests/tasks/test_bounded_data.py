@@ -34,7 +34,7 @@ def wait_for(flag, _data=None):
 
 
 def spilled_bytes(cluster):
-    return os.fstat(cluster._backend().payloads.spill.address[1]).st_blocks * 512
+    return os.fstat(cluster._get_scheduler().payloads.spill.address[1]).st_blocks * 512
 
 
 def test_data_that_does_not_fit_goes_through_a_file_without_a_name(tmp_path, monkeypatch):

@@ -268,7 +268,7 @@ print(asked.result(20), cluster.submit(work, 0).result(20))
 
 
 def test_a_child_submits_though_a_thread_of_its_parent_was_just_beginning_to(shared):
-    with dsm.attach(shared.name) as attached, type(attached)._making:
+    with dsm.attach(shared.name) as attached, type(attached)._creation_lock:
         child = in_forked_child(lambda: attached.submit(double, 4).result(20))
     assert told(child) == "8"
 
