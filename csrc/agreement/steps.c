@@ -128,5 +128,7 @@ bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *m
 }
 
 int dsm_steps_describe(const dsm_message *message, char *text, size_t room) {
-  return snprintf(text, room, message->kind == DSM_MESSAGE_ASK ? "what was decided?" : "told");
+  return snprintf(text, room,
+                  message->kind == DSM_MESSAGE_ASK ? "query the last decided step"
+                                                   : "report the last decided step");
 }

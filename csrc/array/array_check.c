@@ -32,14 +32,14 @@ static bool check_files(const check *self) {
   for (uint32_t copy = 0; copy < array->geometry.copies; copy++) {
     bool there = array->segments[copy].base != NULL;
     if (!there) {
-      problem(self, "file of a copy is gone or cut", copy, array->number);
+      problem(self, "the file of an array replica is missing or truncated", copy, array->number);
     } else if (dsm_array_valid(self->call, array, copy) != DSM_OK) {
       const dsm_fault *fault = &self->call->fault;
       problem(self, fault->what, fault->left, fault->right);
     } else if (array->unnamed >> copy & 1) {
-      problem(self, "file of a copy has no name any more", copy, array->number);
+      problem(self, "the file of an array replica was unlinked", copy, array->number);
     } else if (array->lost >> copy & 1) {
-      problem(self, "file of a copy is another array's", copy, array->number);
+      problem(self, "the file of an array replica belongs to another array", copy, array->number);
     }
   }
   return dsm_array_usable(array, 0) && dsm_array_valid(self->call, array, 0) == DSM_OK;
@@ -51,7 +51,7 @@ static void repair_session(const check *self, uint32_t session) {
   dsm_array_replicate(array);
   if (array->geometry.tile_count)
     dsm_array_release(array, session, 0, array->geometry.tile_count - 1);
-  report_repair(self, "session was ended, the primary kept");
+  report_repair(self, "closed the open block and retained the primary's contents");
 }
 
 static void check_sessions(const check *self) {
@@ -64,7 +64,7 @@ static void check_sessions(const check *self) {
     bool sound = dsm_array_phase_read(self->array, i, &state) != DSM_ARRAY_PHASES;
     if (sound && !alive) sound = dsm_array_replay(self->call, self->array, i) == DSM_OK;
     if (sound) continue;
-    problem(self, "session of an array does not verify", i, state);
+    problem(self, "the state of an open array block is corrupt", i, state);
     if (self->repair && (!alive || seen == dsm_array_self(self->call->space)))
       repair_session(self, i);
   }
@@ -76,21 +76,21 @@ static void check_words(const check *self, uint64_t tile) {
   bool ok;
   uint32_t holder = dsm_array_holder(array, tile);
   if (holder > DSM_ARRAY_SESSIONS) {
-    problem(self, "lock of a tile", tile, holder);
+    problem(self, "a tile's lock has an invalid holder", tile, holder);
     if (self->repair) {
       dsm_store_seq_cst_u32(&words->lock, 0);
       dsm_os_word_wake(&words->lock, UINT32_MAX);
-      report_repair(self, "lock of a tile was freed");
+      report_repair(self, "released a tile's lock");
     }
   }
   uint64_t raw = dsm_load_acquire_u64(&words->stamp);
   dsm_unseal(raw, dsm_array_tile_salt(array, tile), &ok);
   if (ok || dsm_load_acquire_u64(&words->stamp) != raw) return;
-  problem(self, "stamp of a tile does not verify", tile, raw);
+  problem(self, "a tile's sequence number is corrupt", tile, raw);
   if (!self->repair) return;
   uint64_t stamp = (dsm_array_stamp_greatest(array) | 1) + 1;
   dsm_store_seq_cst_u64(&words->stamp, dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
-  report_repair(self, "stamp of a tile was made anew");
+  report_repair(self, "reset a tile's sequence number");
 }
 
 static bool is_equal(const dsm_array *array, uint32_t one, uint32_t other, uint64_t low,
@@ -123,11 +123,14 @@ static void check_copies(const check *self, uint64_t tile) {
     if (copy == right || !dsm_array_usable(array, copy) ||
         is_equal(array, copy, right, low, high - low))
       continue;
-    problem(self, copy ? "backup of a tile" : "primary of a tile", tile, low);
+    problem(self,
+            copy ? "a tile's backup differs from the other replicas"
+                 : "a tile's primary differs from its backups",
+            tile, low);
     if (!self->repair) continue;
     dsm_page_diff_copy(dsm_array_data(array, copy) + low, dsm_array_data(array, right) + low,
                        high - low);
-    report_repair(self, "copies of a tile were made equal");
+    report_repair(self, "resynchronized a tile's replicas");
   }
   dsm_array_cancel(array, &block);
 }

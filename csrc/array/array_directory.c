@@ -71,7 +71,8 @@ uint64_t dsm_array_directory_sum(const dsm_space *space) {
 }
 
 static dsm_status damaged(dsm_call *call, uint32_t entry) {
-  return dsm_fail(call, DSM_CORRUPT, "entry of the directory of arrays", -1, -1, entry, 0);
+  return dsm_fail(call, DSM_CORRUPT, "an entry of the array directory is corrupt", -1, -1, entry,
+                  0);
 }
 
 /* Throws away what is not meant. Doing it twice, or being killed within, is harmless. */
@@ -103,7 +104,8 @@ static dsm_status complete_if_dead(dsm_call *call, uint32_t index, bool *busy) {
   uint64_t worker = dsm_load_acquire_u64(&entry->worker);
   *busy = worker != 0 && dsm_array_alive(call->space, worker, &process);
   if (*busy) {
-    dsm_fail(call, DSM_LOCK_TIMEOUT, "array is being made, replaced or removed", -1, -1, index, 0);
+    dsm_fail(call, DSM_LOCK_TIMEOUT, "the array is being created, replaced or removed", -1, -1,
+             index, 0);
     call->fault.process = process;
     return DSM_OK;
   }
@@ -203,7 +205,7 @@ static dsm_status reserve_new_locked(dsm_call *call, const char *name, uint32_t 
   status = find_locked(call, name, name_bytes, entry);
   if (status != DSM_NOT_FOUND) return status == DSM_OK ? damaged(call, *entry) : status;
   if (*entry >= DSM_ARRAYS_MAX)
-    return dsm_fail(call, DSM_TOO_MANY, "arrays of a cluster", -1, -1, DSM_ARRAYS_MAX, 0);
+    return dsm_fail(call, DSM_TOO_MANY, "arrays per cluster", -1, -1, DSM_ARRAYS_MAX, 0);
   dsm_array_entry_shm *taken = entry_of(call->space, *entry);
   memset(taken->name, 0, sizeof taken->name);
   memcpy(taken->name, name, name_bytes);
@@ -218,8 +220,9 @@ static dsm_status reserve_new_locked(dsm_call *call, const char *name, uint32_t 
 dsm_status dsm_array_reserve_new(dsm_call *call, const char *name, uint32_t name_bytes,
                                  uint32_t *entry, uint64_t *segment_number) {
   if (name_bytes == 0 || name_bytes > DSM_REGION_NAME_BYTES)
-    return dsm_fail(call, DSM_USAGE, "bytes of the array's name", -1, -1, name_bytes,
-                    DSM_REGION_NAME_BYTES);
+    return dsm_fail(call, DSM_USAGE,
+                    "the array's name has {left} bytes; use a name of 1 to {right} bytes", -1, -1,
+                    name_bytes, DSM_REGION_NAME_BYTES);
   DSM_TRY(dsm_registry_take(call));
   dsm_status status = reserve_new_locked(call, name, name_bytes, entry, segment_number);
   dsm_registry_drop(call);

@@ -8,8 +8,7 @@
 
 static dsm_status unopened(dsm_call *call, dsm_status status, const dsm_array *array,
                            uint32_t copy) {
-  return dsm_fail(call, status, "segment of an array cannot be opened", -1, -1, array->number,
-                  copy);
+  return dsm_fail(call, status, "cannot open the array's segment", -1, -1, array->number, copy);
 }
 
 /* Maps a copy whose name is gone from a participant that has it open. DSM_NOT_FOUND if nobody has;
@@ -35,7 +34,8 @@ static dsm_status borrow(dsm_call *call, dsm_array *out, uint32_t copy) {
   }
   if (!hidden) return DSM_NOT_FOUND;
   dsm_os_process process = call->fault.process;
-  dsm_fail(call, DSM_LOCK_TIMEOUT, "file of an array is gone, but for a process that hides its", -1,
+  dsm_fail(call, DSM_LOCK_TIMEOUT,
+           "the array's file was unlinked, and a process that may have it open denies access", -1,
            -1, copy, out->number);
   call->fault.process = process;
   return DSM_LOCK_TIMEOUT;
@@ -88,7 +88,7 @@ static dsm_status look(dsm_call *call, dsm_array *out) {
     if (told) copies = out->geometry.copies;
   }
   if (!told)
-    return dsm_fail(call, DSM_NO_REPLICAS, "no copy of the array tells its header", -1, -1,
+    return dsm_fail(call, DSM_NO_REPLICAS, "no replica of the array has a valid header", -1, -1,
                     out->number, 0);
   for (uint32_t copy = 0; copy < copies; copy++)
     if (!tells(call, out, copy, &told, &bytes)) out->lost |= 1u << copy;
@@ -113,7 +113,7 @@ dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t number, dsm_a
   if (out->lost == 0) return DSM_OK;
   uint32_t copy = (uint32_t)__builtin_ctz(out->lost);
   dsm_array_close(out);
-  return dsm_fail(call, DSM_CORRUPT, "copy of an array is lost", -1, -1, copy, number);
+  return dsm_fail(call, DSM_CORRUPT, "a replica of the array is lost", -1, -1, copy, number);
 }
 
 dsm_status dsm_array_notifier_open(dsm_call *call, const dsm_array *array,

@@ -69,7 +69,7 @@ dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t
                                 uint64_t last) {
   for (uint64_t tile = first; tile <= last; tile++) {
     uint32_t torn = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->torn);
-    if (torn) return dsm_fail(call, DSM_TORN, "torn tile", -1, -1, tile, torn);
+    if (torn) return dsm_fail(call, DSM_TORN, "the tile is torn", -1, -1, tile, torn);
   }
   return DSM_OK;
 }
@@ -84,7 +84,7 @@ static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_a
     uint64_t bytes = geometry->data_bytes - offset;
     if (bytes > geometry->tile_bytes) bytes = geometry->tile_bytes;
     dsm_status status = dsm_room_take(call, &array->segments[1], array->data + offset, bytes);
-    DSM_TRY(dsm_fail_if_full(call, status, "no room for the undo image of a tile", -1, bytes));
+    DSM_TRY(dsm_fail_if_full(call, status, "no space for the undo image of a tile", -1, bytes));
     DSM_CRASH_POINT("array.image_backed");
     dsm_store_release_u32(imaged, 1);
   }
@@ -221,7 +221,8 @@ static bool may_publish(const dsm_call *call, const dsm_array *array,
 
 static dsm_status refuse(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   dsm_array_cancel(array, block);
-  return dsm_fail(call, DSM_CORRUPT, "primary of an array was damaged under an open block", -1, -1,
+  return dsm_fail(call, DSM_CORRUPT,
+                  "the array's primary replica was corrupted while a block was open", -1, -1,
                   array->number, 0);
 }
 
@@ -261,7 +262,7 @@ dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array, dsm_a
   DSM_CRASH_POINT("array.restored");
   dsm_array_cancel(array, block);
   return restored ? DSM_OK
-                  : dsm_fail(call, DSM_TORN, "no image to restore a block from", -1, -1,
+                  : dsm_fail(call, DSM_TORN, "the block has no undo image to restore", -1, -1,
                              block->first, 0);
 }
 
@@ -277,8 +278,8 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   bool sound = phase == DSM_ARRAY_FREE || (last < geometry->tile_count && first <= last &&
                                            low <= high && high <= geometry->data_bytes);
   if (phase == DSM_ARRAY_PHASES || !sound)
-    return dsm_fail(call, DSM_CORRUPT, "session of an array does not verify", -1, -1, session,
-                    state);
+    return dsm_fail(call, DSM_CORRUPT, "the state of an open array block is corrupt", -1, -1,
+                    session, state);
   bool writing = phase == DSM_ARRAY_WRITING || phase == DSM_ARRAY_RESTORING;
   bool restorable = geometry->undo || phase == DSM_ARRAY_RESTORING;
   bool whole = !writing || (restorable && dsm_array_copy_back(array, low, high));

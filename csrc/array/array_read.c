@@ -33,12 +33,13 @@ static dsm_status image_range(dsm_call *call, const dsm_array *array, uint64_t t
   *from = *to = *image = 0;
   if (found.holder == 0) return DSM_OK;
   if (found.holder > DSM_ARRAY_SESSIONS)
-    return dsm_fail(call, DSM_CORRUPT, "lock of a tile", -1, -1, tile, found.holder);
+    return dsm_fail(call, DSM_CORRUPT, "a tile's lock has an invalid holder", -1, -1, tile,
+                    found.holder);
   uint32_t holder = found.holder - 1;
   dsm_array_phase phase = dsm_array_phase_read(array, holder, &state);
   if (phase == DSM_ARRAY_PHASES)
-    return dsm_fail(call, DSM_CORRUPT, "session of an array does not verify", -1, -1, holder,
-                    state);
+    return dsm_fail(call, DSM_CORRUPT, "the state of an open array block is corrupt", -1, -1,
+                    holder, state);
   if (state != found.state) return DSM_RETRY;
   if (phase != DSM_ARRAY_WRITING && phase != DSM_ARRAY_RESTORING) return DSM_OK;
   *image = dsm_array_image_copy(array);
@@ -89,7 +90,9 @@ static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
   bool ok = dsm_array_trusted(array);
   for (uint64_t tile = first; tile <= last && ok; tile++) dsm_array_stamp(array, tile, &ok);
-  return ok ? DSM_OK : dsm_fail(call, DSM_CORRUPT, "primary of an array", -1, -1, first, last);
+  return ok ? DSM_OK
+            : dsm_fail(call, DSM_CORRUPT, "the array's primary replica is corrupt", -1, -1, first,
+                       last);
 }
 
 dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,

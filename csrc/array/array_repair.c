@@ -104,7 +104,7 @@ static dsm_status judge(repair *self) {
   while (self->source < array->geometry.replicas && !dsm_array_usable(array, self->source))
     self->source++;
   if (self->source < array->geometry.replicas) return DSM_OK;
-  return dsm_fail(self->call, DSM_NO_REPLICAS, "no copy of the array is left", -1, -1,
+  return dsm_fail(self->call, DSM_NO_REPLICAS, "all replicas of the array are lost", -1, -1,
                   array->number, array->geometry.replicas);
 }
 
@@ -239,7 +239,8 @@ static dsm_status compare(const repair *self) {
     if (filled(self, copy) &&
         dsm_page_diff_count(elements(self, copy), dsm_array_data(old, self->source),
                             old->geometry.data_bytes) != 0)
-      return dsm_fail(self->call, DSM_CORRUPT, "new copy of an array", -1, -1, copy, self->source);
+      return dsm_fail(self->call, DSM_CORRUPT, "a new replica of the array differs from its source",
+                      -1, -1, copy, self->source);
   return DSM_OK;
 }
 

@@ -53,7 +53,7 @@ static dsm_status claim(dsm_call *call, const dsm_array *array, dsm_array_block 
   if (claim_free(array, block, pid)) return DSM_OK;
   DSM_TRY(dsm_array_replay_all(call, array));
   if (claim_free(array, block, pid)) return DSM_OK;
-  return dsm_fail(call, DSM_TOO_MANY, "open blocks of an array", -1, -1, DSM_ARRAY_SESSIONS, 0);
+  return dsm_fail(call, DSM_TOO_MANY, "open blocks per array", -1, -1, DSM_ARRAY_SESSIONS, 0);
 }
 
 /* Whom we wait for, for the message. */
@@ -91,14 +91,14 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
   dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
   uint32_t holder = (word & ~DSM_ARRAY_AWAITED) - 1;
   if (holder >= DSM_ARRAY_SESSIONS)
-    return dsm_fail(call, DSM_CORRUPT, "lock of a tile", -1, -1, tile, word);
+    return dsm_fail(call, DSM_CORRUPT, "a tile's lock has an invalid holder", -1, -1, tile, word);
   for (int round = 0; round < SPIN_ROUNDS; round++) {
     if (dsm_load_relaxed_u32(lock) != word) return DSM_OK;
     dsm_cpu_relax();
   }
   if (is_dead(call, array, holder)) return dsm_array_replay(call, array, holder);
   uint64_t now = dsm_os_monotonic_ns();
-  if (now >= until) return timed_out(call, array, holder, "tile of an array is held", tile);
+  if (now >= until) return timed_out(call, array, holder, "a tile of the array is locked", tile);
   if (!(word & DSM_ARRAY_AWAITED) && !dsm_cas_acq_rel_u32(lock, &word, word | DSM_ARRAY_AWAITED))
     return DSM_OK;
   dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED, slice_us(until - now));
@@ -133,7 +133,7 @@ static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_ar
   bool sound = dsm_array_stamp_raise(array, tile, true);
   DSM_CRASH_POINT("tile.stamped");
   if (sound || block->holds) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "stamp of a tile does not verify", -1, -1, tile, 0);
+  return dsm_fail(call, DSM_CORRUPT, "a tile's sequence number is corrupt", -1, -1, tile, 0);
 }
 
 static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
@@ -147,7 +147,8 @@ static dsm_status check_meant(dsm_call *call, const dsm_array *array,
                               const dsm_array_block *block) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
   if (block->holds || dsm_array_trusted(array)) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "primary of an array", -1, -1, array->number, 0);
+  return dsm_fail(call, DSM_CORRUPT, "the array's primary replica is corrupt", -1, -1,
+                  array->number, 0);
 }
 
 /* Readers that were here before our locks: they are waited for; later ones wait for us. */
@@ -169,7 +170,7 @@ static dsm_status await_readers(dsm_call *call, const dsm_array *array,
       }
       now = dsm_os_monotonic_ns();
       if (now >= until)
-        return timed_out(call, array, i, "tile of an array is being read", block->first);
+        return timed_out(call, array, i, "a tile of the array is being read", block->first);
       dsm_os_word_wait((const dsm_atomic_u32 *)(const void *)&reader->state, (uint32_t)state,
                        slice_us(until - now));
     }

@@ -11,30 +11,32 @@
 #define DSM_STATUS_LIST(X)                                                                         \
   X(OK, "", "success")                                                                             \
   X(NOT_FOUND, "KeyNotFoundError", "no such key")                                                  \
-  X(RETRY, "DSMError", "a concurrent change was met; the caller repeats the call")                 \
+  X(RETRY, "DSMError", "a concurrent change interrupted the operation; retry it")                  \
   X(CLOSED, "ClosedError", "the handle or its cluster is closed")                                  \
   X(FORKED, "ForkedError", "the handle belongs to the parent process")                             \
   X(USAGE, "UsageError", "an argument is outside its documented range")                            \
   X(EXISTS, "ClusterExistsError", "a cluster of that name is already running")                     \
   X(NO_CLUSTER, "ClusterNotFoundError", "no cluster of that name is running")                      \
-  X(LOCK_TIMEOUT, "LockTimeoutError", "a lock was not granted in time")                            \
-  X(VERSION_CONFLICT, "VersionConflictError", "the object has another version than asked for")     \
-  X(ABORTED, "TransactionAbortedError", "an object that the transaction rests on was changed")     \
-  X(KEY_TOO_LONG, "KeyTooLongError", "the encoded key is longer than a segment allows")            \
-  X(WRONG_TYPE, "ValueTypeError", "the stored value is not of the type the operation needs")       \
+  X(LOCK_TIMEOUT, "LockTimeoutError", "the lock was not acquired before the timeout")              \
+  X(VERSION_CONFLICT, "VersionConflictError",                                                      \
+    "the object's version differs from the expected version")                                      \
+  X(ABORTED, "TransactionAbortedError", "an object that the transaction depends on was changed")   \
+  X(KEY_TOO_LONG, "KeyTooLongError", "the encoded key exceeds the maximum key length")             \
+  X(WRONG_TYPE, "ValueTypeError", "the stored value has the wrong type for this operation")        \
   X(OVERFLOW, "CounterOverflowError", "the counter would leave the 64-bit signed range")           \
-  X(CLOCK_OFFSET, "ClockOffsetError", "a timestamp is further ahead of the clock than allowed")    \
+  X(CLOCK_OFFSET, "ClockOffsetError",                                                              \
+    "a timestamp is ahead of the clock by more than the allowed offset")                           \
   X(CLOCK_OVERFLOW, "ClockOverflowError", "the clock has reached the end of its range")            \
-  X(STORE_FULL, "StoreFullError", "the kernel or the segment has no room for the value")           \
-  X(TOO_MANY, "LimitError", "a fixed table of the control segment is full")                        \
-  X(TORN, "TornWriteError", "a writer was killed in tiles that keep no undo image")                \
-  X(CORRUPT, "CorruptError", "bytes in a segment are damaged")                                     \
-  X(NO_REPLICAS, "NoReplicasAvailableError", "no replica of the object validates")                 \
-  X(LAYOUT, "CorruptError", "the segment was written by an incompatible layout")                   \
-  X(NOT_OWNER, "NotOwnerError", "the caller does not hold what it wants to give back")             \
+  X(STORE_FULL, "StoreFullError", "the system or the segment has no space for the value")          \
+  X(TOO_MANY, "LimitError", "a fixed-size table of the control segment is full")                   \
+  X(TORN, "TornWriteError", "a writer was killed while changing tiles that have no undo image")    \
+  X(CORRUPT, "CorruptError", "data in a segment is corrupt")                                       \
+  X(NO_REPLICAS, "NoReplicasAvailableError", "no replica of the object is valid")                  \
+  X(LAYOUT, "CorruptError", "the segment has an incompatible layout version")                      \
+  X(NOT_OWNER, "NotOwnerError", "the caller does not hold the resource that it tried to release")  \
   X(BROKEN, "BrokenBarrierError", "the barrier is broken")                                         \
-  X(BEHIND, "ReplicaBehindError", "a copy of a replicated region is behind")                       \
-  X(UNREACHABLE, "UnreachableError", "a link to a copy of a replicated region is cut")             \
+  X(BEHIND, "ReplicaBehindError", "a replica of a replicated region is lagging")                   \
+  X(UNREACHABLE, "UnreachableError", "the link to a replica of a replicated region is cut")        \
   X(OS, "SystemCallError", "a system call failed")
 
 typedef enum dsm_status {

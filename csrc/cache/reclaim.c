@@ -152,7 +152,7 @@ dsm_status dsm_cache_make_room(dsm_call *call, dsm_cache *cache, uint64_t needed
     DSM_TRY(evict_one(call, cache, needed, keep, spare, &victim));
     if (victim.fits || victim.suffices) return DSM_OK;
   }
-  return dsm_fail(call, DSM_LOCK_TIMEOUT, "evicting many entries", -1, -1, 0, 0);
+  return dsm_fail(call, DSM_LOCK_TIMEOUT, "a large eviction is in progress", -1, -1, 0, 0);
 }
 
 dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache) {

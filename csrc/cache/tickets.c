@@ -169,7 +169,7 @@ uint32_t dsm_tickets_refresh(const dsm_space *space, dsm_cache *cache) {
 static dsm_status back(dsm_call *call, uint64_t page, uint64_t pages) {
   uint64_t offset = dsm_cache_page_offset(call->space, page), bytes = pages * DSM_PAGE_BYTES;
   return dsm_fail_if_full(call, dsm_room_take(call, &call->space->control, offset, bytes),
-                          "no room for the metadata of a cache", -1, bytes);
+                          "no space for the cache's metadata", -1, bytes);
 }
 
 static dsm_status create(dsm_call *call, uint32_t region, uint32_t traits, uint64_t *page) {
@@ -197,7 +197,7 @@ dsm_status dsm_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, ui
   uint64_t page = dsm_cache_directory_find(call->space, region);
   if (!page) DSM_TRY(create(call, region, traits, &page));
   if (attach(call->space, page, region, replicas, out)) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "record of the cache does not verify", -1, -1, page, region);
+  return dsm_fail(call, DSM_CORRUPT, "the cache's record is corrupt", -1, -1, page, region);
 }
 
 bool dsm_cache_open_page(const dsm_space *space, uint64_t page, dsm_cache *out) {
@@ -248,7 +248,7 @@ static dsm_status grow(dsm_call *call, const locked *self, uint32_t *number) {
     uint32_t shifted = *number / DSM_TICKETS_PER_PAGE + 1;
     unsigned chunk = 31u - (unsigned)__builtin_clz(shifted);
     if (chunk >= DSM_TICKET_CHUNKS)
-      return dsm_fail(call, DSM_STORE_FULL, "no room for the metadata of a cache", -1, -1, 0, 0);
+      return dsm_fail(call, DSM_STORE_FULL, "no space for the cache's metadata", -1, -1, 0, 0);
     uint64_t pages = 1ull << chunk, within = shifted - pages;
     uint64_t page = dsm_cache_word(self->space, &self->record->chunks[chunk]);
     if (!page) {
@@ -607,6 +607,7 @@ dsm_status dsm_tickets_check(dsm_call *call, dsm_cache *cache, uint32_t *used) {
   for (uint32_t i = 1; i < high; i++) *used += dsm_ticket_hash(at(&self, i)) != 0;
   if (valid && listed == high - 1) return unlock(&self, DSM_OK);
   rebuild(&self);
-  return unlock(&self, dsm_fail(call, DSM_CORRUPT, "queues of the cache were rebuilt", -1, -1,
-                                listed, high - 1));
+  return unlock(&self, dsm_fail(call, DSM_CORRUPT,
+                                "the cache's eviction queues were corrupt and have been rebuilt",
+                                -1, -1, listed, high - 1));
 }

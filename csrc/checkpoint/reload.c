@@ -46,21 +46,21 @@ static dsm_status put_absent(dsm_call *call, dsm_reload *reload, const dsm_key *
 dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                              const uint8_t *key, const uint8_t *value) {
   if (reload->replicas[record->region] == 0)
-    return dsm_fail(call, DSM_CORRUPT, "record of an unknown region", -1, reload->stripe,
-                    record->region, record->version);
+    return dsm_fail(call, DSM_CORRUPT, "a checkpoint record refers to an unknown region", -1,
+                    reload->stripe, record->region, record->version);
   if (reload->replicas[record->region] == DSM_RELOAD_SKIPPED) return DSM_OK;
   if (record->version == 0 || record->version >= DSM_SEAL_VALUE_MASK / 2 ||
       (record->key_kind & DSM_KEY_KINDS) < DSM_KEY_TEXT ||
       (record->key_kind & DSM_KEY_KINDS) > DSM_KEY_OTHER)
-    return dsm_fail(call, DSM_CORRUPT, "record of no possible object", -1, reload->stripe,
-                    record->version, record->key_kind);
+    return dsm_fail(call, DSM_CORRUPT, "a checkpoint record has an invalid header", -1,
+                    reload->stripe, record->version, record->key_kind);
   dsm_key encoded = {
       key, record->key_bytes, record->key_kind, record->region,
       dsm_key_hash(call->space, key, record->key_bytes, record->key_kind, record->region)};
   uint32_t stripe = dsm_key_stripe(call->space, encoded.hash);
   if (stripe != reload->stripe)
-    return dsm_fail(call, DSM_CORRUPT, "record is of another stripe", -1, reload->stripe, stripe,
-                    record->version);
+    return dsm_fail(call, DSM_CORRUPT, "a checkpoint record belongs to another stripe", -1,
+                    reload->stripe, stripe, record->version);
   if (!marked(reload, record, encoded.hash)) return DSM_OK;
   dsm_part part = {value, record->value_bytes};
   dsm_value wanted = {&part, 1, record->codec, record->value_bytes};
@@ -81,7 +81,8 @@ dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t 
   while (dsm_record_next(payload, bytes, true, &at, &record, &key, &value))
     DSM_TRY(dsm_reload_object(call, reload, &record, key, value));
   if (at <= bytes) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "record is cut", -1, reload->stripe, bytes, 0);
+  return dsm_fail(call, DSM_CORRUPT, "a checkpoint record is truncated", -1, reload->stripe, bytes,
+                  0);
 }
 
 dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) {

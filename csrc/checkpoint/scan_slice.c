@@ -20,7 +20,9 @@ dsm_status dsm_scan_room_for_marks(dsm_call *call, dsm_checkpoint_scan *scan) {
     return DSM_OK;
   uint64_t room = scan->mark_room ? scan->mark_room * 2 : 4 * DSM_CHECKPOINT_SCAN_SLOTS;
   dsm_mark *larger = realloc(scan->marks, room * sizeof *larger);
-  if (!larger) return dsm_fail(call, DSM_OS, "no memory for marks", -1, scan->stripe, room, 0);
+  if (!larger)
+    return dsm_fail(call, DSM_OS, "no memory for the checkpoint's list of keys", -1, scan->stripe,
+                    room, 0);
   scan->marks = larger;
   scan->mark_room = room;
   return DSM_OK;
@@ -156,7 +158,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
   DSM_TRY(dsm_slot_object(call, node, scan->stripe, slot, &header, &key));
   if (header.version > scan->gen || scan->hidden[header.region]) return DSM_OK;
   source object = source_at(call->space, node, slot, &header, &key);
-  const char *what = "object's checksum differs";
+  const char *what = "checksum mismatch in the object";
   if (header.version <= scan->after) {
     mark(scan, header.version, key.hash);
     return DSM_OK;
@@ -174,8 +176,8 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
       return dsm_fail(call, DSM_CORRUPT, what, (int)node, scan->stripe, slot, header.version);
     uint32_t pin = dsm_pin_claim(call->space, node, dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES);
     if (pin == DSM_PIN_NONE)
-      return dsm_fail(call, DSM_TOO_MANY, "pins of this process", -1, scan->stripe, DSM_PINS_MAX,
-                      0);
+      return dsm_fail(call, DSM_TOO_MANY, "pinned values per process", -1, scan->stripe,
+                      DSM_PINS_MAX, 0);
     begin_large(scan, &object, pin);
     scan->large.node = node;
     scan->large.slot = slot;
@@ -320,8 +322,8 @@ dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sli
       good = append(scan, slice, &object);
     }
     if (!good)
-      return dsm_fail(call, DSM_CORRUPT, "saved object of the checkpoint", -1, scan->stripe,
-                      scan->saved, saved->version);
+      return dsm_fail(call, DSM_CORRUPT, "an object saved for the checkpoint is corrupt", -1,
+                      scan->stripe, scan->saved, saved->version);
     mark(scan, object.header.version, object.key_hash);
     scan->saved = saved->next;
     if (scan->large.active) return DSM_OK;
@@ -345,7 +347,7 @@ dsm_status dsm_slice_value_verify(dsm_call *call, dsm_checkpoint_scan *scan) {
   uint64_t other = 0, slot = large->slot;
   unsigned node = large->node;
   bool ours = large->pin != DSM_PIN_NONE;
-  dsm_fail(call, DSM_CORRUPT, "value's checksum differs", (int)node, scan->stripe, slot,
+  dsm_fail(call, DSM_CORRUPT, "checksum mismatch in the value", (int)node, scan->stripe, slot,
            large->record.version);
   if (!ours) return DSM_CORRUPT;
   dsm_fault fault = call->fault;

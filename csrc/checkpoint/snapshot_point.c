@@ -48,7 +48,7 @@ static dsm_status claim(dsm_call *call) {
     uint64_t owner = dsm_load_acquire_u64(&snapshot->owner);
     dsm_os_process process;
     if (owner != 0 && dsm_array_alive(call->space, owner, &process)) {
-      dsm_fail(call, DSM_LOCK_TIMEOUT, "another checkpoint is being taken", -1, -1, owner, 0);
+      dsm_fail(call, DSM_LOCK_TIMEOUT, "another checkpoint is in progress", -1, -1, owner, 0);
       call->fault.process = process;
       return DSM_LOCK_TIMEOUT;
     }
@@ -70,7 +70,7 @@ static dsm_status prepare(dsm_call *call, uint64_t *number) {
   }
   bool ok;
   *number = dsm_snapshot_word_read(space, &snapshot->number, &ok) + 1;
-  if (!ok) return dsm_fail(call, DSM_CORRUPT, "number of the checkpoint", -1, -1, 0, 0);
+  if (!ok) return dsm_fail(call, DSM_CORRUPT, "the checkpoint number is corrupt", -1, -1, 0, 0);
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &snapshot->number, *number);
   DSM_CRASH_POINT("snapshot.numbered");
   dsm_preimage_reserve(call);

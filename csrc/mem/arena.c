@@ -43,7 +43,8 @@ static uint64_t find_unbacked(dsm_log *log, unsigned node, uint64_t pages, uint6
     dsm_run run = dsm_run_get(log, node, page);
     if (log->status != DSM_OK) return 0;
     if (run.kind != DSM_RUN_UNBACKED) {
-      dsm_log_corrupt(log, "run without memory has another kind", node + 1, page, run.kind);
+      dsm_log_corrupt(log, "a run in the unbacked list has the wrong kind", node + 1, page,
+                      run.kind);
       return 0;
     }
     *found = run.pages;
@@ -122,7 +123,7 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
     uint64_t next = dsm_run_list_next(&log, node, page);
     dsm_run run = dsm_run_get(&log, node, page);
     if (log.status == DSM_OK && run.kind != DSM_RUN_LIMBO)
-      dsm_log_corrupt(&log, "run in limbo has another kind", node + 1, page, run.kind);
+      dsm_log_corrupt(&log, "a run in the limbo list has the wrong kind", node + 1, page, run.kind);
     if (log.status == DSM_OK && !dsm_pin_taken(call->space, node, page)) {
       dsm_run_list_remove(&log, node, &arena->limbo, page);
       dsm_run_count(&log, node, &arena->limbo_pages, -(int64_t)run.pages);
@@ -241,8 +242,8 @@ static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
   dsm_run run;
   DSM_TRY(dsm_run_read(call, node, page, &run));
   if (run.kind < DSM_RUN_SLAB || run.kind > DSM_RUN_COLD || run.stripe != stripe)
-    return dsm_fail(call, DSM_CORRUPT, "run given back is not this stripe's", (int)node, stripe,
-                    run.kind, run.stripe);
+    return dsm_fail(call, DSM_CORRUPT, "the released run does not belong to this stripe", (int)node,
+                    stripe, run.kind, run.stripe);
   dsm_log_set_sealed(&log, node + 1, source, 0);
   if (run.kind == DSM_RUN_VALUE && dsm_pin_taken(call->space, node, page)) {
     dsm_run_set(&log, node, page, DSM_RUN_LIMBO, run.pages);

@@ -40,7 +40,7 @@ dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
   if (DSM_UNLIKELY(!dsm_space_present(call->space, node))) {
     dsm_lock_drop(lock);
     DSM_TRY(dsm_nodes_whole(call));
-    return dsm_fail(call, DSM_CORRUPT, "there is no such node", (int)node, -1, 0, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the node does not exist", (int)node, -1, 0, 0);
   }
   if (DSM_UNLIKELY(must_repair)) {
     status = dsm_intent_replay(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
@@ -77,7 +77,7 @@ dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *o
     out->stripe = (uint32_t)dsm_link_unseal(dsm_load_relaxed_u64(link),
                                             dsm_space_locator(call->space, node + 1, link), &ok);
     if (!ok)
-      return dsm_fail(call, DSM_CORRUPT, "run's owner does not verify", (int)node, -1, page, 0);
+      return dsm_fail(call, DSM_CORRUPT, "a run's owner word is corrupt", (int)node, -1, page, 0);
   }
   return DSM_OK;
 }

@@ -105,15 +105,16 @@ dsm_status dsm__arena_follow(dsm_call *call, unsigned node) {
   dsm_arena_usage seen = {0};
   dsm_run run;
   if (!heads_tile(space, node))
-    return dsm_fail(call, DSM_CORRUPT, "heads of runs do not tile the segment", (int)node, -1, 0,
-                    0);
+    return dsm_fail(call, DSM_CORRUPT, "the runs in the page map do not tile the segment",
+                    (int)node, -1, 0, 0);
   dsm_store_release_u32(&dsm_space_node_lock(call->space, node)->quarantined, 1);
   DSM_CRASH_POINT("arena.rebuild");
   clear(space, node, arena);
   for (uint64_t page = space->layout.data_page; page < space->layout.page_count;
        page += run.pages) {
     if (!head(space, node, page, &run)) /* damaged since, and it stays quarantined */
-      return dsm_fail(call, DSM_CORRUPT, "head of a run", (int)node, -1, page, 0);
+      return dsm_fail(call, DSM_CORRUPT, "a run's first page map entry is corrupt", (int)node, -1,
+                      page, 0);
     add(space, node, arena, page, &run, &seen);
     DSM_CRASH_POINT("arena.rebuilding");
   }

@@ -14,14 +14,15 @@ dsm_status dsm_arena_valid(dsm_call *call, unsigned node,
        page += run.pages) {
     status = dsm_run_read(call, node, page, &run);
     if (status == DSM_OK && run.kind == DSM_RUN_TAIL)
-      status = dsm_fail(call, DSM_CORRUPT, "run begins with a tail", (int)node, -1, page, 0);
+      status =
+          dsm_fail(call, DSM_CORRUPT, "a run starts with a tail entry", (int)node, -1, page, 0);
     if (status != DSM_OK) break;
     if (run.pages > 1) {
       dsm_run tail;
       status = dsm_run_read(call, node, page + run.pages - 1, &tail);
       if (status == DSM_OK && (tail.kind != DSM_RUN_TAIL || tail.pages != run.pages))
-        status = dsm_fail(call, DSM_CORRUPT, "head and tail differ", (int)node, -1, run.pages,
-                          tail.pages);
+        status = dsm_fail(call, DSM_CORRUPT, "a run's first and last page map entries disagree",
+                          (int)node, -1, run.pages, tail.pages);
       if (status != DSM_OK) break;
     }
     if (run.kind == DSM_RUN_FREE) seen.free_pages += run.pages;
@@ -32,8 +33,8 @@ dsm_status dsm_arena_valid(dsm_call *call, unsigned node,
   if (status == DSM_OK &&
       (seen.free_pages != usage.free_pages || seen.unbacked_pages != usage.unbacked_pages ||
        seen.limbo_pages != usage.limbo_pages))
-    status = dsm_fail(call, DSM_CORRUPT, "page counters differ from the map", (int)node, -1,
-                      seen.free_pages, usage.free_pages);
+    status = dsm_fail(call, DSM_CORRUPT, "the page counters differ from the page map", (int)node,
+                      -1, seen.free_pages, usage.free_pages);
   dsm__arena_unlock(call, node);
   return status;
 }

@@ -14,9 +14,9 @@ dsm_status dsm_cache_pool_take(dsm_call *call, uint64_t pages, uint64_t *first) 
   do {
     used = raw & DSM_SEAL_VALUE_MASK;
     if (raw && raw != sealed(space, word, used))
-      return dsm_fail(call, DSM_CORRUPT, "size of the cache pool does not verify", -1, -1, raw, 0);
+      return dsm_fail(call, DSM_CORRUPT, "the size of the cache pool is corrupt", -1, -1, raw, 0);
     if (used + pages > space->layout.cache_pool_pages)
-      return dsm_fail(call, DSM_STORE_FULL, "no room for the metadata of a cache", -1, -1,
+      return dsm_fail(call, DSM_STORE_FULL, "no space for the cache's metadata", -1, -1,
                       pages * DSM_PAGE_BYTES, 0);
   } while (!dsm_cas_acq_rel_u64(word, &raw, sealed(space, word, used + pages)));
   *first = used + 1;

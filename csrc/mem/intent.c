@@ -52,11 +52,13 @@ dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t sa
   dsm_locator decision = dsm_load_relaxed_u64(&intent->decision);
   uint64_t decided = dsm_load_relaxed_u64(&intent->decided);
   if (count > DSM_INTENT_ENTRIES_MAX || checksum(intent, count, salt, decision, decided) != armed)
-    return dsm_fail(call, DSM_CORRUPT, "intent record does not verify", -1, -1, armed, count);
+    return dsm_fail(call, DSM_CORRUPT, "checksum mismatch in an intent record", -1, -1, armed,
+                    count);
   for (uint64_t i = 0; i < count; i++) {
     dsm_locator locator = dsm_load_relaxed_u64(&intent->entries[i].locator);
     if (!dsm_intent_word_fits(space, locator))
-      return dsm_fail(call, DSM_CORRUPT, "intent points outside", -1, -1, locator, count);
+      return dsm_fail(call, DSM_CORRUPT, "an intent refers to an invalid address", -1, -1, locator,
+                      count);
   }
   DSM_CRASH_POINT("replay.verified");
   carry_out(space, intent, count);

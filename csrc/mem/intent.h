@@ -99,7 +99,8 @@ static inline uint64_t dsm_log_read_sealed(dsm_log *log, unsigned segment,
   bool ok;
   uint64_t raw = dsm_load_relaxed_u64(word);
   uint64_t value = dsm_unseal(raw, dsm_space_locator(log->call->space, segment, word), &ok);
-  if (DSM_UNLIKELY(!ok)) dsm_log_corrupt(log, "sealed word does not verify", segment, raw, 0);
+  if (DSM_UNLIKELY(!ok))
+    dsm_log_corrupt(log, "checksum mismatch in a metadata word", segment, raw, 0);
   return value;
 }
 
@@ -114,7 +115,8 @@ static inline uint64_t dsm_log_get_sealed(dsm_log *log, unsigned segment,
   bool ok;
   uint64_t raw = dsm_log_get(log, segment, word);
   uint64_t value = dsm_unseal(raw, dsm_space_locator(log->call->space, segment, word), &ok);
-  if (DSM_UNLIKELY(!ok)) dsm_log_corrupt(log, "sealed word does not verify", segment, raw, 0);
+  if (DSM_UNLIKELY(!ok))
+    dsm_log_corrupt(log, "checksum mismatch in a metadata word", segment, raw, 0);
   return value;
 }
 

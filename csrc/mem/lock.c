@@ -33,7 +33,8 @@ static dsm_os_lock wait(dsm_lock_shm *lock, uint32_t wait_ms) {
 static dsm_status timed_out(dsm_call *call, const dsm_lock_shm *lock) {
   /* The owner may change while we look: the word only feeds the message. */
   uint32_t owner = dsm_load_relaxed_u32(&lock->owner);
-  dsm_fail(call, DSM_LOCK_TIMEOUT, "lock held by another", -1, -1, 0, call->wait_ms);
+  dsm_fail(call, DSM_LOCK_TIMEOUT, "the lock is held by another thread or process", -1, -1, 0,
+           call->wait_ms);
   if (owner >= 1 && owner <= DSM_PARTICIPANTS_MAX)
     call->fault.process = dsm_participant_process(dsm_space_participant(call->space, owner - 1));
   return DSM_LOCK_TIMEOUT;
@@ -71,7 +72,7 @@ dsm_status dsm_lock_take(dsm_call *call, dsm_lock_shm *lock, bool *must_repair) 
   DSM_TRY(dsm_lock_take_any(call, lock, must_repair));
   if (DSM_LIKELY(dsm_load_relaxed_u32(&lock->quarantined) != 1)) return DSM_OK;
   dsm_os_mutex_unlock(&lock->mutex);
-  return dsm_fail(call, DSM_CORRUPT, "quarantined after a failed repair", -1, -1, 0, 0);
+  return dsm_fail(call, DSM_CORRUPT, "the data is quarantined after a failed repair", -1, -1, 0, 0);
 }
 
 void dsm_lock_repaired(dsm_lock_shm *lock, dsm_status outcome) {

@@ -94,7 +94,8 @@ static inline bool dsm_nodes_catch_up(dsm_call *call) {
 static inline dsm_status dsm_nodes_whole(dsm_call *call) {
   uint64_t missed = dsm_load_relaxed_u64(&call->space->nodes_missed);
   if (DSM_LIKELY(!missed)) return DSM_OK;
-  return dsm_fail(call, DSM_OS, "node segment cannot be opened", __builtin_ctzll(missed), -1, 0, 0);
+  return dsm_fail(call, DSM_OS, "cannot open the node's segment", __builtin_ctzll(missed), -1, 0,
+                  0);
 }
 
 #endif

@@ -68,7 +68,7 @@ dsm_status dsm_region_count(dsm_call *call, uint64_t *count) {
         !dsm_region_record(space, (uint32_t)*count))
       break;
   if (*count == 0)
-    return dsm_fail(call, DSM_CORRUPT, "count of regions does not verify", -1, -1, raw, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the region count is corrupt", -1, -1, raw, 0);
   dsm_cas_acq_rel_u64(word, &raw, dsm_seal(*count, locator));
   return DSM_OK;
 }

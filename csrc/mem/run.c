@@ -17,7 +17,7 @@ static dsm_page_shm *entry(const dsm_log *log, unsigned node, uint64_t page) {
 dsm_run dsm_run_get(dsm_log *log, unsigned node, uint64_t page) {
   dsm_run run = {.kind = DSM_RUN_NONE};
   if (!page_fits(log, page)) {
-    dsm_log_corrupt(log, "page outside the segment", node + 1, page, 0);
+    dsm_log_corrupt(log, "a page number is outside the segment", node + 1, page, 0);
     return run;
   }
   uint64_t value = dsm_log_get_sealed(log, node + 1, &entry(log, node, page)->run);
@@ -28,7 +28,7 @@ dsm_run dsm_run_get(dsm_log *log, unsigned node, uint64_t page) {
   if (run.kind == DSM_RUN_TAIL) return run;
   if (run.kind == DSM_RUN_NONE || run.kind > DSM_RUN_TAIL || run.pages == 0 ||
       run.pages > log->call->space->layout.page_count - page) {
-    dsm_log_corrupt(log, "page map entry is no run", node + 1, page, value);
+    dsm_log_corrupt(log, "a page map entry does not describe a run", node + 1, page, value);
     return (dsm_run){.kind = DSM_RUN_NONE};
   }
   return run;
@@ -45,13 +45,13 @@ void dsm_run_set(dsm_log *log, unsigned node, uint64_t page, dsm_run_kind kind, 
 static uint64_t link_get(dsm_log *log, unsigned node, uint64_t page) {
   bool ok = false;
   if (!page_fits(log, page)) {
-    dsm_log_corrupt(log, "link outside the segment", node + 1, page, 0);
+    dsm_log_corrupt(log, "a run list link points outside the segment", node + 1, page, 0);
     return 0;
   }
   dsm_atomic_u64 *word = &entry(log, node, page)->link;
   uint64_t raw = dsm_log_get(log, node + 1, word);
   uint64_t value = dsm_link_unseal(raw, dsm_space_locator(log->call->space, node + 1, word), &ok);
-  if (!ok) dsm_log_corrupt(log, "link does not verify", node + 1, page, raw);
+  if (!ok) dsm_log_corrupt(log, "a run list link is corrupt", node + 1, page, raw);
   return value;
 }
 
@@ -73,7 +73,8 @@ uint64_t dsm_run_list_next(dsm_log *log, unsigned node, uint64_t page) {
 /* Eight bits of check do not make a link true: neighbours must name each other. */
 static void expect(dsm_log *log, unsigned node, uint64_t found, uint64_t expected) {
   if (found != expected)
-    dsm_log_corrupt(log, "neighbours in a list disagree", node + 1, found, expected);
+    dsm_log_corrupt(log, "the links of adjacent runs in a list disagree", node + 1, found,
+                    expected);
 }
 
 void dsm_run_list_push(dsm_log *log, unsigned node, dsm_atomic_u64 *head, uint64_t page) {
@@ -107,7 +108,8 @@ void dsm_run_list_remove(dsm_log *log, unsigned node, dsm_atomic_u64 *head, uint
 void dsm_run_count(dsm_log *log, unsigned node, dsm_atomic_u64 *counter, int64_t difference) {
   uint64_t value = dsm_log_get_sealed(log, node + 1, counter);
   if (difference < 0 && value < (uint64_t)-difference) {
-    dsm_log_corrupt(log, "counter below zero", node + 1, value, (uint64_t)-difference);
+    dsm_log_corrupt(log, "a page counter would become negative", node + 1, value,
+                    (uint64_t)-difference);
     return;
   }
   dsm_log_set_sealed(log, node + 1, counter, value + (uint64_t)difference);
@@ -132,7 +134,7 @@ static uint64_t fit_in_bin(dsm_log *log, unsigned node, unsigned bin, uint64_t p
     dsm_run run = dsm_run_get(log, node, page);
     if (log->status != DSM_OK) return 0;
     if (run.kind != DSM_RUN_FREE) {
-      dsm_log_corrupt(log, "run in a bin is not free", node + 1, page, (uint64_t)run.kind);
+      dsm_log_corrupt(log, "a run in a free list is not free", node + 1, page, (uint64_t)run.kind);
       return 0;
     }
     if (run.pages >= pages) return page;
@@ -150,7 +152,9 @@ uint64_t dsm_run_find(dsm_log *log, unsigned node, uint64_t pages) {
     if (!bits) continue;
     unsigned bin = word * BINS_PER_WORD + (unsigned)__builtin_ctzll(bits);
     uint64_t page = bin < DSM_BIN_COUNT ? fit_in_bin(log, node, bin, pages) : 0;
-    if (page == 0) dsm_log_corrupt(log, "bin is marked but holds no fit", node + 1, bin, pages);
+    if (page == 0)
+      dsm_log_corrupt(log, "a free list is marked as occupied but has no suitable run", node + 1,
+                      bin, pages);
     return page;
   }
   return own == sure ? 0 : fit_in_bin(log, node, own, pages);
@@ -202,14 +206,16 @@ void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, d
     uint64_t start = page - 1;
     if (left.kind == DSM_RUN_TAIL) {
       if (left.pages < 2 || left.pages > page - layout->data_page) {
-        dsm_log_corrupt(log, "tail reaches outside", node + 1, page, left.pages);
+        dsm_log_corrupt(log, "a run's tail entry points outside the segment", node + 1, page,
+                        left.pages);
         return;
       }
       start = page - left.pages;
       uint64_t length = left.pages;
       left = dsm_run_get(log, node, start);
       if (left.pages != length)
-        dsm_log_corrupt(log, "head and tail differ", node + 1, left.pages, length);
+        dsm_log_corrupt(log, "a run's first and last page map entries disagree", node + 1,
+                        left.pages, length);
     }
     if (log->status != DSM_OK) return;
     if (left.kind == kind) {

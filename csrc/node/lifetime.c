@@ -37,7 +37,7 @@ dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone) {
   const dsm_os_segment *control = &call->space->control;
   *alone = dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE);
   if (*alone || dsm_os_file_lock(control, KEEPING, DSM_OS_SHARED)) return DSM_OK;
-  return dsm_fail(call, DSM_RETRY, "the cluster is being made or ended", -1, -1, 0, 0);
+  return dsm_fail(call, DSM_RETRY, "the cluster is being created or removed", -1, -1, 0, 0);
 }
 
 void dsm_lifetime_begin(dsm_cluster *cluster) {

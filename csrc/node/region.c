@@ -17,8 +17,8 @@ static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, ui
   for (; *region < count; ++*region) {
     const dsm_region_shm *record = dsm_region_record(call->space, *region);
     if (!record)
-      return dsm_fail(call, DSM_CORRUPT, "neither the region's record nor a copy verifies", -1, -1,
-                      *region, 0);
+      return dsm_fail(call, DSM_CORRUPT, "the region's record and all its copies are corrupt", -1,
+                      -1, *region, 0);
     if (record->name_bytes == name_bytes && memcmp(record->name, name, name_bytes) == 0)
       return DSM_OK;
   }
@@ -31,12 +31,11 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   dsm_space *space = call->space;
   uint64_t bytes = (uint64_t)space->stripe_count * 8;
   if (region >= space->layout.region_max)
-    return dsm_fail(call, DSM_TOO_MANY, "regions of the cluster", -1, -1, space->layout.region_max,
-                    0);
+    return dsm_fail(call, DSM_TOO_MANY, "regions per cluster", -1, -1, space->layout.region_max, 0);
   dsm_status status =
       dsm_room_take(call, &space->control, space->layout.region_counts + region * bytes, bytes);
   if (status == DSM_OK) status = dsm_region_record_back(call, region);
-  DSM_TRY(dsm_fail_if_full(call, status, "no room for a region's counters", -1, bytes));
+  DSM_TRY(dsm_fail_if_full(call, status, "no space for the region's counters", -1, bytes));
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, dsm_space_region_count(space, region, stripe), 0);
   DSM_CRASH_POINT("region.counted");
@@ -114,8 +113,9 @@ dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes
                            const dsm_region_settings *settings, bool match, uint32_t *region,
                            dsm_region_settings *actual) {
   if (name_bytes == 0 || name_bytes > DSM_REGION_NAME_BYTES)
-    return dsm_fail(call, DSM_USAGE, "bytes of the region's name", -1, -1, name_bytes,
-                    DSM_REGION_NAME_BYTES);
+    return dsm_fail(call, DSM_USAGE,
+                    "the region's name has {left} bytes; use a name of 1 to {right} bytes", -1, -1,
+                    name_bytes, DSM_REGION_NAME_BYTES);
   DSM_TRY(dsm_registry_take(call));
   dsm_status status = open_locked(call, name, name_bytes, settings, match, region, actual);
   dsm_registry_drop(call);
@@ -148,7 +148,7 @@ dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length) 
       objects = dsm_unseal(word, locator, &ok);
     }
     if (!ok)
-      return dsm_fail(call, DSM_CORRUPT, "count of the region does not verify", -1, stripe, word,
+      return dsm_fail(call, DSM_CORRUPT, "the region's object count is corrupt", -1, stripe, word,
                       region);
     *length += objects;
   }

@@ -26,7 +26,7 @@ dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
   offset = (uint64_t)((const uint8_t *)&all->traces[node] - space->control.base);
   if (status == DSM_OK)
     status = dsm_room_take(call, &space->control, offset, sizeof all->traces[node]);
-  return dsm_fail_if_full(call, status, "no room for a mailbox", (int)node, sizeof *box);
+  return dsm_fail_if_full(call, status, "no space for a mailbox", (int)node, sizeof *box);
 }
 
 static uint64_t session_with(const dsm_space *space, uint32_t incarnation) {

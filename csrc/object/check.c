@@ -61,7 +61,7 @@ static void suspect(void *context, uint64_t page, const dsm_run *run) {
 static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page, uint32_t stripe) {
   verify->stripe = stripe;
   if (stripe >= verify->call->space->stripe_count) {
-    dsm_verify_problem(verify, "run belongs to no stripe", node, page, stripe);
+    dsm_verify_problem(verify, "an allocated run belongs to no stripe", node, page, stripe);
     return DSM_OK;
   }
   dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
@@ -78,9 +78,9 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_marked(verify, node, page) &&
       dsm_arena_look(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
-    dsm_verify_problem(verify, "run is in use but nothing refers to it", node, page, run.pages);
+    dsm_verify_problem(verify, "an allocated run is not referenced", node, page, run.pages);
     if (verify->repair && dsm_repair_leak(verify, node, page))
-      dsm_verify_report_repair(verify, "unmarked memory was given back", (int)node, stripe);
+      dsm_verify_report_repair(verify, "freed leaked memory", (int)node, stripe);
   }
   dsm_stripe_drop(verify->call, stripe, &verify->route);
   return DSM_OK;
@@ -92,7 +92,7 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
   dsm_status status = DSM_OK;
   bool broken = false;
   if (dsm_os_segment_truncated(&verify->call->space->nodes[node])) {
-    dsm_verify_problem(verify, "segment was truncated", node, 0, 0);
+    dsm_verify_problem(verify, "the segment is truncated", node, 0, 0);
     broken = true;
   } else {
     status = dsm_arena_valid(verify->call, node, suspect, &found);
@@ -103,8 +103,7 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
       status = DSM_OK;
       broken = true;
       if (verify->repair && dsm_arena_rebuild(verify->call, node) == DSM_OK) {
-        dsm_verify_report_repair(verify, "lists and counters of the arena were made anew",
-                                 (int)node, -1);
+        dsm_verify_report_repair(verify, "rebuilt the arena's lists and counters", (int)node, -1);
         found.count = 0;
         status = dsm_arena_valid(verify->call, node, suspect, &found);
         broken = status == DSM_CORRUPT;

@@ -50,7 +50,7 @@ static dsm_status choose_source(dsm_call *call, dsm_move *self, const dsm_route 
     }
     return DSM_OK;
   }
-  return dsm_fail(call, DSM_CORRUPT, "no replica of the stripe is left", route->nodes[0],
+  return dsm_fail(call, DSM_CORRUPT, "all replicas of the stripe are lost", route->nodes[0],
                   self->stripe, route->word, self->lost);
 }
 
@@ -68,7 +68,7 @@ static dsm_status check_wanted(dsm_call *call, const dsm_move *self, const dsm_r
     DSM_TRY(dsm_nodes_read(call, node, &entry));
     if (entry.state != DSM_NODE_UP || !dsm_space_present(call->space, node) ||
         self->lost >> node & 1)
-      return dsm_fail(call, DSM_RETRY, "node is not on the ring", (int)node, self->stripe,
+      return dsm_fail(call, DSM_RETRY, "the target node is not in service", (int)node, self->stripe,
                       entry.state, DSM_NODE_UP);
   }
   return DSM_OK;
@@ -232,7 +232,7 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
 static dsm_status check_repaired(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending);
   if (self->lost || self->salvages || !(pending & DSM_PENDING_DAMAGE)) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "stripe could not be repaired yet", route->nodes[0],
+  return dsm_fail(call, DSM_CORRUPT, "the stripe has not been repaired yet", route->nodes[0],
                   self->stripe, pending, 0);
 }
 

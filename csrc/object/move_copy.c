@@ -43,7 +43,7 @@ static dsm_status find_whole(dsm_call *call, const dsm_move *self, const dsm_rou
         header->version == version)
       return DSM_OK;
   }
-  return dsm_fail(call, DSM_CORRUPT, "no replica of an object holds", (int)self->source,
+  return dsm_fail(call, DSM_CORRUPT, "all replicas of an object are corrupt", (int)self->source,
                   self->stripe, version, 0);
 }
 
@@ -150,7 +150,7 @@ dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self) {
   uint64_t live;
   DSM_TRY(live_at(call, self->source, self->stripe, &live));
   if (live == self->seen) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "source of a move holds another number of keys",
+  return dsm_fail(call, DSM_CORRUPT, "the source of a move has an unexpected number of keys",
                   (int)self->source, self->stripe, live, self->seen);
 }
 
@@ -178,8 +178,8 @@ dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool 
   }
   *whole = true;
   if (live == self->wanted[place]) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "copy of the stripe holds another number of keys", (int)node,
-                  self->stripe, live, self->wanted[place]);
+  return dsm_fail(call, DSM_CORRUPT, "the target of a move has an unexpected number of keys",
+                  (int)node, self->stripe, live, self->wanted[place]);
 }
 
 static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,

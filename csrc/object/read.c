@@ -74,13 +74,13 @@ dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
   DSM_CRASH_POINT("read.validated"); /* from here on, what is not pinned may be another's */
   if (lazy) {
     if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
-      return damaged(call, read, "header's checksum differs");
+      return damaged(call, read, "checksum mismatch in the object's header");
     if (DSM_UNLIKELY(filled_in ? filled_in != dsm_value_hash(target, header->value_bytes) : zeroed))
-      return damaged(call, read, "value's checksum differs");
+      return damaged(call, read, "checksum mismatch in the value");
     return DSM_OK;
   }
   if (DSM_UNLIKELY(!dsm_read_header_valid(read, dsm_value_hash(target, header->value_bytes))))
-    return damaged(call, read, "object's checksum differs");
+    return damaged(call, read, "checksum mismatch in the object");
   return DSM_OK;
 }
 
@@ -89,14 +89,15 @@ dsm_status dsm_read_pin(dsm_call *call, dsm_read *read) {
   if (!(read->header.flags & DSM_OBJECT_ALIGNED)) return DSM_USAGE;
   uint32_t pin = dsm_pin_claim(space, read->node, read->offset / DSM_ARENA_PAGE_BYTES);
   if (pin == DSM_PIN_NONE)
-    return dsm_fail(call, DSM_TOO_MANY, "pins of this process", -1, read->stripe, DSM_PINS_MAX, 0);
+    return dsm_fail(call, DSM_TOO_MANY, "pinned values per process", -1, read->stripe, DSM_PINS_MAX,
+                    0);
   if (!dsm_read_valid(space, read)) {
     dsm_pin_release(space, pin);
     return DSM_RETRY;
   }
   if (read->header.flags & DSM_OBJECT_LAZY && !dsm_read_header_valid(read, 0)) {
     dsm_pin_release(space, pin);
-    return damaged(call, read, "header's checksum differs");
+    return damaged(call, read, "checksum mismatch in the object's header");
   }
   read->pin = pin;
   return DSM_OK;
@@ -115,10 +116,11 @@ dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) {
   if (!lazy || expected)
     hash = dsm_value_hash(dsm_read_value(space, read), read->header.value_bytes);
   if (!lazy)
-    return dsm_read_header_valid(read, hash) ? DSM_OK
-                                             : damaged(call, read, "object's checksum differs");
+    return dsm_read_header_valid(read, hash)
+               ? DSM_OK
+               : damaged(call, read, "checksum mismatch in the object");
   bool good = expected ? expected == hash : still_there(space, read);
-  return good ? DSM_OK : damaged(call, read, "value's checksum differs");
+  return good ? DSM_OK : damaged(call, read, "checksum mismatch in the value");
 }
 
 dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *version) {

@@ -38,7 +38,7 @@ static dsm_status lost(dsm_call *call, const dsm_read *read, const char *what) {
 /* A miss that nothing contradicts, unless the stripe has lost keys that nobody knows. */
 static dsm_status believed_absent(dsm_call *call, const dsm_read *read) {
   if (DSM_UNLIKELY(dsm_losses_count(call->space, read->stripe) != 0))
-    return lost(call, read, "keys of the stripe were lost, and this may be one of them");
+    return lost(call, read, "some keys of the stripe were lost, and this may be one of them");
   return DSM_NOT_FOUND;
 }
 
@@ -71,7 +71,7 @@ static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out
     absent |= status == DSM_NOT_FOUND && sure;
     out->tried |= 1u << i;
   }
-  if (!absent || out->tried & SEEN) return lost(call, out, "no replica of the object validates");
+  if (!absent || out->tried & SEEN) return lost(call, out, "no replica of the object is valid");
   return believed_absent(call, out);
 }
 

@@ -85,8 +85,8 @@ dsm_status dsm_read_look_here(dsm_call *call, const dsm_key *key, bool alone, ds
   if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;
   if (DSM_LIKELY(result == PROBE_HIT && length_holds(out))) return DSM_OK;
   if (result == PROBE_MISS) return DSM_NOT_FOUND;
-  return dsm_fail(call, DSM_CORRUPT, "slot or table of the stripe is damaged", (int)out->node,
-                  out->stripe, out->gen_word, out->offset);
+  return dsm_fail(call, DSM_CORRUPT, "a slot or the hash table of the stripe is corrupt",
+                  (int)out->node, out->stripe, out->gen_word, out->offset);
 }
 
 dsm_status dsm_read_look(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out) {

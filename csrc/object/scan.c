@@ -63,8 +63,8 @@ static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing
 static dsm_status outcome(dsm_call *call, bool whole, uint32_t stripe, unsigned node,
                           const listing *self) {
   if (!whole)
-    return dsm_fail(call, DSM_CORRUPT, "slot or table of the stripe is damaged", (int)node, stripe,
-                    self->used, 0);
+    return dsm_fail(call, DSM_CORRUPT, "a slot or the hash table of the stripe is corrupt",
+                    (int)node, stripe, self->used, 0);
   return self->used > self->capacity ? DSM_TOO_MANY : DSM_OK;
 }
 

@@ -65,7 +65,7 @@ dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *
   free(verify.regions);
   if (sound) return DSM_OK;
   if (verify.starved)
-    return dsm_fail(call, DSM_OS, "no memory to examine a stripe", -1, stripe, 0, 0);
+    return dsm_fail(call, DSM_OS, "no memory to verify a stripe", -1, stripe, 0, 0);
   call->fault = own.fault;
   call->fault.stripe = stripe;
   return DSM_CORRUPT;

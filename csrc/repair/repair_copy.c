@@ -339,8 +339,9 @@ void dsm_repair_leftover(dsm_verify *verify, unsigned node) {
   else
     dsm_leftovers_add(verify->call->space, verify->stripe,
                       1ull << node); /* the next move tidies it */
-  dsm_verify_report_repair(verify, "part that no route names was set apart", (int)node,
-                           verify->stripe);
+  dsm_verify_report_repair(verify,
+                           "scheduled the removal of stripe data from a node outside its route",
+                           (int)node, verify->stripe);
 }
 
 bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page) {

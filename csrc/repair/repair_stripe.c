@@ -128,7 +128,7 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   if (whole) repaired |= recount_regions(verify, &repair);
   forget_keys(&repair);
   if (repaired) {
-    dsm_verify_report_repair(verify, "repaired from what its replicas tell", -1, verify->stripe);
+    dsm_verify_report_repair(verify, "repaired the stripe from its replicas", -1, verify->stripe);
     /* What was put back may have an old version: a move that compares by version begins again. */
     dsm_fetch_add_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs, 1);
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->stripes_repaired, 1);

@@ -52,11 +52,12 @@ static bool mark_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_k
   dsm_run run;
   if (dsm_run_read(verify->call, node, page, &run) != DSM_OK) return dsm_verify_fault(verify);
   if (run.kind != kind || run.stripe != verify->stripe)
-    return dsm_verify_problem(verify, "page map knows the run differently", node, run.kind,
-                              run.stripe);
+    return dsm_verify_problem(verify, "the page map has a different kind or owner for the run",
+                              node, run.kind, run.stripe);
   dsm_verify_mark(verify, node, page);
   return pages == run.pages ||
-         dsm_verify_problem(verify, "run has another length", node, run.pages, pages);
+         dsm_verify_problem(verify, "the run's length differs from the page map", node, run.pages,
+                            pages);
 }
 
 static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_word) {
@@ -68,14 +69,15 @@ static bool verify_slot(dsm_verify *verify, unsigned node, dsm_atomic_u64 *slot_
   if (dsm_table_find(verify->call, node, verify->stripe, &key, &found) != DSM_OK)
     return dsm_verify_fault(verify);
   if (found.slot != slot_word)
-    return dsm_verify_problem(verify, "key is not found from its home", node, slot,
+    return dsm_verify_problem(verify, "a lookup of the key does not reach its slot", node, slot,
                               found.slot_word);
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
   dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t gen = dsm_log_get_sealed(&log, node + 1, &copy->gen);
   if (header.version > gen)
-    return dsm_verify_problem(verify, "object is newer than its stripe", node, header.version, gen);
+    return dsm_verify_problem(verify, "the object's version exceeds the stripe's generation", node,
+                              header.version, gen);
   if (node == verify->route.nodes[0]) {
     verify->report->objects++;
     verify->report->value_bytes += header.value_bytes;
@@ -106,18 +108,20 @@ static bool verify_table(dsm_verify *verify, unsigned node) {
     if (slot > DSM_SLOT_TOMBSTONE)
       sound &= verify_slot(verify, node, &table.slots[i]);
     else if (slot != DSM_SLOT_EMPTY && slot != DSM_SLOT_TOMBSTONE)
-      sound = dsm_verify_problem(verify, "slot names nothing", node, slot, i);
+      sound =
+          dsm_verify_problem(verify, "a slot is neither empty, deleted nor live", node, slot, i);
   }
   dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
   uint64_t used = dsm_log_get_sealed(&log, node + 1, &copy->used);
   if (log.status != DSM_OK)
     sound = dsm_verify_fault(verify);
   else if (used != live * DSM_LIVE_ONE + filled)
-    sound = dsm_verify_problem(verify, "counts of slots differ", node, used,
+    sound = dsm_verify_problem(verify, "the slot counters differ from the hash table", node, used,
                                live * DSM_LIVE_ONE + filled);
   if (!table.slots) return sound;
   if (dsm_load_relaxed_u64(table.slots - 1) == 0)
-    sound = dsm_verify_problem(verify, "table is not marked live", node, table.offset, 0);
+    sound =
+        dsm_verify_problem(verify, "the hash table is not marked as live", node, table.offset, 0);
   if (table.size == DSM_TABLE_INLINE) return sound;
   if (dsm_table_bytes(table.size) <= DSM_SMALL_BYTES_MAX) {
     dsm_verify_remember(verify, table.offset, dsm_table_bytes(table.size));
@@ -174,17 +178,19 @@ static bool verify_slab(dsm_verify *verify, unsigned node, const dsm_verify_grou
   if (!dsm_slab_read(&log, node, verify->stripe, group->page, &slab))
     return dsm_verify_fault(verify);
   if (slab.pages != group->pages)
-    return dsm_verify_problem(verify, "run has another length", node, group->pages, slab.pages);
+    return dsm_verify_problem(verify, "the run's length differs from the page map", node,
+                              group->pages, slab.pages);
   uint64_t wanted = dsm_verify_slab_bits(verify, group, &slab);
   if (wanted == 0) return dsm_verify_problem(verify, "extents overlap", node, group->page, 0);
   if (slab.bits != wanted)
-    return dsm_verify_problem(verify, "bits of the slab differ from its extents", node, slab.bits,
-                              wanted);
+    return dsm_verify_problem(verify, "the slab's allocation bitmap differs from its extents", node,
+                              slab.bits, wanted);
   *hangs = slab.fit != DSM_FIT_NONE;
   unsigned best = dsm_slab_fit(&slab), lowest = dsm_fit_first(slab.wide);
   bool valid = *hangs ? best != DSM_FIT_NONE && lowest <= slab.fit && slab.fit <= best
                       : best == DSM_FIT_NONE || best == lowest;
-  return valid || dsm_verify_problem(verify, "slab hangs in the wrong list", node, slab.fit, best);
+  return valid || dsm_verify_problem(verify, "a slab's list index does not match its free space",
+                                     node, slab.fit, best);
 }
 
 /* The lists of slabs with room: as many entries as slabs that say they hang in one. */
@@ -197,17 +203,18 @@ static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
     uint64_t page = dsm_log_get_sealed(&log, node + 1, &copy->partial[list]);
     for (; page && log.status == DSM_OK; listed++) {
       if (listed > hanging)
-        return dsm_verify_problem(verify, "lists of slabs are too long", node, listed, hanging);
+        return dsm_verify_problem(verify, "the slab lists have too many entries", node, listed,
+                                  hanging);
       dsm_slab slab;
       if (!dsm_slab_read(&log, node, verify->stripe, page, &slab)) break;
       if (slab.fit != list)
-        return dsm_verify_problem(verify, "slab hangs in another list", node, slab.fit, list);
+        return dsm_verify_problem(verify, "a slab is in the wrong list", node, slab.fit, list);
       page = dsm_slab_next(&log, node, page);
     }
   }
   if (log.status != DSM_OK) return dsm_verify_fault(verify);
   return listed == hanging ||
-         dsm_verify_problem(verify, "slabs are missing in the lists", node, listed, hanging);
+         dsm_verify_problem(verify, "slabs are missing from the slab lists", node, listed, hanging);
 }
 
 static bool verify_slabs(dsm_verify *verify, unsigned node) {

@@ -15,11 +15,11 @@ static bool compare_object(dsm_verify *verify, uint32_t replica, const dsm_key *
   if (dsm_table_find(verify->call, node, verify->stripe, key, &found) != DSM_OK)
     return dsm_verify_fault(verify);
   if (!found.offset)
-    return dsm_verify_problem(verify, "replica lacks a key", node, header->version, 0);
+    return dsm_verify_problem(verify, "a replica is missing a key", node, header->version, 0);
   /* The checksum covers version, shape, key and, but for lazy values, the value. */
   if (found.header.version != header->version || found.header.binding != header->binding ||
       found.header.shape != header->shape)
-    return dsm_verify_problem(verify, "replica holds another version", node, header->version,
+    return dsm_verify_problem(verify, "a replica has a different version", node, header->version,
                               found.header.version);
   if (!(header->flags & DSM_OBJECT_LAZY)) return true;
   uint64_t mine = dsm_load_relaxed_u64(dsm_object_value_hash(
@@ -27,7 +27,7 @@ static bool compare_object(dsm_verify *verify, uint32_t replica, const dsm_key *
   uint64_t theirs = dsm_load_relaxed_u64(
       dsm_object_value_hash(dsm_object_at(verify->call->space, node, found.offset)));
   return mine == theirs ||
-         dsm_verify_problem(verify, "replica holds another value", node, mine, theirs);
+         dsm_verify_problem(verify, "a replica has a different value", node, mine, theirs);
 }
 
 static uint64_t live_at(dsm_verify *verify, uint32_t replica) {
@@ -48,8 +48,8 @@ static bool verify_counters(dsm_verify *verify) {
     const dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
     uint64_t value = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
     if (!ok || value != verify->regions[region].objects)
-      sound = dsm_verify_problem(verify, "count of the region differs", verify->route.nodes[0],
-                                 value, verify->regions[region].objects);
+      sound = dsm_verify_problem(verify, "the region's object count is wrong",
+                                 verify->route.nodes[0], value, verify->regions[region].objects);
   }
   return sound;
 }
@@ -77,7 +77,7 @@ bool dsm_verify_replicas(dsm_verify *verify) {
     unsigned node = verify->route.nodes[replica];
     bool moving = dsm_leftovers_read(verify->call->space, verify->stripe) >> node & 1;
     if (moving ? live < expected[replica] : live != expected[replica])
-      sound = dsm_verify_problem(verify, "replica holds another number of keys", node, live,
+      sound = dsm_verify_problem(verify, "a replica has a different number of keys", node, live,
                                  expected[replica]);
   }
   return verify_counters(verify) && sound;
@@ -97,8 +97,8 @@ static bool verify_leftover(dsm_verify *verify, unsigned node) {
   uint64_t moving = dsm_leftovers_read(verify->call->space, verify->stripe);
   bool good = dsm_verify_copy(verify, node);
   if (moving >> node & 1 || empty(verify, node)) return good;
-  return dsm_verify_problem(verify, "node holds a stripe whose route does not name it", node,
-                            verify->route.word, moving);
+  return dsm_verify_problem(verify, "a node outside the stripe's route holds data of the stripe",
+                            node, verify->route.word, moving);
 }
 
 /* The stripe's lock does not keep a segment that its route does not name: it may be replaced or

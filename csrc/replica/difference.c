@@ -10,7 +10,7 @@
 #include "seat.h"
 
 static dsm_status no_memory(dsm_call *call, uint64_t bytes) {
-  return dsm_fail(call, DSM_OS, "memory for a repair", -1, -1, bytes, 0);
+  return dsm_fail(call, DSM_OS, "no memory for a replica repair", -1, -1, bytes, 0);
 }
 
 /* ---- the queue ---- */

@@ -260,7 +260,7 @@ static dsm_status read_entry(dsm_call *call, dsm_key *key, void *context) {
   if (self->count == self->capacity) {
     uint64_t capacity = self->capacity ? 2 * self->capacity : 256;
     block_entry *entries = realloc(self->entries, capacity * sizeof *entries);
-    if (!entries) return dsm_fail(call, DSM_OS, "memory for a digest", -1, -1, capacity, 0);
+    if (!entries) return dsm_fail(call, DSM_OS, "no memory for a digest", -1, -1, capacity, 0);
     self->entries = entries;
     self->capacity = capacity;
   }

@@ -35,7 +35,8 @@ static dsm_status open_repair_state(dsm_call *call, dsm_group *group) {
 dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
   const dsm_region_shm *record = dsm_region_record(call->space, region);
   if (!record || record->level == DSM_LEVEL_STRONG || record->seat_count > DSM_SEATS_MAX)
-    return dsm_fail(call, DSM_USAGE, "level of the region", -1, -1, region, 0);
+    return dsm_fail(call, DSM_USAGE, "region number {left} is not a valid replicated region", -1,
+                    -1, region, 0);
   *out = (dsm_group){.region = region,
                      .payloads = (uint16_t)(region + 1),
                      .level = record->level,

@@ -87,7 +87,8 @@ static dsm_status join(dsm_call *call, const dsm_group *group, unsigned seat) {
   uint32_t sources = dsm_load_relaxed_u32(&state->closed);
   bool done = false;
   for (unsigned round = 0; !done; round++) {
-    if (round == ROUNDS) return dsm_fail(call, DSM_RETRY, "copies that go on", -1, -1, seat, 0);
+    if (round == ROUNDS)
+      return dsm_fail(call, DSM_RETRY, "the other replicas are still changing", -1, -1, seat, 0);
     for (unsigned from = 0; from < group->seat_count; from++)
       if (sources >> from & 1) DSM_TRY(take_places(call, group, from, seat));
     DSM_TRY(make_up(call, group, &sources, seat));

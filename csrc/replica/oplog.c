@@ -18,7 +18,9 @@ static uint64_t check_of(const dsm_op_shm *slot, uint64_t position, unsigned log
 dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail) {
   bool ok;
   *tail = dsm_sync_get(call->space, &log->sync.record->far_words[TAIL], &ok);
-  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &log->sync, "tail of a log");
+  return DSM_LIKELY(ok)
+             ? DSM_OK
+             : dsm_sync_damaged(call, &log->sync, "the tail of a replication log is corrupt");
 }
 
 /* Payload's number, sums, key and value lie end to end; `key_bytes` counts the first three. */

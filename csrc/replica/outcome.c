@@ -10,7 +10,8 @@ static dsm_outcome words_of(const dsm_op_shm *slot) {
 }
 
 static dsm_status unknown(dsm_call *call, const dsm_op *record) {
-  return dsm_fail(call, DSM_BEHIND, "what came of the change", -1, -1, record->home, 0);
+  return dsm_fail(call, DSM_BEHIND, "the outcome of the change is not available", -1, -1,
+                  record->home, 0);
 }
 
 dsm_status dsm_outcome_find(dsm_call *call, const dsm_group *group, const dsm_op *record,

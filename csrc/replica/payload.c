@@ -19,7 +19,7 @@ dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op 
   uint64_t key_bytes = record->key.length, version;
   uint32_t count = 3 + record->value.part_count;
   dsm_part *parts = malloc(count * sizeof *parts);
-  if (!parts) return dsm_fail(call, DSM_OS, "memory for a record", -1, -1, count, 0);
+  if (!parts) return dsm_fail(call, DSM_OS, "no memory for a log record", -1, -1, count, 0);
   parts[0] = (dsm_part){&key_bytes, sizeof key_bytes};
   parts[1] = (dsm_part){record->sums, sizeof record->sums};
   parts[2] = (dsm_part){record->key.bytes, key_bytes};
@@ -45,7 +45,7 @@ static dsm_status hold(dsm_call *call, const dsm_key *key, dsm_payload *held,
     dsm_read_unpin(call->space, &held->read);
     if (status == DSM_USAGE || status == DSM_TOO_MANY) {
       held->copy = malloc(held->read.header.value_bytes + 1);
-      if (!held->copy) return dsm_fail(call, DSM_OS, "memory for a record", -1, -1, 0, 0);
+      if (!held->copy) return dsm_fail(call, DSM_OS, "no memory for a log record", -1, -1, 0, 0);
       *bytes = held->copy;
       status = dsm_read_copy(call, &held->read, held->copy);
       if (status == DSM_OK) return DSM_OK;
@@ -74,14 +74,15 @@ dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *recor
   dsm_status status = hold(call, &key, held, &bytes);
   if (status == DSM_NO_REPLICAS) { /* for good only if who repairs the stripe says so */
     DSM_TRY(dsm_put_decided(call, &key, group->replicas, is_gone, &status));
-    return dsm_fail(call, status, "payload of a record", -1, -1, 0, 0);
+    return dsm_fail(call, status, "the payload of a log record is unreadable", -1, -1, 0, 0);
   }
   DSM_TRY(status);
   uint64_t length = held->read.header.value_bytes;
   memcpy(&key_bytes, bytes, sizeof key_bytes);
   if (length < HEAD_BYTES || key_bytes > length - HEAD_BYTES) {
     dsm_payload_release(call, held);
-    return dsm_fail(call, DSM_CORRUPT, "payload of a record", -1, -1, key_bytes, length);
+    return dsm_fail(call, DSM_CORRUPT, "the payload of a log record is unreadable", -1, -1,
+                    key_bytes, length);
   }
   memcpy(record->sums, bytes + sizeof key_bytes, sizeof record->sums);
   record->key = (dsm_key){

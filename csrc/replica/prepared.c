@@ -30,7 +30,7 @@ static dsm_status read_word(dsm_call *call, const dsm_key *key, uint64_t *word, 
   dsm_status status = dsm_read_begin(call, key, &read);
   for (int tries = 0; status == DSM_OK && tries < 64; tries++) {
     if (read.header.value_bytes != sizeof *word)
-      return dsm_fail(call, DSM_CORRUPT, "decision of a transaction", -1, -1, *word, 0);
+      return dsm_fail(call, DSM_CORRUPT, "a transaction's decision is corrupt", -1, -1, *word, 0);
     status = dsm_read_copy(call, &read, word);
     if (status != DSM_OK) *word = 0; /* what does not validate decides nothing */
     *version = read.header.version;

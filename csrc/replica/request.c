@@ -56,7 +56,8 @@ static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned s
       ordered = record.seen[0];
   }
   if (!ordered && tail > DSM_OPLOG_SLOTS)
-    return dsm_sync_damaged(call, &group->seats[seat].sync, "count of ordered requests");
+    return dsm_sync_damaged(call, &group->seats[seat].sync,
+                            "the count of ordered requests is corrupt");
   dsm_sync_set(call->space, &group->seats[seat].state->member.ordered, ordered);
   return DSM_OK;
 }
@@ -175,7 +176,8 @@ dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *reco
     dsm_status status = decided ? dsm_requests_advance(call, group) : DSM_RETRY;
     DSM_TRY(dsm_outcome_find(call, group, record, &found));
     if (found.said == WITHDRAWN)
-      return dsm_fail(call, DSM_UNREACHABLE, "a majority", -1, -1, record->home, 0);
+      return dsm_fail(call, DSM_UNREACHABLE, "no majority of the members is reachable", -1, -1,
+                      record->home, 0);
     if (found.said) {
       dsm_outcome_forget(call->space, group, record);
       record->log = 0;

@@ -16,7 +16,9 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
   bool ok;
   const dsm_seat *self = &group->seats[seat];
   *position = dsm_sync_get(call->space, &self->state->applied[log].position, &ok);
-  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, &self->sync, "position in a log");
+  return DSM_LIKELY(ok)
+             ? DSM_OK
+             : dsm_sync_damaged(call, &self->sync, "a position in a replication log is corrupt");
 }
 
 /* In this order. The timestamp may belong to a later position, but never to an earlier one. */

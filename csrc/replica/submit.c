@@ -94,7 +94,8 @@ static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record)
   if (!record->sent_ns) record->sent_ns = dsm_os_monotonic_ns();
   if (!dsm_link_carried(space, from, to, record->sent_ns, record->sent_ns, bytes, &due_ns))
     return dsm_fail(call, due_ns == UINT64_MAX ? DSM_UNREACHABLE : DSM_BEHIND,
-                    "the seat of the group's log", (int)to, -1, from, to);
+                    "the message did not reach the replica that holds the region's log", (int)to,
+                    -1, from, to);
   record->sent_ns = DSM_OP_ARRIVED;
   return DSM_OK;
 }
@@ -201,7 +202,7 @@ static dsm_status write_request(dsm_call *call, const dsm_group *group, unsigned
     if (DSM_UNLIKELY(!fits)) dsm_requests_advance(call, group);
     if (DSM_UNLIKELY(!fits) && dsm_make_room(call, group, 0) != DSM_OK) {
       if (call->wait_ms) dsm_os_pause(BUSY_US);
-      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
+      return dsm_fail(call, DSM_LOCK_TIMEOUT, "the region's log is full", -1, -1, home, 0);
     }
     dsm_status status = dsm_request(call, group, home, record);
     if (status != DSM_RETRY || dsm_os_monotonic_ns() >= until_ns) return status;
@@ -246,11 +247,11 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
     record->flags = flags; /* as they were, for the next attempt, which may be another call */
     record->argument = argument;
     if (status == DSM_RETRY && call->wait_ms == 0)
-      return dsm_fail(call, DSM_LOCK_TIMEOUT, "room in the group's log", -1, -1, home, 0);
+      return dsm_fail(call, DSM_LOCK_TIMEOUT, "the region's log is full", -1, -1, home, 0);
     if (status == DSM_RETRY)
       status = dsm_make_room(call, group, dsm_group_ordered(group) ? 0 : home) == DSM_OK
                    ? DSM_RETRY
-                   : dsm_fail(call, DSM_BEHIND, "room in the group's log", -1, -1, home, 0);
+                   : dsm_fail(call, DSM_BEHIND, "the region's log is full", -1, -1, home, 0);
   } while (status == DSM_RETRY);
   dsm_followers_wake(call->space);
   return status;
@@ -321,5 +322,5 @@ dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, cons
   *due_ns = all.due_ns;
   return has_reached(call->space, group, seat, stamps)
              ? DSM_OK
-             : dsm_fail(call, DSM_RETRY, "records of a log", -1, -1, seat, 0);
+             : dsm_fail(call, DSM_RETRY, "log records are still pending", -1, -1, seat, 0);
 }

@@ -36,7 +36,7 @@ dsm_status dsm_change_known(dsm_change *self) {
     return DSM_OK;
   return dsm_fail(self->call, DSM_NO_REPLICAS,
                   found->offset ? "the object was lost with its last replica"
-                                : "keys of the stripe were lost, and this may be one of them",
+                                : "some keys of the stripe were lost, and this may be one of them",
                   self->route.nodes[0], self->stripe, found->offset, 0);
 }
 
@@ -61,7 +61,7 @@ dsm_status dsm_change_next(dsm_change *self) {
     uint64_t raw = dsm_load_relaxed_u64(word);
     uint64_t gen = dsm_unseal(raw, dsm_space_locator(self->call->space, node + 1, word), &ok);
     if (DSM_UNLIKELY(!ok))
-      return dsm_fail(self->call, DSM_CORRUPT, "generation does not verify", (int)node,
+      return dsm_fail(self->call, DSM_CORRUPT, "the stripe's generation is corrupt", (int)node,
                       self->stripe, raw, 0);
     if (gen > self->gen) self->gen = gen;
   }
@@ -70,7 +70,7 @@ dsm_status dsm_change_next(dsm_change *self) {
   if (self->transfer) self->version = self->transfer;
   const dsm_header *old = &self->found[0].header;
   if (self->found[0].offset && !self->transfer && old->version >= self->gen)
-    return dsm_fail(self->call, DSM_CORRUPT, "object is newer than its stripe",
+    return dsm_fail(self->call, DSM_CORRUPT, "the object's version exceeds the stripe's generation",
                     self->route.nodes[0], self->stripe, old->version, self->gen);
   uint64_t snapshot = dsm_snapshot_word(self->call->space);
   if (DSM_UNLIKELY(snapshot != 0) && !self->copies) keep(self, snapshot);
@@ -84,8 +84,8 @@ dsm_status dsm_change_verify(dsm_change *self, uint32_t replica) {
   const uint8_t *object =
       (const uint8_t *)dsm_object_at(self->call->space, node, self->found[replica].offset);
   if (DSM_UNLIKELY(!dsm_object_sound(header, self->key->hash, object + header->value_offset)))
-    return dsm_fail(self->call, DSM_CORRUPT, "object's checksum differs", (int)node, self->stripe,
-                    self->found[replica].offset, header->version);
+    return dsm_fail(self->call, DSM_CORRUPT, "checksum mismatch in the object", (int)node,
+                    self->stripe, self->found[replica].offset, header->version);
   if (replica == 0) self->verified = true;
   return DSM_OK;
 }
@@ -124,7 +124,8 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
     log->status = dsm_run_read(log->call, node, found->offset / DSM_ARENA_PAGE_BYTES, &run);
   if (log->status == DSM_OK && (run.kind != DSM_RUN_VALUE || run.stripe != stripe ||
                                 found->offset % DSM_ARENA_PAGE_BYTES != 0))
-    dsm_log_corrupt(log, "value is not the run that it lies in", node + 1, run.kind, run.stripe);
+    dsm_log_corrupt(log, "the value does not match its run in the page map", node + 1, run.kind,
+                    run.stripe);
   if (log->status != DSM_OK) return;
   /* The value may be pinned and stays as it is; who pinned it has a copy of the header. Without a
    * version, no damaged slot can find the old object while it waits in limbo. */
@@ -136,7 +137,8 @@ void dsm_change_count(const dsm_change *self, dsm_log *log, int difference) {
   dsm_atomic_u64 *count = dsm_space_region_count(log->call->space, self->key->region, self->stripe);
   uint64_t value = dsm_log_get_sealed(log, DSM_CONTROL_SEGMENT, count);
   if (log->status == DSM_OK && difference < 0 && value == 0)
-    dsm_log_corrupt(log, "count of the region is below one", DSM_CONTROL_SEGMENT, value, 0);
+    dsm_log_corrupt(log, "the region's object count would become negative", DSM_CONTROL_SEGMENT,
+                    value, 0);
   dsm_log_set_sealed(log, DSM_CONTROL_SEGMENT, count, value + (uint64_t)(int64_t)difference);
   if (DSM_LIKELY(!self->finds)) return;
   dsm_atomic_u64 *losses = dsm_space_losses(log->call->space, self->stripe);

@@ -12,7 +12,8 @@ static void list_delete(dsm_change *self, dsm_log *log, uint32_t replica) {
   if (!found->offset) return;
   uint64_t used = dsm_log_get_sealed(log, segment, &copy->used);
   if (log->status == DSM_OK && used < DSM_LIVE_ONE)
-    dsm_log_corrupt(log, "count of live slots is below one", segment, used, self->stripe);
+    dsm_log_corrupt(log, "the count of live slots would become negative", segment, used,
+                    self->stripe);
   bool last = used < 2 * DSM_LIVE_ONE;
   dsm_log_set(log, segment, found->slot, DSM_SLOT_TOMBSTONE);
   if (!last) dsm_log_set_sealed(log, segment, &copy->used, used - DSM_LIVE_ONE);

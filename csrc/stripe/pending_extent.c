@@ -78,7 +78,8 @@ static void give_run(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page
   dsm_run run;
   log->status = dsm_run_read(log->call, node, page, &run);
   if (log->status == DSM_OK && (run.kind != DSM_RUN_VALUE || run.stripe != stripe))
-    dsm_log_corrupt(log, "held run is not the stripe's", node + 1, run.kind, run.stripe);
+    dsm_log_corrupt(log, "a transaction's pending run does not belong to the stripe", node + 1,
+                    run.kind, run.stripe);
   if (log->status == DSM_OK) dsm_slab_retire(log, node, stripe, page);
 }
 
@@ -89,7 +90,7 @@ static void list_give(dsm_log *log, dsm_pending_extent_shm *pending, unsigned no
   bool ok;
   uint64_t value = dsm_unseal(raw, locator_of(log->call->space, &pending->extent), &ok);
   if (!ok) {
-    dsm_log_corrupt(log, "hold does not verify", node + 1, raw, 0);
+    dsm_log_corrupt(log, "a transaction's pending extent is corrupt", node + 1, raw, 0);
     return;
   }
   log->first = log->count;

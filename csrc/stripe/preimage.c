@@ -143,8 +143,8 @@ dsm_status dsm_preimage_read(dsm_call *call, uint64_t offset, uint32_t stripe,
                   dsm_hash64((const uint8_t *)saved + 8, sizeof *saved - 8 + saved->bytes, offset);
   *out = saved;
   return good ? DSM_OK
-              : dsm_fail(call, DSM_CORRUPT, "saved object of the checkpoint", -1, stripe, offset,
-                         room);
+              : dsm_fail(call, DSM_CORRUPT, "an object saved for the checkpoint is corrupt", -1,
+                         stripe, offset, room);
 }
 
 void dsm_preimage_reserve(dsm_call *call) {
@@ -169,13 +169,14 @@ dsm_status dsm_preimage_stripe_read(dsm_call *call, uint64_t number, uint32_t st
   uint64_t state = dsm_snapshot_word_read(space, &record->state, &ok_state);
   *out = (dsm_preimage_stripe){.noted = state >> 1 == number};
   if (!ok_state)
-    return dsm_fail(call, DSM_CORRUPT, "stripe's record of the checkpoint", -1, stripe, state, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the stripe's checkpoint state is corrupt", -1, stripe,
+                    state, 0);
   if (!out->noted) return DSM_OK;
   out->gen = dsm_snapshot_word_read(space, &record->gen, &ok_gen);
   out->saved = dsm_snapshot_word_read(space, &record->saved, &ok_saved);
   if (ok_gen && ok_saved) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "stripe's record of the checkpoint", -1, stripe, out->gen,
-                  out->saved);
+  return dsm_fail(call, DSM_CORRUPT, "the stripe's checkpoint state is corrupt", -1, stripe,
+                  out->gen, out->saved);
 }
 
 void dsm_preimage_stripe_done(dsm_call *call, uint64_t number, uint32_t stripe) {

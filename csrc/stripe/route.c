@@ -25,13 +25,13 @@ void dsm_route_publish(const dsm_space *space, uint32_t stripe, const uint8_t *n
 dsm_status dsm_route_refuse(dsm_call *call, uint32_t stripe, uint64_t word, uint64_t lost,
                             dsm_route *route) {
   if (!dsm_route_decode(word, stripe, route))
-    return dsm_fail(call, DSM_CORRUPT, "route does not verify", -1, stripe, word, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the stripe's route is corrupt", -1, stripe, word, 0);
   for (uint32_t i = 0; i < route->count; i++)
     if (!(lost >> route->nodes[i] & 1) && !dsm_space_present(call->space, route->nodes[i]))
       return dsm_load_relaxed_u64(&call->space->nodes_missed) >> route->nodes[i] & 1
                  ? dsm_nodes_whole(call)
-                 : dsm_fail(call, DSM_CORRUPT, "a node of the route is not there", route->nodes[i],
-                            stripe, word, 0);
+                 : dsm_fail(call, DSM_CORRUPT, "a node of the stripe's route is missing",
+                            route->nodes[i], stripe, word, 0);
   return DSM_OK;
 }
 
@@ -81,8 +81,8 @@ dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) {
         !dsm_space_current(space, epoch))
       continue;
     DSM_TRY(dsm_nodes_whole(call));
-    return dsm_fail(call, DSM_CORRUPT, "neither the route nor a copy of it verifies", -1, stripe,
-                    word, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the stripe's route and all its copies are corrupt", -1,
+                    stripe, word, 0);
   }
 }
 

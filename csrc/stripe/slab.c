@@ -42,14 +42,14 @@ static uint64_t shape_word(const dsm_log *log, unsigned node, uint32_t stripe, c
 
 static uint64_t link_get(dsm_log *log, unsigned node, uint64_t page) {
   if (log->status != DSM_OK || !page_fits(log->call, page)) {
-    dsm_log_corrupt(log, "slab link outside the segment", node + 1, page, 0);
+    dsm_log_corrupt(log, "a slab list link points outside the segment", node + 1, page, 0);
     return 0;
   }
   bool ok;
   const dsm_atomic_u64 *word = &slab_of(log->call, node, page)->link;
   uint64_t raw = dsm_log_get(log, node + 1, word);
   uint64_t value = dsm_link_unseal(raw, dsm_space_locator(log->call->space, node + 1, word), &ok);
-  if (!ok) dsm_log_corrupt(log, "slab link does not verify", node + 1, page, raw);
+  if (!ok) dsm_log_corrupt(log, "a slab list link is corrupt", node + 1, page, raw);
   return value;
 }
 
@@ -64,7 +64,8 @@ static void link_set(dsm_log *log, unsigned node, uint64_t page, uint64_t next, 
 /* A link has only eight check bits, so neighbors must also name each other. */
 static void expect(dsm_log *log, unsigned node, uint64_t found, uint64_t expected) {
   if (found != expected)
-    dsm_log_corrupt(log, "neighbours in a slab list disagree", node + 1, found, expected);
+    dsm_log_corrupt(log, "the links of adjacent slabs in a list disagree", node + 1, found,
+                    expected);
 }
 
 static void list_remove(dsm_log *log, unsigned node, dsm_stripe_copy_shm *copy, unsigned fit,
@@ -107,7 +108,7 @@ static uint64_t bits_check(const dsm_log *log, unsigned node, const dsm_slab_shm
 
 bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, dsm_slab *out) {
   if (DSM_UNLIKELY(!page_fits(log->call, page)))
-    dsm_log_corrupt(log, "slab outside the segment", node + 1, page, 0);
+    dsm_log_corrupt(log, "a slab is outside the segment", node + 1, page, 0);
   if (DSM_UNLIKELY(log->status != DSM_OK)) return false;
   const dsm_slab_shm *header = slab_of(log->call, node, page);
   uint64_t shape = dsm_log_read_sealed(log, node + 1, &header->shape);
@@ -115,7 +116,7 @@ bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, 
   unsigned pages = shape >> 24 & 127, unit = (unsigned)(shape >> 32) * DSM_ALLOC_UNIT_BYTES;
   if (DSM_UNLIKELY((shape >> 8 & 0xFFFF) != stripe || fit > DSM_FIT_NONE || unit == 0 ||
                    pages - 1 >= DSM_SLAB_PAGES_MAX || !page_fits(log->call, page + pages - 1))) {
-    dsm_log_corrupt(log, "slab is another stripe's", node + 1, shape, stripe);
+    dsm_log_corrupt(log, "the slab belongs to another stripe", node + 1, shape, stripe);
     return false;
   }
   *out = dsm_slab_make(page, pages, unit, shape >> 31 & 1);
@@ -123,7 +124,7 @@ bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, 
   out->bits = dsm_load_relaxed_u64(&header->bits);
   uint64_t check = dsm_load_relaxed_u64(&header->check);
   if (DSM_UNLIKELY(bits_check(log, node, header, out->bits) != check || out->bits >> out->units))
-    dsm_log_corrupt(log, "bits of the slab do not verify", node + 1, out->bits, check);
+    dsm_log_corrupt(log, "the slab's allocation bitmap is corrupt", node + 1, out->bits, check);
   return log->status == DSM_OK;
 }
 
@@ -169,7 +170,8 @@ static uint64_t create_slab(dsm_log *log, unsigned node, uint32_t stripe, uint64
   log->status = dsm_run_read(log->call, node, page, &run);
   if (log->status == DSM_OK && (run.kind != DSM_RUN_SLAB || run.stripe != stripe ||
                                 run.pages > (wide ? DSM_SLAB_PAGES_MAX : 1)))
-    dsm_log_corrupt(log, "spare page is not this stripe's", node + 1, page, run.stripe);
+    dsm_log_corrupt(log, "the spare slab does not belong to this stripe", node + 1, page,
+                    run.stripe);
   if (log->status != DSM_OK) return 0;
   unsigned pages = (unsigned)run.pages;
   dsm_slab slab = dsm_slab_make(
@@ -193,7 +195,8 @@ uint64_t dsm_slab_take(dsm_log *log, unsigned node, uint32_t stripe, uint64_t by
   dsm_slab *slab = touch(log, node, stripe, page);
   if (!slab) return 0;
   uint64_t offset = slab->wide == dsm_slab_is_wide(bytes) ? dsm_slab_allocate(slab, bytes) : 0;
-  if (offset == 0) dsm_log_corrupt(log, "slab has no room", node + 1, page, slab->bits);
+  if (offset == 0)
+    dsm_log_corrupt(log, "a slab listed as having space is full", node + 1, page, slab->bits);
   slab->taken = (uint16_t)bytes;
   return offset;
 }
@@ -204,7 +207,7 @@ void dsm_slab_give(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset
   if (!slab) return;
   uint64_t mask = dsm_slab_mask(slab, offset, bytes);
   if (mask == 0 || (slab->bits & mask) != mask) {
-    dsm_log_corrupt(log, "extent to free is not taken", node + 1, offset, slab->bits);
+    dsm_log_corrupt(log, "the extent to free is not allocated", node + 1, offset, slab->bits);
     return;
   }
   const uint8_t *extent = space->nodes[node].base + offset;
@@ -263,7 +266,7 @@ void dsm_slab_retire(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page
                              DSM_PENDING_RELEASE);
     return;
   }
-  dsm_log_corrupt(log, "no room to retire a run", node + 1, page, stripe);
+  dsm_log_corrupt(log, "all slots for retired runs are in use", node + 1, page, stripe);
 }
 
 void dsm_slab_give_spare(dsm_log *log, unsigned node, uint32_t stripe) {

@@ -13,7 +13,7 @@ void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint6
     return;
   uint64_t old = dsm_slab_mask(slab, old_offset, old_bytes);
   if (DSM_UNLIKELY(old == 0 || (slab->bits & old) != old)) {
-    dsm_log_corrupt(log, "extent to free is not taken", node + 1, old_offset, slab->bits);
+    dsm_log_corrupt(log, "the extent to free is not allocated", node + 1, old_offset, slab->bits);
     return;
   }
   out->offset = dsm_slab_allocate(slab, bytes);

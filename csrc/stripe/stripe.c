@@ -63,7 +63,7 @@ uint64_t dsm_stripe_take_run(dsm_log *log, unsigned node, uint32_t stripe) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
   uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->reserved);
   if (page < layout->data_page || page >= layout->page_count)
-    dsm_log_corrupt(log, "reserved run outside the segment", node + 1, page, 0);
+    dsm_log_corrupt(log, "the reserved run is outside the segment", node + 1, page, 0);
   dsm_log_set_sealed(log, node + 1, &copy->reserved, 0);
   return page * DSM_ARENA_PAGE_BYTES;
 }

@@ -8,7 +8,8 @@ dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_ta
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t word = dsm_load_acquire_u64(&copy->table);
   if (!dsm_table_decode(call->space, node, stripe, word, out))
-    return dsm_fail(call, DSM_CORRUPT, "table word does not verify", (int)node, stripe, word, 0);
+    return dsm_fail(call, DSM_CORRUPT, "the hash table's descriptor is corrupt", (int)node, stripe,
+                    word, 0);
   return DSM_OK;
 }
 
@@ -17,14 +18,15 @@ dsm_status dsm_slot_object(dsm_call *call, unsigned node, uint32_t stripe, uint6
   const dsm_space *space = call->space;
   uint64_t offset = dsm_slot_offset(slot);
   if (!dsm_offset_fits(space, offset))
-    return dsm_fail(call, DSM_CORRUPT, "slot points outside", (int)node, stripe, slot, offset);
+    return dsm_fail(call, DSM_CORRUPT, "a slot points outside the segment", (int)node, stripe, slot,
+                    offset);
   if (!dsm_object_live(space, node, offset, header))
-    return dsm_fail(call, DSM_CORRUPT, "slot names no live object", (int)node, stripe, slot,
-                    header->version);
+    return dsm_fail(call, DSM_CORRUPT, "a slot does not refer to a live object", (int)node, stripe,
+                    slot, header->version);
   *key = dsm_object_key(space, node, offset, header);
   if (!dsm_slot_tagged(slot, key->hash) || dsm_key_stripe(space, key->hash) != stripe)
-    return dsm_fail(call, DSM_CORRUPT, "object's key is not the slot's", (int)node, stripe, slot,
-                    key->hash);
+    return dsm_fail(call, DSM_CORRUPT, "the object's key does not match its slot", (int)node,
+                    stripe, slot, key->hash);
   return DSM_OK;
 }
 
@@ -38,7 +40,7 @@ dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint6
   if (dsm_object_sound(header, key->hash, value) &&
       (checksum == 0 || checksum == dsm_value_hash(value, header->value_bytes)))
     return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "object's checksum differs", (int)node, stripe,
+  return dsm_fail(call, DSM_CORRUPT, "checksum mismatch in the object", (int)node, stripe,
                   dsm_slot_offset(slot), header->version);
 }
 
@@ -88,7 +90,7 @@ dsm_status dsm_table_probe(dsm_call *call, unsigned node, uint32_t stripe, const
     if (++at == table->capacity) at = 0;
   }
   if (!out->slot)
-    return dsm_fail(call, DSM_CORRUPT, "table has no empty slot", (int)node, stripe,
+    return dsm_fail(call, DSM_CORRUPT, "the hash table has no empty slot", (int)node, stripe,
                     table->capacity, 0);
   return DSM_OK;
 }
@@ -160,12 +162,13 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t stripe, const dsm
     dsm_key key;
     DSM_TRY(dsm_slot_object(call, node, stripe, slot, &header, &key));
     if (++*live >= capacity)
-      return dsm_fail(call, DSM_CORRUPT, "more live slots than counted", (int)node, stripe, *live,
-                      capacity);
+      return dsm_fail(call, DSM_CORRUPT, "the hash table has more live slots than counted",
+                      (int)node, stripe, *live, capacity);
     uint32_t at = dsm_slot_home(key.hash, capacity), looked = 0;
     for (; dsm_load_relaxed_u64(&slots[at]) != DSM_SLOT_EMPTY; looked++) {
       if (looked == capacity)
-        return dsm_fail(call, DSM_CORRUPT, "a new table is damaged", (int)node, stripe, *live, 0);
+        return dsm_fail(call, DSM_CORRUPT, "a new hash table is corrupt", (int)node, stripe, *live,
+                        0);
       if (++at == capacity) at = 0;
     }
     dsm_store_relaxed_u64(&slots[at], slot);
@@ -217,8 +220,8 @@ dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uin
   /* The inline table cannot be copied onto itself. */
   if (table.slots && table.size == DSM_TABLE_INLINE && size == DSM_TABLE_INLINE) size++;
   if (live + more >= dsm_table_capacity(size))
-    return dsm_fail(call, DSM_STORE_FULL, "stripe holds as many keys as a table can", (int)node,
-                    stripe, live, dsm_table_capacity(size));
+    return dsm_fail(call, DSM_STORE_FULL, "the stripe's hash table is at its maximum size",
+                    (int)node, stripe, live, dsm_table_capacity(size));
   *moved = true;
   return replace(call, node, stripe, &table, size);
 }

@@ -40,7 +40,7 @@ void dsm__sync_barrier_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_word(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *word,
                             uint64_t *value) {
-  return dsm_sync_read(call, sync, word, "word of a barrier", value);
+  return dsm_sync_read(call, sync, word, "the barrier's state is corrupt", value);
 }
 
 /* The generation ends: passed, or broken and reset. */
@@ -76,7 +76,7 @@ static dsm_status arrive_locked(dsm_call *call, const dsm_sync *sync, bool acts,
   DSM_TRY(read_word(call, sync, &sync->record->words[STATE], &state));
   DSM_TRY(read_word(call, sync, &sync->record->words[WAITING], &waiting));
   DSM_TRY(read_word(call, sync, cell_of(sync, self), &cell));
-  if (state & BROKEN) return dsm_fail(call, DSM_BROKEN, "barrier is broken", -1, -1, 0, 0);
+  if (state & BROKEN) return dsm_fail(call, DSM_BROKEN, "the barrier is broken", -1, -1, 0, 0);
   *generation = generation_of(state);
   *index = (uint32_t)waiting;
   uint64_t parties = sync->settings[DSM_SYNC_BARRIER_PARTIES];
@@ -85,7 +85,7 @@ static dsm_status arrive_locked(dsm_call *call, const dsm_sync *sync, bool acts,
   bool again = generation_of(cell) == *generation && cell >> INCARNATION_SHIFT == incarnation;
   uint64_t threads = (again ? threads_of(cell) : 0) + 1;
   if (threads > THREADS_MASK)
-    return dsm_fail(call, DSM_TOO_MANY, "threads of one process at a barrier", -1, -1, THREADS_MASK,
+    return dsm_fail(call, DSM_TOO_MANY, "threads per process at a barrier", -1, -1, THREADS_MASK,
                     0);
   if (last && acts) {
     dsm_sync_set(call->space, &sync->record->words[STATE], state | ACTING);
@@ -116,7 +116,7 @@ dsm_status dsm_sync_barrier_pass(dsm_call *call, const dsm_sync *sync, uint32_t 
   DSM_TRY(dsm_sync_take(call, sync));
   dsm_status status = read_word(call, sync, &sync->record->words[STATE], &state);
   if (status == DSM_OK && (state & BROKEN || generation_of(state) != generation))
-    status = dsm_fail(call, DSM_BROKEN, "barrier is broken", -1, -1, 0, 0);
+    status = dsm_fail(call, DSM_BROKEN, "the barrier is broken", -1, -1, 0, 0);
   if (status == DSM_OK) next_generation(call, sync, state, false);
   dsm_lock_drop(&sync->record->lock);
   if (status == DSM_OK) dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
@@ -131,7 +131,7 @@ dsm_status dsm_sync_barrier_poll(dsm_call *call, const dsm_sync *sync, uint32_t 
   /* Longer ago than is remembered, which only a stopped process can meet: nobody can say that the
    * generation passed. */
   bool failed = since == 0 || since > 16 || state >> HISTORY_SHIFT >> (since - 1) & 1;
-  return failed ? dsm_fail(call, DSM_BROKEN, "barrier is broken", -1, -1, 0, 0) : DSM_OK;
+  return failed ? dsm_fail(call, DSM_BROKEN, "the barrier is broken", -1, -1, 0, 0) : DSM_OK;
 }
 
 static dsm_status break_locked(dsm_call *call, const dsm_sync *sync, uint32_t generation) {

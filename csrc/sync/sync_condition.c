@@ -36,7 +36,7 @@ void dsm__sync_condition_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_word(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *word,
                             uint64_t *value) {
-  return dsm_sync_read(call, sync, word, "entry of a condition", value);
+  return dsm_sync_read(call, sync, word, "a waiter entry of the condition is corrupt", value);
 }
 
 static void change_state(dsm_call *call, const dsm_sync *sync, uint32_t entry, uint64_t value,
@@ -58,7 +58,7 @@ static dsm_status enlist_locked(dsm_call *call, const dsm_sync *sync, uint32_t *
     dsm_sync_set(call->space, entry_of(sync, *entry), value);
     return DSM_OK;
   }
-  return dsm_fail(call, DSM_TOO_MANY, "waiters of a condition", -1, -1, DSM_SYNC_WAITERS_MAX, 0);
+  return dsm_fail(call, DSM_TOO_MANY, "waiters per condition", -1, -1, DSM_SYNC_WAITERS_MAX, 0);
 }
 
 dsm_status dsm_sync_condition_enlist(dsm_call *call, const dsm_sync *sync, uint32_t *entry) {

@@ -10,7 +10,7 @@ void dsm__sync_event_init(const dsm_space *space, const dsm_sync *sync) {
 }
 
 dsm_status dsm_sync_event_read(dsm_call *call, const dsm_sync *sync, uint64_t *word) {
-  return dsm_sync_read(call, sync, &sync->record->words[0], "word of an event", word);
+  return dsm_sync_read(call, sync, &sync->record->words[0], "the event's state is corrupt", word);
 }
 
 dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, bool flag) {
@@ -20,7 +20,7 @@ dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, bool flag
   do {
     bool ok;
     uint64_t value = dsm_unseal(raw, salt, &ok);
-    if (!ok) return dsm_sync_damaged(call, sync, "word of an event");
+    if (!ok) return dsm_sync_damaged(call, sync, "the event's state is corrupt");
     if ((value & 1) == flag) return DSM_OK;
     uint64_t times = (value >> 1) + flag;
     wanted = dsm_seal((times << 1 | flag) & DSM_SEAL_VALUE_MASK, salt);

@@ -61,7 +61,7 @@ static inline dsm_sync_slot_shm *dsm__queue_place_slot(const dsm_space *space, u
 
 static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
                                          const dsm_atomic_u64 *word, uint64_t *value) {
-  return dsm_sync_read(call, sync, word, "word of a queue", value);
+  return dsm_sync_read(call, sync, word, "the queue's state is corrupt", value);
 }
 
 /* Fills the slots from `tail` on, without committing them. *end: the position after the item. */

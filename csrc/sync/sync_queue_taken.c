@@ -107,7 +107,7 @@ static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *plac
   *place = (uint32_t)first;
   return dsm_sync_block_ours(call->space, sync, *place >> DSM__PLACE_BITS)
              ? DSM_OK
-             : dsm_sync_damaged(call, sync, "free place of a queue");
+             : dsm_sync_damaged(call, sync, "the queue's list of free delivery entries is corrupt");
 }
 
 /* A damaged item leaves its place, as it would leave the ring. */
@@ -189,7 +189,8 @@ static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t
   /* What does not verify may be a block that has gone to other use: it is ours no more either. */
   if (ok) state = dsm_sync_get(call->space, &dsm__queue_place(call->space, place)->state, &ok);
   if (!ok || state != receipt)
-    return dsm_fail(call, DSM_NOT_OWNER, "item was delivered again", -1, -1, state, receipt);
+    return dsm_fail(call, DSM_NOT_OWNER, "the item was already acknowledged or redelivered", -1, -1,
+                    state, receipt);
   if (!done) {
     dsm_sync_set(call->space, &dsm__queue_place(call->space, place)->state,
                  with_state(state, DSM__PLACE_BACK));

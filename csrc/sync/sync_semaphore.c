@@ -23,17 +23,20 @@ void dsm__sync_semaphore_init(const dsm_space *space, const dsm_sync *sync) {
 
 static dsm_status read_cell(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                             uint64_t *cell) {
-  return dsm_sync_read(call, sync, cell_of(sync, participant), "permits of a process", cell);
+  return dsm_sync_read(call, sync, cell_of(sync, participant),
+                       "a process's permit count is corrupt", cell);
 }
 
 dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
   uint64_t total, held = 0, cell;
-  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[TOTAL], "total of a semaphore", &total));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[TOTAL], "the semaphore's total is corrupt",
+                        &total));
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
     DSM_TRY(read_cell(call, sync, i, &cell));
     held += cell & COUNT_MASK;
   }
-  if (held > total) return dsm_sync_damaged(call, sync, "permits held of a semaphore");
+  if (held > total)
+    return dsm_sync_damaged(call, sync, "more permits are held than the semaphore has");
   dsm_sync_set(call->space, &sync->record->words[AVAILABLE], total - held);
   return DSM_OK;
 }
@@ -54,8 +57,8 @@ static dsm_status try_locked(dsm_call *call, const dsm_sync *sync, uint32_t *lef
   uint64_t cell, available;
   dsm_space *space = call->space;
   DSM_TRY(own_cell(call, sync, &cell));
-  DSM_TRY(
-      dsm_sync_read(call, sync, &sync->record->words[AVAILABLE], "available permits", &available));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[AVAILABLE],
+                        "the count of available permits is corrupt", &available));
   if (available == 0) return DSM_RETRY;
   dsm_sync_set(space, cell_of(sync, space->participant), cell + 1);
   DSM_CRASH_POINT("sync.semaphore.held");
@@ -77,18 +80,23 @@ static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t 
   dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
   DSM_TRY(own_cell(call, sync, &cell));
-  DSM_TRY(dsm_sync_read(call, sync, &record->words[TOTAL], "total of a semaphore", &total));
+  DSM_TRY(
+      dsm_sync_read(call, sync, &record->words[TOTAL], "the semaphore's total is corrupt", &total));
   uint64_t held = cell & COUNT_MASK, returned = permits < held ? permits : held;
   uint64_t added = permits - returned;
   if (added && sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED])
-    return dsm_fail(call, DSM_USAGE, "permits held by this process", -1, -1, permits, held);
+    return dsm_fail(call, DSM_USAGE,
+                    "released too many times: cannot release {left} permits, because this process "
+                    "holds {right}",
+                    -1, -1, permits, held);
   if (total + added > DSM_SYNC_PERMITS_MAX)
     return dsm_fail(call, DSM_OVERFLOW, "permits", -1, -1, total, added);
   if (added) dsm_sync_set(space, &record->words[TOTAL], total + added);
   DSM_CRASH_POINT("sync.semaphore.added");
   if (returned) dsm_sync_set(space, cell_of(sync, space->participant), cell - returned);
   DSM_CRASH_POINT("sync.semaphore.returned");
-  DSM_TRY(dsm_sync_read(call, sync, &record->words[AVAILABLE], "available permits", &available));
+  DSM_TRY(dsm_sync_read(call, sync, &record->words[AVAILABLE],
+                        "the count of available permits is corrupt", &available));
   dsm_sync_set(space, &record->words[AVAILABLE], available + permits);
   return DSM_OK;
 }
@@ -103,8 +111,8 @@ dsm_status dsm_sync_semaphore_release(dsm_call *call, const dsm_sync *sync, uint
 
 dsm_status dsm_sync_semaphore_value(dsm_call *call, const dsm_sync *sync, uint32_t *value) {
   uint64_t available;
-  DSM_TRY(
-      dsm_sync_read(call, sync, &sync->record->words[AVAILABLE], "available permits", &available));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[AVAILABLE],
+                        "the count of available permits is corrupt", &available));
   *value = (uint32_t)available;
   return DSM_OK;
 }

@@ -21,7 +21,8 @@ static dsm_status visit(dsm_call *call, uint32_t record) {
   DSM_TRY(dsm_decision_word(call, &decision->pending_count, &count));
   DSM_TRY(dsm_decision_word(call, &decision->backed, &backed));
   if (count > backed || backed > DSM_PENDING_EXTENTS_MAX)
-    return dsm_fail(call, DSM_CORRUPT, "holds of a decision record", -1, -1, count, backed);
+    return dsm_fail(call, DSM_CORRUPT, "the count of a transaction's pending extents is corrupt",
+                    -1, -1, count, backed);
   for (uint64_t i = 0; i < count; i++) {
     uint32_t stripe = dsm_pending_extent_stripe(call->space, &pending[i]);
     if (stripe == UINT32_MAX || stripe == visited) continue;
@@ -80,7 +81,8 @@ static dsm_status back(dsm_call *call, uint32_t record, uint64_t pending) {
     status = dsm_room_take(call, &space->control, space->layout.decision_logs + first * log_bytes,
                            wanted * log_bytes);
   if (status != DSM_OK)
-    return dsm_fail(call, status, "no room for a transaction's log", -1, -1, wanted * log_bytes, 0);
+    return dsm_fail(call, status, "no space for the transaction's log", -1, -1, wanted * log_bytes,
+                    0);
   DSM_CRASH_POINT("slot.backed");
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &decision->backed, wanted);
   return DSM_OK;
@@ -107,7 +109,7 @@ static dsm_status take_backed(dsm_call *call, uint64_t pending, dsm_commit_slot 
 
 dsm_status dsm_commit_slot_take(dsm_call *call, uint64_t pending, dsm_commit_slot *out) {
   if (pending > DSM_PENDING_EXTENTS_MAX)
-    return dsm_fail(call, DSM_TOO_MANY, "copies of objects written in one transaction", -1, -1,
+    return dsm_fail(call, DSM_TOO_MANY, "object replicas written in one transaction", -1, -1,
                     DSM_PENDING_EXTENTS_MAX, pending);
   dsm_status status = DSM_LOCK_TIMEOUT;
   for (uint32_t i = 0; i < DSM_DECISIONS_MAX; i++) {

@@ -18,7 +18,8 @@ static bool passing(const dsm_space *space, uint32_t stripe) {
 dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out) {
   uint32_t stripe = dsm_key_stripe(call->space, key->hash);
   if (DSM_UNLIKELY(passing(call->space, stripe)))
-    return dsm_fail(call, DSM_LOCK_TIMEOUT, "a commit is passing", -1, stripe, 0, 0);
+    return dsm_fail(call, DSM_LOCK_TIMEOUT, "a transaction is committing to the stripe", -1, stripe,
+                    0, 0);
   dsm_status status = dsm_read_begin(call, key, &out->read);
   out->version = status == DSM_OK ? out->read.header.version : 0;
   return status;
@@ -31,7 +32,8 @@ bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) {
 dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                               uint64_t *present) {
   if (DSM_UNLIKELY(passing(call->space, sight->read.stripe)))
-    return dsm_fail(call, DSM_LOCK_TIMEOUT, "a commit is passing", -1, sight->read.stripe, 0, 0);
+    return dsm_fail(call, DSM_LOCK_TIMEOUT, "a transaction is committing to the stripe", -1,
+                    sight->read.stripe, 0, 0);
   if (DSM_LIKELY(dsm_read_valid(call->space, &sight->read))) return DSM_OK;
   dsm_read now;
   dsm_status status = dsm_read_begin(call, key, &now);

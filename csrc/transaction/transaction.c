@@ -39,8 +39,8 @@ static dsm_status arrange(dsm_commit *self) {
     access->stripe = dsm_key_stripe(self->call->space, access->key.hash);
     dsm_ahead_heads(&access->ahead, self->call->space, access->key.hash);
     if (access->key.length > DSM_KEY_BYTES_MAX)
-      return dsm_fail(self->call, DSM_KEY_TOO_LONG, "key bytes", -1, -1, access->key.length,
-                      DSM_KEY_BYTES_MAX);
+      return dsm_fail(self->call, DSM_KEY_TOO_LONG, "the key is too long", -1, -1,
+                      access->key.length, DSM_KEY_BYTES_MAX);
     if (access->kind == DSM_ACCESS_PUT)
       DSM_TRY(dsm_new_object_make(self->call, &access->key, &access->value, &access->new_object));
     if (access->replicas > DSM_REPLICAS_MAX) access->replicas = DSM_REPLICAS_MAX;

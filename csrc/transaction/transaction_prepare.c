@@ -99,8 +99,9 @@ static dsm_status next_gen(dsm_commit *self, uint32_t first) {
   for (uint32_t at = first; at < first + group->members; at++) {
     const dsm_found *found = &self->accesses[at]->found[0];
     if (found->offset && found->header.version >= group->gen)
-      return dsm_fail(self->call, DSM_CORRUPT, "object is newer than its stripe",
-                      group->route.nodes[0], stripe, found->header.version, group->gen);
+      return dsm_fail(self->call, DSM_CORRUPT,
+                      "the object's version exceeds the stripe's generation", group->route.nodes[0],
+                      stripe, found->header.version, group->gen);
   }
   return DSM_OK;
 }
@@ -117,12 +118,12 @@ static dsm_status verify_old(dsm_commit *self, const dsm_access *access, unsigne
     if (run.kind == DSM_RUN_VALUE && run.stripe == access->stripe &&
         found->offset % DSM_ARENA_PAGE_BYTES == 0)
       return DSM_OK;
-    return dsm_fail(self->call, DSM_CORRUPT, "value is not the run that it lies in", (int)node,
-                    access->stripe, run.kind, run.stripe);
+    return dsm_fail(self->call, DSM_CORRUPT, "the value does not match its run in the page map",
+                    (int)node, access->stripe, run.kind, run.stripe);
   }
   if (dsm_object_sound(header, access->key.hash, object + header->value_offset)) return DSM_OK;
-  return dsm_fail(self->call, DSM_CORRUPT, "object's checksum differs", (int)node, access->stripe,
-                  found->offset, header->version);
+  return dsm_fail(self->call, DSM_CORRUPT, "checksum mismatch in the object", (int)node,
+                  access->stripe, found->offset, header->version);
 }
 
 static dsm_status prepare_access(dsm_commit *self, const dsm_access_group *group,

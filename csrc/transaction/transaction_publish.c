@@ -84,8 +84,8 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
     any = true;
     change = list_slot(self, group, access, replica);
     if ((int64_t)change < 0 && used < DSM_LIVE_ONE)
-      return dsm_fail(commit->call, DSM_CORRUPT, "count of live slots is below one", (int)node,
-                      commit->accesses[first]->stripe, used, 0);
+      return dsm_fail(commit->call, DSM_CORRUPT, "the count of live slots would become negative",
+                      (int)node, commit->accesses[first]->stripe, used, 0);
     used += change;
   }
   if (!any) return DSM_OK;
@@ -118,8 +118,8 @@ static dsm_status list_counts(listing *self, uint32_t first) {
     uint64_t count;
     DSM_TRY(dsm_sealed_read(commit->call, DSM_CONTROL_SEGMENT, word, &count));
     if ((int64_t)count + change < 0)
-      return dsm_fail(commit->call, DSM_CORRUPT, "count of the region is below one", -1, stripe,
-                      count, 0);
+      return dsm_fail(commit->call, DSM_CORRUPT, "the region's object count would become negative",
+                      -1, stripe, count, 0);
     append_sealed(self, DSM_CONTROL_SEGMENT, word, count + (uint64_t)change);
   }
   return DSM_OK;

@@ -61,7 +61,10 @@ cdef str holder_text(const dsm_fault *fault):
 cdef str usage_text(const dsm_fault *fault, object subject):
     if fault.what == NULL:
         return f"{subject!r} is outside its documented range"
+    # `what` is either the name of a setting or a message that may refer to {left} and {right}.
     what = fault.what.decode()
+    if not what.isidentifier():
+        return f"{subject!r}: {what.format(left=fault.left, right=fault.right)}"
     return f"{subject!r}: {what} is {fault.right}, but {fault.left} was requested"
 
 
@@ -81,7 +84,7 @@ cdef str limit_text(uint64_t size, bint of_segment):
 
 cdef tuple full_text(const dsm_fault *fault, object subject):
     # Return (cause, remedy).
-    what = fault.what.decode() if fault.what != NULL else "no room"
+    what = fault.what.decode() if fault.what != NULL else "no space"
     if fault.stripe >= 0:
         return (f"{what}: {fault.left:,} keys and {subject!r} against {fault.right:,} "
                 f"({location(fault)})", "create the cluster with more stripes")

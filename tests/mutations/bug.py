@@ -1,4 +1,4 @@
-"""One bug to plant: a change of a few words in one file of csrc."""
+"""The definition of one mutation: a small text replacement in one file of csrc."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 
 class Bug(NamedTuple):
-    """`old` occurs exactly once in `file` and becomes `new`; `face` says whose tests must fail.
+    """A replacement of `old`, which must occur exactly once in `file`, by `new`.
 
-    `face` is an extension upon a core of csrc/proto, where `file` then lies, or "engine".
+    `face` selects the tests that must fail. It is "engine", or the name of the binding of a
+    protocol core. In the second case, `file` is relative to csrc/proto.
     """
 
     name: str
@@ -21,11 +22,11 @@ class Bug(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The file, seen from csrc."""
+        """The path of the file, relative to csrc."""
         return self.file if "/" in self.file else f"proto/{self.file}"
 
     def plant(self, clean: Path, name: str) -> Path:
-        """A copy of the built tree beside it, with the bug; what depends on it is not built yet."""
+        """Copy the built tree, apply the bug, and return the copy without rebuilding it."""
         tree = clean.parent / name
         shutil.rmtree(tree, ignore_errors=True)
         shutil.copytree(clean, tree)
@@ -33,7 +34,7 @@ class Bug(NamedTuple):
         text = place.read_text()
         if text.count(self.old) != 1:
             raise SystemExit(
-                f"{self.name}: {self.file} holds the text to change {text.count(self.old)}"
+                f"{self.name}: {self.file} contains the text to replace {text.count(self.old)}"
                 " times instead of once"
             )
         place.write_text(text.replace(self.old, self.new))

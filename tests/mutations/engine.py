@@ -1,6 +1,6 @@
 """Builds the engine's C tests in a copy of the tree, with or without a bug, and runs them.
 
-The programs are those of tests/c and tests/kill, in their release flavour; quickest first.
+The programs come from tests/c and tests/kill. They use the release build and run fastest first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SECONDS_MAX = 300
 
 
 class Program(NamedTuple):
-    """A program by its folder and target in there, and what it is started with."""
+    """A test program: its directory, its make target and its arguments."""
 
     folder: str
     target: str
@@ -39,7 +39,7 @@ PROGRAMS = (
 
 
 def build(tree: Path, program: Program) -> None:
-    quiet = ("WARNINGS=-w", "WARN=-std=gnu11 -w")  # a bug may well leave something unused
+    quiet = ("WARNINGS=-w", "WARN=-std=gnu11 -w")  # a bug may leave a variable unused
     command = ["make", "-s", "-C", str(tree / program.folder), *quiet, program.target]
     done = subprocess.run(command, check=False, capture_output=True, text=True)
     if done.returncode != 0:
@@ -56,7 +56,7 @@ def clean_tree(work: Path) -> Path:
 
 
 def failed(tree: Path, program: Program) -> str | None:
-    """Where a program fails, if it does."""
+    """Run a program. Return the location of its failure, or None if it passes."""
     build(tree, program)
     path = tree / program.folder / program.target
     try:
@@ -65,7 +65,7 @@ def failed(tree: Path, program: Program) -> str | None:
             text=True, check=False, timeout=SECONDS_MAX,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        return f"{path.name} does not end"
+        return f"{path.name} timed out"
     if done.returncode == 0:
         return None
     line = re.search(r"(test_\w+\.c):\d+", done.stderr)
@@ -73,7 +73,7 @@ def failed(tree: Path, program: Program) -> str | None:
 
 
 def catchers(tree: Path, *, every: bool) -> list[str]:
-    """The programs that fail, up to the first unless `every`."""
+    """Return the failing programs. Stop at the first one unless `every` is set."""
     found: list[str] = []
     for program in PROGRAMS:
         if every or not found:

@@ -1,4 +1,4 @@
-"""Bugs to plant in the read and write path of the engine: csrc/mem to csrc/transaction.
+"""Mutations of the engine's read and write paths, from csrc/mem to csrc/transaction.
 
 Each is a change of a few words and must be caught by the C programs that `plant.py` runs for the
 engine. `old` occurs exactly once in its file.
@@ -10,21 +10,21 @@ from bug import Bug
 
 BUGS = (
     Bug(
-        "a short read does not look at the generation again",
+        "a fast-path read does not recheck the generation",
         "engine",
         "object/fast_read.h",
         "  return dsm_load_relaxed_u64(&found->copy->gen) == found->gen_word &&\n",
         "  return\n",
     ),
     Bug(
-        "a short read does not look at the route again",
+        "a fast-path read does not recheck the route",
         "engine",
         "object/fast_read.h",
         "dsm_load_relaxed_u64(dsm_space_route(space, found->stripe)) == found->route_word &&",
         "",
     ),
     Bug(
-        "a copy is not validated before it is believed",
+        "a copied value is returned without validation",
         "engine",
         "object/read.c",
         "  if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read)))"
@@ -32,7 +32,7 @@ BUGS = (
         "",
     ),
     Bug(
-        "what a read found in the table is believed without looking again",
+        "a table lookup is trusted without validation",
         "engine",
         "object/read_look.c",
         "  if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;\n",
@@ -55,14 +55,14 @@ BUGS = (
         "  dsm_log_once(log, segment, &object->version, change->version);\n",
     ),
     Bug(
-        "a put does not raise the generation",
+        "a put does not increment the generation",
         "engine",
         "stripe/put.c",
         "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n",
         "",
     ),
     Bug(
-        "the old object's memory is free before the generation is raised",
+        "the old object is freed before the generation is incremented",
         "engine",
         "stripe/put.c",
         "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n"
@@ -71,14 +71,14 @@ BUGS = (
         "  dsm_log_once_sealed(log, segment, &copy->gen, change->gen);\n",
     ),
     Bug(
-        "an object that was overwritten keeps its version",
+        "an overwritten object's version is not cleared",
         "engine",
         "stripe/slab_overwrite.c",
         "  dsm_log_once(log, node + 1, (const dsm_atomic_u64 *)(const void *)extent, 0);\n",
         "  (void)extent;\n",
     ),
     Bug(
-        "an overwritten object's memory stays taken",
+        "an overwritten object's memory is not freed",
         "engine",
         "stripe/slab_overwrite.c",
         "  slab->bits &= ~old;\n",
@@ -93,49 +93,49 @@ BUGS = (
         "  dsm_store_release_u64(&intent->armed, checksum(intent, log->count, log->salt, 0, 0));",
     ),
     Bug(
-        "whoever repairs leaves out the last word of an intent",
+        "recovery skips the last word of an intent",
         "engine",
         "mem/intent.c",
         "  carry_out(space, intent, count);",
         "  carry_out(space, intent, count - (count > 1));",
     ),
     Bug(
-        "an intent that does not verify is carried out",
+        "a corrupt intent is applied",
         "engine",
         "mem/intent.c",
         " || checksum(intent, count, salt, decision, decided) != armed)",
         ")",
     ),
     Bug(
-        "a change saves nothing for the checkpoint",
+        "a change saves no pre-image for the checkpoint",
         "engine",
         "stripe/change.c",
         "  if (DSM_UNLIKELY(snapshot != 0) && !self->copies) keep(self, snapshot);",
         "  (void)snapshot, (void)keep;",
     ),
     Bug(
-        "a commit saves nothing for the checkpoint",
+        "a commit saves no pre-image for the checkpoint",
         "engine",
         "transaction/transaction.c",
         "  if (DSM_UNLIKELY(snapshot != 0)) keep(self, snapshot);",
         "  (void)snapshot, (void)keep;",
     ),
     Bug(
-        "a move notes a generation for the checkpoint as if it were a change",
+        "a move records a generation for the checkpoint like a write",
         "engine",
         "stripe/change.c",
         "DSM_UNLIKELY(snapshot != 0) && !self->copies",
         "DSM_UNLIKELY(snapshot != 0)",
     ),
     Bug(
-        "a checkpoint takes what is younger than its snapshot",
+        "a checkpoint includes objects newer than its snapshot point",
         "engine",
         "checkpoint/scan_slice.c",
         "  if (header.version > scan->gen || ",
         "  if (",
     ),
     Bug(
-        "runs that are kept for a checkpoint are used again",
+        "runs pinned for a checkpoint are reused",
         "engine",
         "mem/pin.c",
         "  if (snapshot_holds(space, word, mask)) return true;",

@@ -2,11 +2,12 @@
 
     python tests/mutations/plant.py [--all] [--face FACE] [--write] [part of a name ...]
 
-The tests of a bug's face run quickest first, up to the first that fails; with --all, every one.
---write puts what ran into docs/mutations.md and keeps its other rows. Exit status 1 when a bug
-survives, or when the core without a bug fails. Works in a temporary directory; needs gcc, Cython
-and pytest, and no other extension built. Only what a bug touches is compiled again: one file, or
-all when it is a header.
+The tests of a bug's core run fastest first and stop at the first failure, unless --all is given.
+--write updates the rows of these bugs in docs/mutations.md and leaves the other rows unchanged.
+The exit status is 1 if a bug survives or if the unmodified core fails.
+
+The script works in a temporary directory. It needs gcc, Cython and pytest, but no built extension.
+It recompiles only the mutated file, or all files if that file is a header.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ BASE = ("base/check", "base/status", "base/hash")
 
 
 class Face(NamedTuple):
-    """The core files under an extension, and the tests of it: C programs first, then modules."""
+    """The C files behind one binding, and its tests. C programs run before Python modules."""
 
     core: tuple[str, ...]
     programs: tuple[str, ...]
@@ -120,7 +121,7 @@ def folder_of(face: str) -> Path:
 
 
 def compile_face(tree: Path, face: str) -> None:
-    """A Cython face as C, once, and as an object, for each set of headers."""
+    """Translate a Cython binding to C once, and compile it against this tree's headers."""
     source = ROOT / folder_of(face) / f"{face}.pyx"
     translated = tree.parent / f"{face}.c"
     if not translated.exists():
@@ -135,7 +136,7 @@ def link(tree: Path, face: str) -> None:
 
 
 def clean_tree(work: Path) -> Path:
-    """Core, tests and package without a bug; the tests import every face."""
+    """Build the unmodified core with all bindings, because the tests import all of them."""
     tree = work / "clean"
     shutil.copytree(ROOT / "csrc", tree / "csrc")
     for folder in (Path("tests", "c"), PROTOCOLS):
@@ -155,7 +156,7 @@ def clean_tree(work: Path) -> Path:
 
 
 def plant(clean: Path, bug: Bug) -> Path:
-    """A copy of the clean tree whose core, and face upon it, have the bug."""
+    """Return a copy of the clean tree in which the core and its binding have the bug."""
     tree = bug.plant(clean, "planted")
     if bug.file.endswith(".h"):
         for name in core_names(bug.face):
@@ -168,7 +169,7 @@ def plant(clean: Path, bug: Bug) -> Path:
 
 
 def failed_program(tree: Path, face: str, name: str) -> str | None:
-    """The line at which a C test fails, if it does."""
+    """Run a C test. Return the location of its failure, or None if it passes."""
     program = tree / name
     run(
         "gcc",
@@ -184,7 +185,7 @@ def failed_program(tree: Path, face: str, name: str) -> str | None:
             [program], capture_output=True, text=True, check=False, timeout=SECONDS_MAX
         )
     except subprocess.TimeoutExpired:
-        return f"{name}.c does not end"
+        return f"{name}.c timed out"
     if done.returncode == 0:
         return None
     line = re.search(r"(test_\w+\.c):\d+", done.stderr)
@@ -192,7 +193,7 @@ def failed_program(tree: Path, face: str, name: str) -> str | None:
 
 
 def failed_module(tree: Path, test: str) -> str | None:
-    """The first test of a module that fails, if one does."""
+    """Run a test module. Return its first failing test, or None if all pass."""
     module, *selection = shlex.split(test)
     command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-p", "no:cacheprovider"]
     command += ["--rootdir", str(tree), str(tree / PROTOCOLS / module), *selection]
@@ -202,7 +203,7 @@ def failed_module(tree: Path, test: str) -> str | None:
             env=os.environ | {"PYTHONPATH": str(tree)},
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        return f"{module} does not end"
+        return f"{module} timed out"
     found = re.search(r"^(?:FAILED|ERROR) \S*?(test_[^\s\[]+)", done.stdout, re.MULTILINE)
     if found:
         return found.group(1)
@@ -210,7 +211,7 @@ def failed_module(tree: Path, test: str) -> str | None:
 
 
 def catchers(tree: Path, face: str, *, every: bool) -> list[str]:
-    """The tests that fail, up to the first unless `every`."""
+    """Return the failing tests. Stop at the first one unless `every` is set."""
     found: list[str] = []
     for name in FACES[face].programs:
         if every or not found:
@@ -227,7 +228,7 @@ def title(bug: Bug) -> str:
 
 
 class Trees:
-    """Trees without a bug, made when first asked for, and the ways to plant in them."""
+    """Builds unmodified trees on first use, and tests mutated copies of them."""
 
     def __init__(self, work: Path) -> None:
         self.work = work
@@ -248,7 +249,7 @@ class Trees:
 
 
 def rows(caught: list[Caught]) -> str:
-    lines = ["| core | bug | caught by | after |", "| --- | --- | --- | --- |"]
+    lines = ["| Core | Bug | Caught by | Time |", "| --- | --- | --- | --- |"]
     for bug, tests, seconds in caught:
         by = ", ".join(f"`{name}`" for name in tests) or "**nothing**"
         lines.append(f"{title(bug)} {by} | {seconds:.1f} s |")
@@ -256,12 +257,12 @@ def rows(caught: list[Caught]) -> str:
 
 
 def page(caught: list[Caught], before: str) -> str:
-    """docs/mutations.md as a whole: the rows of what ran now, the others as they were `before`."""
+    """Return docs/mutations.md, with new rows for `caught` and all others taken from `before`."""
     now = {one.bug.name: rows([one]).splitlines()[-1] for one in caught}
     kept = {bug.name: line for bug in BUGS for line in before.splitlines() if title(bug) in line}
     missing = [bug.name for bug in BUGS if bug.name not in kept | now]
     if missing:
-        raise SystemExit(f"never run, so the page would lack: {', '.join(missing)}")
+        raise SystemExit(f"cannot write the page; run these bugs first: {', '.join(missing)}")
     lines = [(kept | now)[bug.name] for bug in BUGS]
     found = sum("**nothing**" not in line for line in lines)
     seconds = sum(float(line.split("|")[-2].split()[0]) for line in lines)
@@ -286,7 +287,7 @@ planting the bug, compilation included, to the failing test.
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="plants bugs and reports what catches them")
-    parser.add_argument("--all", action="store_true", help="run every test of a face")
+    parser.add_argument("--all", action="store_true", help="do not stop at the first failing test")
     parser.add_argument("--face", action="append", choices=sorted(FACES))
     parser.add_argument("--write", action="store_true", help=f"write {PAGE.relative_to(ROOT)}")
     parser.add_argument("names", nargs="*")

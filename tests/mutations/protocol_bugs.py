@@ -1,4 +1,4 @@
-"""Bugs to plant in two-phase commit, Paxos and failure detection.
+"""Mutations of two-phase commit, Paxos and failure detection.
 
 Each is a change of a few words in one file of csrc/proto and must be caught by the tests that
 `plant.py` runs for its face. `old` occurs exactly once in its file.
@@ -10,7 +10,7 @@ from bug import Bug
 
 BUGS = (
     Bug(
-        "a commit is told before it is written",
+        "a commit is announced before it is persisted",
         "two_phase",
         "two_phase_commit.c",
         "  coordinator->state = DSM_COORDINATOR_DECIDING;\n  outputs->decide = true;\n",
@@ -25,35 +25,35 @@ BUGS = (
         "  if (missing & (missing - 1)) return DSM_OK;",
     ),
     Bug(
-        "the coordinator does not look at what was written",
+        "the coordinator ignores the persisted decision",
         "two_phase",
         "two_phase_commit.c",
         "  finish(coordinator, held, outputs);",
         "  finish(coordinator, DSM_OUTCOME_COMMITTED, outputs);",
     ),
     Bug(
-        "whoever votes after the abort is not told of it",
+        "a participant that votes after the abort is not notified",
         "two_phase",
         "two_phase_commit.c",
         "  if (coordinator->outcome == DSM_OUTCOME_ABORTED && yes)",
         "  if (false)",
     ),
     Bug(
-        "a lost PREPARE is not sent again",
+        "a lost PREPARE is not resent",
         "two_phase",
         "two_phase_commit.c",
         "  } else if (now_us >= coordinator->resend_at_us) {",
         "  } else if (false) {",
     ),
     Bug(
-        "a participant commits what it has not prepared",
+        "a participant commits an unprepared transaction",
         "two_phase",
         "two_phase_commit.c",
         "    if (!prepared && !committed) return DSM_CORRUPT;\n",
         "",
     ),
     Bug(
-        "a participant that is asked again says nothing",
+        "a participant ignores a repeated PREPARE",
         "two_phase",
         "two_phase_commit.c",
         "  case DSM_PARTICIPANT_PREPARED:\n"
@@ -61,42 +61,42 @@ BUGS = (
         "  case DSM_PARTICIPANT_PREPARED:\n",
     ),
     Bug(
-        "an acceptor takes a ballot below its promise",
+        "an acceptor accepts a ballot below its promise",
         "paxos",
         "paxos.c",
         "    if (dsm_ballot_compare(message->ballot, acceptor->promised) < 0) {",
         "    if (dsm_ballot_compare(message->ballot, acceptor->accepted) < 0) {",
     ),
     Bug(
-        "a promise is not written",
+        "a promise is not persisted",
         "paxos",
         "paxos.c",
         "  outputs->persist = order > 0;",
         "  outputs->persist = false;",
     ),
     Bug(
-        "a promise is given before it is durable",
+        "a promise is sent before it is durable",
         "paxos",
         "paxos.c",
         "say(outputs->once_durable, &outputs->once_durable_count, kind, node,",
         "say(outputs->now, &outputs->now_count, kind, node,",
     ),
     Bug(
-        "a proposer offers the first accepted value that it hears of",
+        "a proposer adopts the first accepted value instead of the highest",
         "paxos",
         "paxos.c",
         "  if (dsm_ballot_compare(message->accepted, round->highest) > 0) {",
         "  if (!no_ballot(message->accepted) && no_ballot(round->highest)) {",
     ),
     Bug(
-        "a proposer offers its own value whatever was accepted",
+        "a proposer ignores previously accepted values",
         "paxos",
         "paxos.c",
         "    round->value = message->value;\n",
         "",
     ),
     Bug(
-        "one promise fewer than a quorum is enough",
+        "a proposer proceeds without a quorum of promises",
         "paxos",
         "paxos.c",
         "  if (!dsm_quorum_reached(round->nodes, round->replied)) return false;\n"
@@ -111,21 +111,21 @@ BUGS = (
         "  return (dsm_ballot){identity->counter, 0, identity->incarnation};",
     ),
     Bug(
-        "the one-round path needs no carried promise",
+        "the one-round path proceeds without a quorum of carried promises",
         "paxos",
         "paxos.c",
         "  round->is_carried = dsm_quorum_reached(round->nodes, round->carried);",
         "  round->is_carried = round->carried != 0;",
     ),
     Bug(
-        "a change of unknown fate is applied again",
+        "a change with an unknown outcome is applied again",
         "paxos",
         "caspaxos.c",
         "  else if (reg->repeatable)",
         "  else if (true)",
     ),
     Bug(
-        "a change that was only promised is told as done",
+        "a change that was not accepted is reported as done",
         "paxos",
         "caspaxos.c",
         "  if (no_ballot(reg->first_tried) || dsm_ballot_compare(highest, reg->first_tried) < 0)\n"
@@ -135,21 +135,21 @@ BUGS = (
         "    finish(reg, DSM_CHANGE_DONE, outputs);",
     ),
     Bug(
-        "a silent peer goes from alive to dead in one check",
+        "an unresponsive peer is declared dead without being suspected",
         "detector",
         "failure_detector.c",
         "  if (before == DSM_PEER_SUSPECTED && hopeless)",
         "  if (hopeless)",
     ),
     Bug(
-        "a dead peer comes back by a late beat",
+        "a late heartbeat revives a dead peer",
         "detector",
         "failure_detector.c",
         "  if (detector->state == DSM_PEER_DEAD) return false;\n",
         "",
     ),
     Bug(
-        "an unhealthy observer is as strict as a healthy one",
+        "an unhealthy observer does not extend its timeout",
         "detector",
         "failure_detector.c",
         "  return over ? UINT64_MAX : stretched_us;",

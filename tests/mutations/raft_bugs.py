@@ -1,4 +1,4 @@
-"""Bugs to plant in the Raft core, each a change of a few words in one file of csrc/proto.
+"""Mutations of the Raft core, each a change of a few words in one file of csrc/proto.
 
 Each must be caught by the tests that `plant.py` runs. `old` occurs exactly once in its file.
 """
@@ -9,42 +9,42 @@ from bug import Bug
 
 BUGS = (
     Bug(
-        "the vote is not made durable",
+        "the vote is not persisted",
         "raft",
         "raft.c",
         ".persist_vote = raft->vote_changed,",
         ".persist_vote = false,",
     ),
     Bug(
-        "a term learnt without voting is not made durable, nor a vote in it",
+        "a term adopted with a vote is not persisted",
         "raft",
         "raft.c",
         "  raft->vote_changed = true;\n",
         "  raft->vote_changed = vote == DSM_RAFT_NONE;\n",
     ),
     Bug(
-        "a second candidate gets a vote in the same term",
+        "a node votes twice in one term",
         "raft",
         "raft_follower.c",
         "(raft->vote == DSM_RAFT_NONE && raft->leader == DSM_RAFT_NONE)",
         "(raft->leader == DSM_RAFT_NONE)",
     ),
     Bug(
-        "a candidate with an older log gets a vote",
+        "a node votes for a candidate with an outdated log",
         "raft",
         "raft_follower.c",
         ".reject = !free || !up_to_date(raft, m),",
         ".reject = !free,",
     ),
     Bug(
-        "log comparison looks at the length alone",
+        "log comparison ignores the term",
         "raft",
         "raft_follower.c",
         "return m->log_term > own || (m->log_term == own && m->index >= raft->log.last);",
         "return own > 0 ? m->index >= raft->log.last : m->index >= raft->log.last;",
     ),
     Bug(
-        "a majority is one too few",
+        "half of the voters count as a majority",
         "raft",
         "quorum.c",
         "return count_of(voters) / 2 + 1;",
@@ -58,7 +58,7 @@ BUGS = (
         "  dsm__raft_commit_to(raft, index < raft->log.last ? index + 1 : index);",
     ),
     Bug(
-        "an entry of an older term is committed by counting",
+        "an entry of an older term is committed by counting replicas",
         "raft",
         "raft_leader.c",
         "dsm__raft_log_term(&raft->log, *index, &term) && term == raft->term;",
@@ -72,7 +72,7 @@ BUGS = (
         "!dsm__raft_log_term(&raft->log, m->index, &term))",
     ),
     Bug(
-        "a follower commits beyond what the leader's message covers",
+        "a follower commits beyond the entries in the leader's message",
         "raft",
         "raft_follower.c",
         "dsm__raft_commit_to(raft, m->commit < last ? m->commit : last);",
@@ -92,7 +92,7 @@ BUGS = (
         "                                                   .index = index});",
     ),
     Bug(
-        "a leader counts itself before its entry is durable",
+        "a leader counts its own entry before it is durable",
         "raft",
         "raft_leader.c",
         "  raft->self_acknowledge = raft->log.last;\n",
@@ -101,70 +101,70 @@ BUGS = (
         "  raft->self_acknowledge = raft->log.last;\n",
     ),
     Bug(
-        "a conflict is not cut from the durable log",
+        "a conflicting entry stays in the durable log",
         "raft",
         "raft_follower.c",
         "    raft->persist_first = *last + 1;\n",
         "    raft->persist_first = log->last + 2;\n",
     ),
     Bug(
-        "a read is answered without asking a majority",
+        "a read is served without confirmation by a majority",
         "raft",
         "raft_read.c",
         "  if (owns && alone) {",
         "  if (owns) {",
     ),
     Bug(
-        "a new leader reads before it knows what is committed",
+        "a new leader serves reads before it has committed an entry",
         "raft",
         "raft_read.c",
         "  bool owns = dsm__raft_leader_owns_commit(raft);\n",
         "  bool owns = raft->commit > 0;\n",
     ),
     Bug(
-        "a heartbeat answered before a read confirms it",
+        "an earlier heartbeat round confirms a read",
         "raft",
         "raft_read.c",
         "  read->round = raft->round;\n",
         "  read->round = raft->round - 1;\n",
     ),
     Bug(
-        "a snapshot wipes entries that the log has after it",
+        "a snapshot discards the log entries that follow it",
         "raft",
         "raft_snapshot.c",
         "&& term == m->log_term) {",
         "&& term != m->log_term) {",
     ),
     Bug(
-        "a window whose messages were all lost stays shut",
+        "replication stays paused after all in-flight messages are lost",
         "raft",
         "raft_leader.c",
         "  } else {\n    p->paused = false;\n  }",
         "  }",
     ),
     Bug(
-        "a lost snapshot is never sent again",
+        "a lost snapshot is never resent",
         "raft",
         "raft_leader.c",
         "if (raft->now - p->snapshot_sent_at >= raft->config.election_timeout_us)",
         "if (raft->now < p->snapshot_sent_at)",
     ),
     Bug(
-        "a refused probe goes back to the wrong place",
+        "a rejected probe sets the wrong next index",
         "raft",
         "raft_progress.c",
         "uint64_t next = hint + 1 < probed ? hint + 1 : probed;",
         "uint64_t next = hint + 1 > probed ? hint + 1 : probed + 1;",
     ),
     Bug(
-        "a promise to a living leader does not hold",
+        "a follower grants votes while its leader is active",
         "raft",
         "raft.c",
         "  return vote && !m->force && m->term >= raft->term && promised;",
         "  return false && vote && promised;",
     ),
     Bug(
-        "leadership is offered to who lacks an entry",
+        "leadership is transferred to a follower that lags",
         "raft",
         "raft_leader.c",
         " || raft->progress[node].match != raft->log.last) return;",
