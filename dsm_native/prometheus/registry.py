@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
-from dsm_native.exceptions import LockTimeoutError, StoreFullError
+from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
 from dsm_native.prometheus.samples import Metric, format_page, warn
@@ -104,7 +104,10 @@ def publish_local_state(cluster: ClusterLike) -> None:
     with suppress(StoreFullError, LockTimeoutError):
         for metric in list(defined_here):
             if metric._cluster in names:
-                metric._open_region()
+                try:
+                    metric._open_region()
+                except KeyTooLongError:
+                    warn("cannot report metric %.60r...: its name is too long", metric.name)
     for gauge, function in list(gauge_functions.values()):
         if gauge._cluster in names:
             try:

@@ -20,6 +20,7 @@ _TEXT_TYPES = {
     "gaugehistogram": "histogram",
     "unknown": "untyped",
 }
+_TYPES = ("counter", "gauge", "histogram", "summary", "untyped")
 _SEPARATE_SUFFIXES = ("_created", "_gcount", "_gsum")  # the text format lists these as gauges
 _NOT_IN_NAME = re.compile(r"^[0-9]|[^a-zA-Z0-9_:]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -111,6 +112,8 @@ def _format_sample(sample: Sample, names: dict[str, str]) -> str:
         escaped = _escape_text(value).replace('"', '\\"')
         if label not in names:
             names[label] = escape_label_name(label)
+            if names[label] in ("", "__name__") or [*names.values()].count(names[label]) > 1:
+                raise ValueError(f"the label name {label!r} is empty, reserved or repeated")
         pairs.append(f'{names[label]}="{escaped}"')
     labels = f"{{{','.join(pairs)}}}" if pairs else ""
     timestamp = "" if sample.timestamp is None else f" {int(float(sample.timestamp) * 1000)}"
@@ -122,6 +125,8 @@ def _format_family(metric: Metric) -> tuple[str, set[str]]:
     main_name = escape_name(metric.name + _NAME_SUFFIXES.get(metric.type, ""))
     separate = {metric.name + suffix for suffix in _SEPARATE_SUFFIXES}
     names = {name: escape_name(name) for name in {sample.name for sample in metric.samples}}
+    if not main_name or "" in names or _TEXT_TYPES.get(metric.type, metric.type) not in _TYPES:
+        raise ValueError(f"a name is empty, or the type {metric.type!r} is unknown")
     sections: dict[str, list[str]] = {main_name: []}
     label_names: dict[str, str] = {}
     for sample in metric.samples:
@@ -143,8 +148,13 @@ def format_page(metrics: Iterable[Metric], preamble: str = "") -> bytes:
     for metric in metrics:
         try:
             text, names = _format_family(metric)
-        except (AttributeError, TypeError, ValueError) as error:  # from a custom collector
-            warn("cannot report metric %r: %r", metric.name, error)
+        except (
+            AttributeError,
+            TypeError,
+            ValueError,
+            OverflowError,
+        ) as error:  # a custom collector
+            warn("cannot report metric %r: %r", getattr(metric, "name", metric), error)
             continue
         if not used.isdisjoint(names):
             warn(

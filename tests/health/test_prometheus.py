@@ -10,6 +10,7 @@ import os
 import pickle
 import shutil
 import subprocess
+import types
 import urllib.request
 
 import prometheus_client
@@ -104,6 +105,7 @@ def add_bad_input(cluster):
 
 def test_no_label_or_name_breaks_the_page(cluster, caplog):
     add_bad_input(cluster)
+    _unused = Gauge("n" * 70_000, "Too long for a key.", cluster=cluster.name)
     families = list(text_string_to_metric_families(generate_latest(cluster).decode()))
     series = [(one.name, *one.labels.items()) for family in families for one in family.samples]
     assert len(series) == len(set(series))
@@ -111,6 +113,23 @@ def test_no_label_or_name_breaks_the_page(cluster, caplog):
     assert "wait_count" in caplog.text
     with pytest.raises(dsm.UsageError, match="repeated"):
         Counter("twice", "Twice.", ["a.b", "a_b"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "labels", "value"),
+    [
+        ("gauge", {"": "a"}, 1),
+        ("gauge", {"a.b": "", "a_b": ""}, 1),
+        ("gauge", {}, 10**400),
+        ("?", {}, 1),
+    ],
+    ids=["empty label", "repeated label", "overflow", "type"],
+)
+def test_a_bad_family_of_a_collector_is_left_out(kind, labels, value):
+    bad, good = prometheus.Metric("bad", "", kind), prometheus.Metric("good", "", "gauge")
+    bad.add_sample("bad", labels, value)
+    page = generate_latest(registry=types.SimpleNamespace(collect=lambda: [bad, good]))
+    assert page == b"# HELP good \n# TYPE good gauge\n"
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool")
