@@ -1,22 +1,34 @@
-"""A cachelib backend in shared memory, for Flask-Caching and Flask-Session.
+"""A cachelib backend in shared memory, for Flask-Session and other users of cachelib.
 
 ::
 
-    app.config["CACHE_TYPE"] = "dsm_native.cachelib.Cache"
-    app.config["CACHE_OPTIONS"] = {"cluster": "shop", "max_bytes": "256M"}
+    app.config["SESSION_TYPE"] = "cachelib"
+    app.config["SESSION_CACHELIB"] = dsm_native.cachelib.Cache("shop", key_prefix="sessions")
+
+For Flask-Caching, use `dsm_native.flask.Cache`.
 """
 
 from __future__ import annotations
 
 import inspect
 import math
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
 from cachelib import BaseCache
 
 from dsm_native._native.parsing import parse_seconds
-from dsm_native.cache.batches import read_batch, write_batch
+from dsm_native.cache.batches import (
+    add_entry,
+    add_number,
+    await_batch,
+    delete_batch,
+    has_key,
+    put_batch,
+    read_batch,
+    read_key,
+)
 from dsm_native.cache.cache import Cache as SharedCache
 from dsm_native.cluster.adapters import CacheOfFramework, Origin, cache_name, open_cache_of
 from dsm_native.exceptions import KeyNotFoundError
@@ -25,18 +37,27 @@ _EXPIRED_S = 1e-9  # for a negative timeout
 
 
 def _flask_key_prefix(cache: Cache) -> str | None:
-    """Return CACHE_KEY_PREFIX if Flask-Caching is constructing the cache.
+    """Return CACHE_KEY_PREFIX for applications with CACHE_TYPE = "dsm_native.cachelib.Cache".
 
-    Flask-Caching passes its configuration to every backend except those with "cachelib" in their
-    path. No application context is active either, so only its stack frame has the prefix.
+    Flask-Caching passes no configuration to a backend with "cachelib" in its path, and no
+    application context is active. Only its stack frame has the prefix.
     """
     frame = inspect.currentframe()
     frame = frame and frame.f_back
     while frame is not None and frame.f_locals.get("self") is cache:  # subclasses' constructors
         frame = frame.f_back
-    if frame is None or frame.f_globals.get("__name__") != "flask_caching":
+    if frame is None or frame.f_globals.get("__name__", "").partition(".")[0] != "flask_caching":
         return None
-    prefix: str | None = frame.f_locals.get("config", {}).get("CACHE_KEY_PREFIX")
+    config = frame.f_locals.get("config")
+    if not isinstance(config, Mapping) or "CACHE_KEY_PREFIX" not in config:
+        warnings.warn(
+            "cannot read CACHE_KEY_PREFIX from this version of Flask-Caching, so applications on "
+            'one cluster may share pages; set CACHE_TYPE = "dsm_native.flask.Cache"',
+            RuntimeWarning,
+            stacklevel=3,
+        )
+        return None
+    prefix: str | None = config["CACHE_KEY_PREFIX"]
     return prefix
 
 
@@ -79,7 +100,7 @@ class Cache(BaseCache):
         return max(parse_seconds("timeout", timeout) or math.inf, _EXPIRED_S)
 
     def get(self, key: str) -> Any:
-        return self._cache.get(key)
+        return read_key(self._cache, key)
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return the values as of one instant, with None for a missing key."""
@@ -87,19 +108,20 @@ class Cache(BaseCache):
 
     def set(self, key: str, value: Any, timeout: Any = None) -> bool:
         """Store a value. Returns False if it is too large to be cached."""
+        await_batch(self._cache, key)
         return bool(self._cache.put(key, value, ttl=self._ttl(timeout)))
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Any = None) -> list[Any]:
-        """Store many values, which `get_many` sees together. Returns the keys that were stored."""
-        stored: list[str] = []
-        keys = (key for key, value in mapping.items() if self.set(key, value, timeout))
-        write_batch(self._cache, lambda: stored.extend(keys))
-        return stored
+        """Store many values atomically. Returns the keys that were small enough to be cached."""
+        oversized = {*put_batch(self._cache, mapping, self._ttl(timeout))}
+        return [key for key in mapping if key not in oversized]
 
     def add(self, key: str, value: Any, timeout: Any = None) -> bool:
-        return self._cache.put_if_absent(key, value, ttl=self._ttl(timeout))
+        """Store a value unless the key has one. Returns False too if the value is too large."""
+        return add_entry(self._cache, key, value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
+        await_batch(self._cache, key)
         try:
             self._cache.delete(key)
         except KeyNotFoundError:
@@ -107,22 +129,22 @@ class Cache(BaseCache):
         return True
 
     def delete_many(self, *keys: str) -> list[str]:
-        cache = self._cache
-        write_batch(cache, lambda: cache.invalidate(*keys))
+        delete_batch(self._cache, keys)
         return list(keys)
 
     def has(self, key: str) -> bool:
-        return key in self._cache
+        return has_key(self._cache, key)
 
     def clear(self) -> bool:
         """Delete the entries of this key prefix."""
+        await_batch(self._cache)
         self._cache.clear()
         return True
 
-    def inc(self, key: str, delta: int = 1) -> int:
+    def inc(self, key: str, delta: Any = 1) -> Any:
         """Add to a counter atomically. An existing counter keeps its timeout."""
-        return self._cache.add(key, delta, ttl=self._ttl(None))
+        return add_number(self._cache, key, delta, self._ttl(None))
 
-    def dec(self, key: str, delta: int = 1) -> int:
+    def dec(self, key: str, delta: Any = 1) -> Any:
         """Subtract from a counter atomically. An existing counter keeps its timeout."""
         return self.inc(key, -delta)

@@ -16,7 +16,6 @@ OPTIONS takes `MAX_ENTRIES` and the keywords of `dsm_native.open` and `Cluster.c
 from __future__ import annotations
 
 import math
-import pickle
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
@@ -25,7 +24,16 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dsm_native._native.parsing import parse_count, parse_seconds
-from dsm_native.cache.batches import read_batch, write_batch
+from dsm_native.cache.batches import (
+    add_entry,
+    add_number,
+    await_batch,
+    delete_batch,
+    has_key,
+    put_batch,
+    read_batch,
+    read_key,
+)
 from dsm_native.cache.cache import Cache as SharedCache
 from dsm_native.cache.settings import parse_bytes
 from dsm_native.cache.storage import NO_VALUE
@@ -45,8 +53,13 @@ _IGNORED_OPTIONS = frozenset({
     "max_connections", "socket_timeout", "socket_connect_timeout", "retry_on_timeout",
     "health_check_interval", "client_class", "connection_pool_kwargs", "ignore_exceptions",
     "compressor", "no_delay", "ignore_exc", "max_pool_size", "use_pooling", "binary", "behaviors",
+    "ssl", "ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_check_hostname",
+    "socket_keepalive", "socket_keepalive_options", "retry", "retry_on_error", "client_name",
+    "protocol", "pickle_version", "connection_pool_class", "connection_factory", "sentinels",
+    "sentinel_kwargs", "redis_client_class", "redis_client_kwargs", "close_connection",
+    "allow_unicode_keys", "default_noreply", "serde", "connect_timeout", "timeout",
+    "retry_attempts", "retry_timeout", "dead_timeout",
 })  # fmt: skip
-_ALWAYS_STORABLE = (str, bytes, int, float, bool, type(None))
 
 
 def _cluster_of(location: Any) -> str:
@@ -155,43 +168,51 @@ class Cache(BaseCache):  # type: ignore[misc]
     def add(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> bool:
+        """Store a value unless the key has one. Returns False too if the value is too large."""
         key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         if ttl <= 0:
-            return key not in self._cache
-        return self._cache.put_if_absent(key, value, ttl=ttl)
+            return not has_key(self._cache, key)
+        return add_entry(self._cache, key, value, ttl)
 
     def get(self, key: str, default: Any = None, version: Any = None) -> Any:
-        return self._cache.get(self.make_and_validate_key(key, version=version), default)
+        return read_key(self._cache, self.make_and_validate_key(key, version=version), default)
 
     def set(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> None:
         key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        cache = self._cache
+        await_batch(cache, key)
         if ttl <= 0:
-            self._cache.invalidate(key)
+            cache.invalidate(key)
         else:
-            self._cache.put(key, value, ttl=ttl)
+            cache.put(key, value, ttl=ttl)
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: Any = None) -> bool:
         if self._ttl(timeout) <= 0:
             return self.delete(key, version=version)
         key = self.make_and_validate_key(key, version=version)
+        await_batch(self._cache, key)
         return self._cache.touch(key, self._ttl(timeout))
 
     def delete(self, key: str, version: Any = None) -> bool:
+        key = self.make_and_validate_key(key, version=version)
+        await_batch(self._cache, key)
         try:
-            self._cache.delete(self.make_and_validate_key(key, version=version))
+            self._cache.delete(key)
         except KeyNotFoundError:
             return False
         return True
 
     def has_key(self, key: str, version: Any = None) -> bool:
-        return self.make_and_validate_key(key, version=version) in self._cache
+        return has_key(self._cache, self.make_and_validate_key(key, version=version))
 
-    def incr(self, key: str, delta: int = 1, version: Any = None) -> int:
-        """Add to an existing counter atomically. The counter keeps its timeout."""
+    def incr(self, key: str, delta: Any = 1, version: Any = None) -> Any:
+        """Add to an existing number atomically. The number keeps its timeout."""
+        if type(delta) is str and delta.removeprefix("-").isdecimal():  # Redis accepts this
+            delta = int(delta)
         try:
-            return self._cache.increment(self.make_and_validate_key(key, version=version), delta)
+            return add_number(self._cache, self.make_and_validate_key(key, version=version), delta)
         except KeyNotFoundError:
             raise ValueError(f"Key '{key}' not found") from None
 
@@ -201,6 +222,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         source = self.make_and_validate_key(key, version=version)
         target = self.make_and_validate_key(key, version=version + delta)
         cache = self._cache
+        await_batch(cache)
         while True:
             value, stored_version, times = cache._current(source)
             if times is None:
@@ -226,7 +248,9 @@ class Cache(BaseCache):  # type: ignore[misc]
             computed.append(True)
             return default()
 
+        await_batch(cache, key)
         value = cache._get_or_call(key, compute, (), None, ttl)
+        await_batch(cache, key)
         if value is NO_VALUE:  # the backing store has no such key
             value = compute()
         if computed and (stored := cache._cached(key)) is not NO_VALUE:
@@ -241,31 +265,33 @@ class Cache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> list[str]:
-        """Store many values, which `get_many` sees together. A bad key or value stores nothing."""
-        items = {self.make_and_validate_key(key, version=version): data[key] for key in data}
+        """Store many values atomically. A bad key or value stores nothing.
+
+        Returns:
+            The keys whose values are too large to be cached.
+        """
+        names = {self.make_and_validate_key(key, version=version): key for key in data}
         cache, ttl = self._cache, self._ttl(timeout)
         if ttl <= 0:
-            write_batch(cache, lambda: cache.invalidate(*items))
-        elif items:
-            for value in items.values():
-                if type(value) not in _ALWAYS_STORABLE:
-                    pickle.dumps(value, 5)  # also runs a QuerySet before the lock is taken
-            write_batch(cache, lambda: cache.put_many(items, ttl=ttl))
-        return []
+            delete_batch(cache, names)
+            return []
+        items = {name: data[key] for name, key in names.items()}
+        return [names[name] for name in put_batch(cache, items, ttl)]
 
     def delete_many(self, keys: Iterable[str], version: Any = None) -> None:
-        """Delete many keys, which `get_many` sees vanish together."""
+        """Delete many keys atomically."""
         keys = list(keys)
         names = [self.make_and_validate_key(key, version=version) for key in keys]
-        cache = self._cache
-        if cache._storage.saves:
+        if self._cache._storage.saves:
             super().delete_many(keys, version=version)
         else:
-            write_batch(cache, lambda: cache.invalidate(*names))
+            delete_batch(self._cache, names)
 
-    def clear(self) -> None:
+    def clear(self) -> bool:
         """Delete the entries of this alias and of the aliases that share its cache."""
+        await_batch(self._cache)
         self._cache.clear()
+        return True
 
     # Django builds several of these from separate reads and writes, which is not atomic.
     aget = _inline("get")

@@ -17,7 +17,7 @@ from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.cache.batches import read_batch, write_batch
+from dsm_native.cache.batches import await_batch, delete_batch, put_batch, read_batch, read_key
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.waiting import await_change
 from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
@@ -97,7 +97,7 @@ class Backend(BytesBackend):
         return Mutex(self, key)
 
     def get_serialized(self, key: str) -> Any:
-        return self._cache.get(key, NO_VALUE)
+        return read_key(self._cache, key, NO_VALUE)
 
     def get_serialized_multi(self, keys: Iterable[str]) -> Any:
         keys = list(keys)
@@ -105,15 +105,15 @@ class Backend(BytesBackend):
         return [found.get(key, NO_VALUE) for key in keys]
 
     def set_serialized(self, key: str, value: bytes) -> None:
+        await_batch(self._cache, key)
         self._cache.put(key, value)
 
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
-        cache = self._cache
-        write_batch(cache, lambda: cache.put_many(mapping))
+        put_batch(self._cache, mapping)
 
     def delete(self, key: str) -> None:
+        await_batch(self._cache, key)
         self._cache.invalidate(key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        cache, keys = self._cache, list(keys)
-        write_batch(cache, lambda: cache.invalidate(*keys))
+        delete_batch(self._cache, keys)

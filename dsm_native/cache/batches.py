@@ -1,68 +1,195 @@
-"""Reads and writes of several keys of a cache that are atomic with respect to each other.
+"""Atomic writes of several keys of a cache, and the calls by which adapters respect them.
 
-Writers of batches take one lock per cache, and keep a sequence number odd while they write. A
-reader checks that neither that number nor any of its entries has changed, and takes the lock only
-if it meets a writer. A writer that is killed leaves a part of its batch, and the next holder of the
-lock makes the number even again.
+The writer of a batch holds one lock per cache. It records the batch in a hidden region, makes a
+sequence number odd, writes the keys, and makes the number even. If it is killed while the number is
+odd, the next holder of the lock completes the batch from that record.
+
+    number             the sequence number of the cache with that number
+    (number, "keys")   the keys of the running batch
+    (number, "values") their expiration time and their pickled values
+
+A batch without recorded values is completed by deleting its keys. That applies to deletions, and to
+values that are too large to record or that the completing process cannot unpickle.
+
+A call on one key takes the lock only if a running batch includes that key. `read_batch` takes it if
+any batch ran during its reads. A cache that saves to a backing store has no batches, because no
+lock may be held while the store works.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import operator
+import pickle
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from numbers import Number
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cache import PRESENT, Entry
+from dsm_native._native.mirror import encoded_key
+from dsm_native._native.region import RegionCore
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked
-from dsm_native.exceptions import LockTimeoutError
+from dsm_native.cache.writes import until_unchanged
+from dsm_native.exceptions import (
+    KeyNotFoundError,
+    KeyTooLongError,
+    LockTimeoutError,
+    StoreFullError,
+    ValueTypeError,
+    VersionConflictError,
+)
 from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.locks import Lock
 
-_SEQUENCES = OWN_REGIONS + "batches"  # by the number of the cache
+RECORD_BYTES_MAX = 16 << 20  # a larger record would evict too many entries
+_BATCHES = OWN_REGIONS + "batches"
 _PASSES_MAX = 64  # so that a key that changes all the time cannot starve a reader
+_KEY_BYTES_MAX = 1 << 16  # including the byte for the key's type
 
 
-def write_batch(cache: Cache[Any, Any], write: Callable[[], object]) -> None:
-    """Call write(), whose changes `read_batch` sees together or not at all.
+def put_batch(
+    cache: Cache[Any, Any], items: Mapping[Any, Any], ttl: float | None = None
+) -> list[Any]:
+    """Store several values atomically. An invalid key or an unpicklable value stores nothing.
+
+    Returns:
+        The keys whose values were too large to be cached. Their old values are removed.
 
     Raises:
         LockTimeoutError: If another batch did not finish in time. Nothing was changed.
     """
-    if cache._storage.saves:  # no lock may be held while a backing store works
+    items = dict(items)
+    for key in items:
+        if (size := len(encoded_key(key))) > _KEY_BYTES_MAX:
+            raise KeyTooLongError(
+                f"cannot store a key of {size:,} bytes in cache {cache.name!r}: the limit is "
+                f"{_KEY_BYTES_MAX:,}. Nothing was changed; use a hash of the key"
+            )
+    oversized: list[Any] = []
+
+    def write() -> None:
+        oversized.extend(key for key in items if not cache.put(key, items[key], ttl=ttl))
+
+    if cache._storage.saves:
         write()
-        return
-    handle, name = cache.handle, f"{_SEQUENCES}{cache.number}"
-    sequences = kept_region(handle, _SEQUENCES)
+        return []  # the backing store has them all
+    pickled = pickle.dumps([*items.values()], 5)  # also runs a QuerySet before the lock is taken
+    record = (cache._times(ttl)[1], pickled) if len(pickled) <= RECORD_BYTES_MAX else None
+    _write(cache, [*items], record, write)
+    return oversized
 
-    def write_with_odd_sequence() -> None:
-        odd = sequences.get(cache.number, 0) + 1 | 1
-        sequences[cache.number] = odd
-        try:
-            write()
-        finally:
-            sequences[cache.number] = odd + 1
 
-    lock = handle.kept.get(name) or handle.kept.setdefault(name, Lock(handle, name, False))
-    if not run_locked(lock, handle.lock_timeout, write_with_odd_sequence):
-        raise LockTimeoutError(
-            f"cannot access several keys of cache {cache.name!r}: {lock.holder} did not finish its "
-            f"batch within {handle.lock_timeout} s. Nothing was changed; check that process"
+def delete_batch(cache: Cache[Any, Any], keys: Iterable[Any]) -> None:
+    """Invalidate several keys atomically.
+
+    Raises:
+        LockTimeoutError: If another batch did not finish in time. Nothing was changed.
+    """
+    names = list(keys)
+    if cache._storage.saves:
+        cache.invalidate(*names)
+    else:
+        _write(cache, names, None, lambda: cache.invalidate(*names))
+
+
+def await_batch(cache: Cache[Any, Any], key: Any = NO_VALUE) -> bool:
+    """Wait for a running batch that includes the key, or for any batch if no key is given.
+
+    Call this before writing one key. Returns whether there was such a batch.
+
+    Raises:
+        LockTimeoutError: If the batch did not finish in time.
+    """
+    batches = kept_region(cache.handle, _BATCHES)
+    if not batches.get(cache.index, 0) & 1:
+        return False
+    if key is not NO_VALUE and key not in batches.get((cache.index, "keys"), ()):
+        return False
+    _run_exclusively(cache, lambda: None)
+    return True
+
+
+def read_key(cache: Cache[Any, Any], key: Any, default: Any = None) -> Any:
+    """Return the value of one key. A value of a batch is returned only after the batch is done."""
+    value = cache.get(key, default)
+    if await_batch(cache, key):
+        value = cache.get(key, default)
+        await_batch(cache, key)
+    return value
+
+
+def has_key(cache: Cache[Any, Any], key: Any) -> bool:
+    """Return whether a key has a value, with the guarantee of `read_key`."""
+    found = key in cache
+    if await_batch(cache, key):
+        found = key in cache
+        await_batch(cache, key)
+    return found
+
+
+def add_entry(cache: Cache[Any, Any], key: Any, value: Any, ttl: float) -> bool:
+    """Store a value unless the key has one. Returns False too if it is too large to be cached."""
+    await_batch(cache, key)
+    try:
+        return bool(cache.put(key, value, ttl=ttl, if_version=0)) or cache._storage.saves
+    except VersionConflictError:
+        return False
+
+
+def add_number(cache: Cache[Any, Any], key: Any, delta: Any, ttl: float | None = None) -> Any:
+    """Add to a number of any type atomically, and return the sum. The entry keeps its timeout.
+
+    Args:
+        cache: The cache.
+        key: The key of the number.
+        delta: The number to add.
+        ttl: If given, a missing key starts at 0 and expires after this many seconds.
+
+    Raises:
+        KeyNotFoundError: If the key is missing and there is no `ttl`.
+        ValueTypeError: If `delta` or the stored value is not a number.
+    """
+    await_batch(cache, key)
+    try:
+        return cache.increment(key, delta) if ttl is None else cache.add(key, delta, ttl=ttl)
+    except ValueTypeError:  # the native counter takes only ints
+        return until_unchanged(partial(_add_by_version, cache, key, delta, ttl))
+
+
+def _add_by_version(cache: Cache[Any, Any], key: Any, delta: Any, ttl: float | None) -> Any:
+    value, version, times = cache._current(key)
+    if times is None:
+        if ttl is None:
+            raise KeyNotFoundError(key)
+        value, times = 0, cache._times(ttl)
+    if not isinstance(value, Number) or not isinstance(delta, Number):
+        raise ValueTypeError(
+            f"cannot add a {type(delta).__name__} to the {type(value).__name__} at {key!r} of "
+            f"cache {cache.name!r}: both must be numbers"
         )
+    total = operator.add(value, delta)
+    cache._write(key, total, times, version, None)
+    return total
 
 
 def read_batch(cache: Cache[Any, Any], keys: list[Any]) -> dict[Any, Any]:
     """Return the values of those keys that have one, as of one instant."""
     if cache._storage.loads or len(keys) < 2:
+        only_key = keys[0] if len(keys) == 1 else NO_VALUE
+        await_batch(cache, only_key)
         values = zip(keys, cache.get_many(keys, NO_VALUE), strict=True)
+        await_batch(cache, only_key)
         return {key: value for key, value in values if value is not NO_VALUE}
-    sequences = kept_region(cache.handle, _SEQUENCES)
-    sequence = sequences.get(cache.number, 0)
+    batches = kept_region(cache.handle, _BATCHES)
+    sequence = batches.get(cache.index, 0)
     entries = [] if sequence & 1 else _stable_entries(cache, keys)
-    if not entries or sequences.get(cache.number, 0) != sequence:
+    if not entries or batches.get(cache.index, 0) != sequence:
         entries.clear()
-        write_batch(cache, lambda: entries.extend(_stable_entries(cache, keys)))
+        _run_exclusively(cache, lambda: entries.extend(_stable_entries(cache, keys)))
     found = {}
     for key, entry in zip(keys, entries, strict=True):
         if entry.state == PRESENT and cache._usable(entry):
@@ -81,3 +208,69 @@ def _stable_entries(cache: Cache[Any, Any], keys: list[Any]) -> list[Entry]:
         if [one.version for one in earlier] == [one.version for one in entries]:
             break
     return entries
+
+
+def _write(
+    cache: Cache[Any, Any],
+    keys: list[Any],
+    record: tuple[float, bytes] | None,
+    write: Callable[[], object],
+) -> None:
+    batches, number = kept_region(cache.handle, _BATCHES), cache.index
+
+    def write_with_odd_sequence() -> None:
+        batches[number, "keys"] = keys
+        _discard(batches, (number, "values"))  # a killed writer may have left them
+        if record is not None:
+            with contextlib.suppress(StoreFullError):
+                batches[number, "values"] = record
+        batches.add(number)
+        write()
+        _finish(batches, number)
+
+    if keys:
+        _run_exclusively(cache, write_with_odd_sequence)
+
+
+def _finish(batches: RegionCore, number: int) -> None:
+    batches.add(number)
+    _discard(batches, (number, "values"))
+    _discard(batches, (number, "keys"))
+
+
+def _discard(batches: RegionCore, key: tuple[int, str]) -> None:
+    if key in batches:
+        with contextlib.suppress(KeyNotFoundError):
+            batches.delete(key)
+
+
+def _complete(cache: Cache[Any, Any], batches: RegionCore) -> None:
+    """Complete the batch of a writer that was killed or interrupted."""
+    keys = batches.get((cache.index, "keys"), ())
+    try:
+        expires, pickled = batches[cache.index, "values"]
+        for key, value in zip(keys, pickle.loads(pickled), strict=True):
+            cache.put(key, value, ttl=max(expires - cache._now(), 1e-9))
+    except LockTimeoutError:
+        raise
+    except Exception:  # there are no values, or this process cannot unpickle or store them
+        cache.invalidate(*keys)
+    _finish(batches, cache.index)
+
+
+def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None:
+    """Call work() with the cache's batch lock held and no batch pending."""
+    handle, name = cache.handle, f"{_BATCHES}{cache.index}"
+    batches = kept_region(handle, _BATCHES)
+
+    def complete_and_work() -> None:
+        if batches.get(cache.index, 0) & 1:
+            _complete(cache, batches)
+        work()
+
+    lock = handle.kept.get(name) or handle.kept.setdefault(name, Lock(handle, name, False))
+    if not run_locked(lock, handle.lock_timeout, complete_and_work):
+        raise LockTimeoutError(
+            f"cannot access cache {cache.name!r}: {lock.holder} did not finish writing several "
+            f"keys within {handle.lock_timeout} s. Nothing was changed; check that process"
+        )

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 
 import pytest
 from children import Child
@@ -17,6 +18,8 @@ from processes import eventually, gone, run, segments_of
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
+from dsm_native.cache import batches
+from dsm_native.cache.waiting import run_locked
 from dsm_native.cli import service
 from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name, fallback_name
 
@@ -118,14 +121,107 @@ def test_get_many_never_sees_half_of_a_set_many(configure, busy_threads):
     assert not cache.has_key("first")
 
 
-def test_batches_continue_after_a_writer_is_killed(configure):
-    from dsm_native.cache.batches import write_batch
+def fail_in_batch(cache, action):
+    """Make this process call action() after it has written the first key of a batch."""
+    shared, put = cache._cache, cache._cache.put
+    shared.put = lambda *arguments, **options: (put(*arguments, **options), action())[0]
 
+
+@pytest.mark.parametrize(
+    ("look", "expected"),
+    [
+        (lambda cache: cache.get_many("abc"), {"a": 10, "b": 20, "c": 30}),
+        (lambda cache: [cache.get(key) for key in "cba"], [30, 20, 10]),
+        (lambda cache: cache.has_key("c"), True),
+        (lambda cache: cache.add("c", 0), False),
+        (lambda cache: (cache.incr("b"), cache.get_many("bc")), (21, {"b": 21, "c": 30})),
+        (lambda cache: (cache.set("b", 0), cache.get_many("bc")), (None, {"b": 0, "c": 30})),
+        (lambda cache: (cache.clear(), cache.get_many("abc")), (True, {})),
+    ],
+)
+def test_the_batch_of_a_killed_writer_is_completed(configure, look, expected):
     (cache,) = configure(default={})
     cache.set_many({"a": 1, "b": 2})
-    with Child(lambda _: write_batch(cache._cache, lambda: os.kill(os.getpid(), 9))) as child:
+
+    def write(_say):
+        fail_in_batch(cache, lambda: os.kill(os.getpid(), 9))
+        cache.set_many({"a": 10, "b": 20, "c": 30}, timeout=100)
+
+    with Child(write) as child:
         assert child.ends() == 9
-    assert cache.get_many("ab") == {"a": 1, "b": 2}
+    assert look(cache) == expected
+    assert seconds_left(cache, "c") <= 100
+
+
+def test_an_interrupted_batch_that_is_too_large_to_record_is_deleted(configure, monkeypatch):
+    (cache,) = configure(default={})
+    cache.set_many({"a": 1, "b": 2, "other": 3})
+    monkeypatch.setattr(batches, "RECORD_BYTES_MAX", 0)
+    fail_in_batch(cache, sys.exit)
+    with pytest.raises(SystemExit):
+        cache.set_many({"a": 10, "b": 20})
+    assert cache.get_many(["a", "b", "other"]) == {"other": 3}
+
+
+def test_a_running_batch_delays_only_its_own_keys(configure, monkeypatch):
+    (cache,) = configure(default={})
+    cache.set_many({"a": 1, "b": 2, "other": 3})
+
+    def write(say):
+        fail_in_batch(cache, lambda: (say("paused"), time.sleep(600)))
+        cache.set_many({"a": 10, "b": 20})
+
+    with Child(write) as child:
+        assert child.hears() == "paused"
+        monkeypatch.setattr(batches, "run_locked", lambda lock, _, work: run_locked(lock, 0, work))
+        assert (cache.get("other"), cache.incr("other")) == (3, 4)
+        with pytest.raises(dsm.LockTimeoutError, match="several keys"):
+            cache.get("a")
+
+
+@pytest.mark.parametrize("key", [object(), "k" * 70_000], ids=["type", "length"])
+def test_a_batch_with_an_invalid_key_changes_nothing(site, key):
+    from dsm_native.cachelib import Cache
+
+    cache = Cache(site)
+    cache.set("a", 1)
+    with pytest.raises((dsm.KeyTypeError, dsm.KeyTooLongError)):
+        cache.set_many({"a": 2, key: 2})
+    assert cache.get_many("a", "b") == [1, None]
+
+
+def test_values_above_the_bound_are_reported(site, configure):
+    from dsm_native.cachelib import Cache
+
+    (cache,) = configure(default={"OPTIONS": {"max_bytes": "64K"}})
+    other, large = Cache(site, max_bytes="64K"), bytes(1 << 17)
+    assert cache.add("large", large) is other.add("large", large) is False
+    cache.set("large", "old")
+    assert cache.set_many({"small": 1, "large": large}) == ["large"]
+    assert other.set_many({"small": 1, "large": large}) == ["small"]
+    assert cache.get_many(["small", "large"]) == {"small": 1}
+
+
+def test_incr_takes_any_number_and_keeps_the_timeout(site, configure, busy_threads):
+    from dsm_native.cachelib import Cache
+
+    (cache,) = configure(default={"TIMEOUT": None})
+    cache.set_many({"float": 0, "decimal": Decimal("1.10"), "text": "a", "int": 1}, timeout=100)
+    list(busy_threads.map(cache.incr, ["float"] * 200, [0.5] * 200))
+    assert (cache.get("float"), cache.decr("decimal")) == (100.0, Decimal("0.10"))
+    assert cache.incr("int", "5") == 6
+    assert 0 < seconds_left(cache, "float") <= 100
+    with pytest.raises(TypeError, match="must be numbers"):
+        cache.incr("text", "b")
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("missing", 0.5)
+    assert Cache(site).inc("missing", 0.5) == 0.5
+
+
+def test_connection_options_of_other_backends_are_ignored(configure):
+    options = {"ssl_cert_reqs": None, "PICKLE_VERSION": -1, "allow_unicode_keys": True}
+    (cache,) = configure(default={"OPTIONS": options})
+    assert cache.add("a", 1)
 
 
 def test_a_set_during_get_or_set_wins(configure):
@@ -177,13 +273,14 @@ def test_entries_from_before_prefixes_had_caches_are_copied_once(site, configure
 # ---- Flask and dogpile --------------------------------------------------------------------------
 
 
-def test_flask_applications_with_other_prefixes_have_their_own_pages(site):
+@pytest.mark.parametrize("module", ["flask", "cachelib"])
+def test_flask_applications_with_other_prefixes_have_their_own_pages(site, module):
     caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
     from dsm_native.cachelib import Cache
 
     def application(prefix, text):
         app = flask.Flask(__name__)
-        config = {"CACHE_TYPE": "dsm_native.cachelib.Cache", "CACHE_OPTIONS": {"cluster": site}}
+        config = {"CACHE_TYPE": f"dsm_native.{module}.Cache", "CACHE_OPTIONS": {"cluster": site}}
         cache = caching.Cache(app, config=config | {"CACHE_KEY_PREFIX": prefix})
         app.get("/")(cache.cached(60)(lambda: text))
         return app.test_client().get("/").text

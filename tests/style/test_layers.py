@@ -48,8 +48,8 @@ PYTHON_ORDER = [
     "_checkout", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
     "etcd", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
-    "multiprocessing", "django", "cachelib", "dogpile", "limits", "chaos", "cli", "__main__",
-    "__init__",
+    "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits", "chaos", "cli",
+    "__main__", "__init__",
 ]  # fmt: skip
 
 
