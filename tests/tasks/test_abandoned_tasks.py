@@ -23,8 +23,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 where = sys.argv[1]
 
 def work(number):
-    open(f"{where}/{number}-began", "w").close()
     try:
+        open(f"{where}/{number}-began", "w").close()
         time.sleep(60)
     except KeyboardInterrupt:
         open(f"{where}/{number}-ended", "w").close()
@@ -58,9 +58,9 @@ with dsm.Cluster(nodes=1) as cluster:
         start = time.monotonic()
         assert cluster.map(abs, [-1]) == [1]
         assert time.monotonic() - start < 20
-        began, ended = ({name for name in os.listdir(where) if name.endswith(how)}
+        began, ended = ({name[0] for name in os.listdir(where) if name.endswith(how)}
                         for how in ("began", "ended"))
-        print(len(began) == len(ended) < 4, end=" ")
+        print(began <= ended and len(ended) < 4, end=" ")
         for name in os.listdir(where):
             os.unlink(f"{where}/{name}")
 """
@@ -148,10 +148,9 @@ def test_an_iterator_that_ends_early_ends_its_tasks(shared):
 
 def ignore_interrupts(flag):
     end = time.monotonic() + LONG_S
-    if flag:
-        open(flag, "w").close()
     while flag and time.monotonic() < end:
         with contextlib.suppress(KeyboardInterrupt):
+            open(flag, "w").close()  # the interrupt can follow at once
             time.sleep(LONG_S)
     return os.getpid()
 
