@@ -1,83 +1,86 @@
 # cython: language_level=3
-"""Paxos for simulations: the C acceptors and registers, driven by `receive` and `tick`.
+"""The binding of Paxos and CASPaxos (csrc/reference/paxos.h, caspaxos.h). It is not thread-safe.
 
-`Acceptor`, `Register` and `Identity` each wrap one C struct. A method that drives one returns
-(messages to send now, messages to send once durable), and stores any other outputs in the
-object's attributes. The C core has no keys, so each message here names its register. Complete
-nodes are in `dsm_native.testing.paxos_node`.
+Each class wraps one C struct. A method that drives it returns (messages to send now, messages to
+send once durable), and sets the other outputs as attributes. `dsm_native.testing.paxos_node` has
+complete nodes.
 
-A value is a `bytes` object of at most 120 bytes, or None for the empty value. The classes are
-not thread-safe. Times are in microseconds. An argument out of range, or a call that is invalid
-in the current state, raises UsageError (a ValueError). An argument of the wrong type raises
-TypeError.
+A value is at most 120 bytes, or None for the empty value. Times are in microseconds. An argument of
+the wrong type raises TypeError. An argument out of range, or a call in the wrong state, raises
+UsageError.
 """
 
 from collections import namedtuple
 
 Ballot = namedtuple("Ballot", "counter node incarnation")
 Config = namedtuple("Config", "prepare_nodes accept_nodes prepare_quorum accept_quorum")
+Step = namedtuple("Step", "config rescan")
 
-KINDS = ("", "prepare", "promise", "accept", "accepted", "refuse", "chosen")
+KINDS = ("", "prepare", "promise", "accept", "accepted", "refuse", "chosen", "forget", "aged",
+         "fence", "fenced", "erase", "erased")
 OUTCOMES = ("none", "done", "refused", "unknown")
+COLLECTOR_PHASES = ("tombstone", "forgetting", "fencing", "erasing", "ended")
 NO_BALLOT = Ballot(0, 0, 0)
 
 include "arguments.pxi"
 include "paxos_values.pxi"
 
 
-def majority(nodes):
-    """Return the config in which both phases need a majority of `nodes`."""
-    members = frozenset([_node(node) for node in nodes])
-    return Config(members, members, len(members) // 2 + 1, len(members) // 2 + 1)
-
-
 cdef class _Machine:
     """The outputs of a handle's last call."""
 
-    cdef dsm_paxos_outputs outputs
+    cdef ref_paxos_outputs outputs
     cdef readonly bint persist
+    cdef readonly bint persist_identity
+    cdef readonly bint persist_fence
     cdef readonly bint change_wanted
     cdef readonly str outcome
 
     def __cinit__(self):
-        dsm_paxos_outputs_clear(&self.outputs)
+        ref_paxos_outputs_clear(&self.outputs)
         self.outcome = "none"
 
-    cdef _taken(self, key):
-        cdef dsm_paxos_outputs *raw = &self.outputs
-        result = (_messages(raw.now, raw.now_count, key),
-                  _messages(raw.once_durable, raw.once_durable_count, key))
+    cdef _take_outputs(self):
+        cdef ref_paxos_outputs *raw = &self.outputs
+        result = (_messages(raw.now, raw.now_count),
+                  _messages(raw.once_durable, raw.once_durable_count))
         self.persist = raw.persist
+        self.persist_identity = raw.persist_identity
+        self.persist_fence = raw.persist_fence
         self.change_wanted = raw.change_wanted
         self.outcome = OUTCOMES[raw.outcome]
-        dsm_paxos_outputs_clear(raw)
+        ref_paxos_outputs_clear(raw)
         return result
 
 
-cdef class Identity:
-    """What one proposing process is; shared by its registers."""
+cdef class Identity(_Machine):
+    """The state that the proposers, registers and collectors of one node share."""
 
-    cdef dsm_proposer_identity core
+    cdef ref_proposer_identity core
 
-    def __init__(self, node, incarnation, counter=0):
+    def __init__(self, node, incarnation, counter=0, age=0):
         self.core.node = _node(node)
         self.core.incarnation = <uint32_t>number(incarnation, "an incarnation", U32_MAX)
         self.core.counter = number(counter, "a ballot's counter", U64_MAX)
+        self.core.age = number(age, "an age", U64_MAX)
 
     @property
     def durable(self):
-        """(counter, incarnation)."""
-        return (self.core.counter, self.core.incarnation)
+        """(counter, age, incarnation), to be written when `persist_identity` is set."""
+        return (self.core.counter, self.core.age, self.core.incarnation)
+
+    def forget(self, PaxosMessage message not None):
+        _check(ref_proposer_identity_forget(&self.core, &message.raw, &self.outputs))
+        return self._take_outputs()
 
 
 cdef class Acceptor(_Machine):
-    """The acceptor of one register on one node."""
-
-    cdef dsm_acceptor core
+    cdef ref_acceptor core
     cdef uint32_t node
 
     def __init__(self, node, durable=None):
         self.node = _node(node)
+        ref_acceptor_init(&self.core)
         if durable is not None:
             promised, accepted, value = parts(durable, 3, "an acceptor's durable state")
             self.core.promised = _raw_ballot(promised)
@@ -86,21 +89,19 @@ cdef class Acceptor(_Machine):
 
     @property
     def durable(self):
-        """(promised, accepted, value), or None when there is nothing to persist."""
-        if self.core.promised.counter == 0:
+        """(promised, accepted, value), or None when nothing is left to persist."""
+        if ref_acceptor_empty(&self.core):
             return None
         return (_ballot(&self.core.promised), _ballot(&self.core.accepted),
                 _value(&self.core.value))
 
     def receive(self, PaxosMessage message not None):
-        _check(dsm_acceptor_receive(&self.core, self.node, &message.raw, &self.outputs))
-        return self._taken(message.key)
+        _check(ref_acceptor_receive(&self.core, self.node, &message.raw, &self.outputs))
+        return self._take_outputs()
 
 
 cdef class Options:
-    """The resend interval, the first back-off and the random seed of a proposer."""
-
-    cdef dsm_paxos_options raw
+    cdef ref_paxos_options raw
 
     def __init__(self, *, resend_us=50_000, backoff_us=20_000, seed=0):
         self.raw.resend_us = number(resend_us, "resend_us", TIMEOUT_MAX)
@@ -108,29 +109,59 @@ cdef class Options:
         self.raw.seed = PyNumber_Index(seed) & 0xFFFFFFFFFFFFFFFF
 
 
-cdef class Register(_Machine):
-    """The proposer's side of one CASPaxos register; `nodes` are its acceptors, or a `Config`."""
+cdef class Proposer(_Machine):
+    """The proposer of a single decree. It retries until a value is chosen."""
 
-    cdef dsm_register core
+    cdef ref_proposer core
     cdef Identity identity
-    cdef readonly object key
 
     def __cinit__(self, *_args, **_options):
         self.identity = Identity.__new__(Identity)
 
-    def __init__(self, key, nodes, Identity identity not None, Options options not None):
+    def __init__(self, key, config, learners, Identity identity not None,
+                 Options options not None):
+        cdef ref_paxos_config raw = _raw_config(config)
         self.identity = identity
-        self.key = _key(key)
-        if isinstance(nodes, Config):
-            if nodes != majority(nodes.accept_nodes):
-                raise UsageError(f"cannot create a register with {nodes}: both phases use a "
-                                 f"majority of the same acceptors; pass majority(nodes)")
-            nodes = nodes.accept_nodes
-        dsm_register_init(&self.core, _set_of(nodes), &options.raw)
+        _check(ref_proposer_init(&self.core, _key(key), &raw, _set_of(learners), &options.raw))
+
+    @property
+    def chosen(self):
+        return _value(&self.core.chosen)
+
+    def propose(self, value, now):
+        cdef ref_paxos_value raw
+        _set_value(&raw, value)
+        _check(ref_proposer_propose(&self.core, &self.identity.core, &raw, now_of(now),
+                                    &self.outputs))
+        return self._take_outputs()
+
+    def receive(self, PaxosMessage message not None, now):
+        _check(ref_proposer_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+                                    &self.outputs))
+        return self._take_outputs()
+
+    def tick(self, now):
+        ref_proposer_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        return self._take_outputs()
+
+
+cdef class Register(_Machine):
+    """The proposer's side of one CASPaxos register."""
+
+    cdef ref_register core
+    cdef Identity identity
+
+    def __cinit__(self, *_args, **_options):
+        self.identity = Identity.__new__(Identity)
+
+    def __init__(self, key, config, Identity identity not None, Options options not None):
+        cdef ref_paxos_config raw = _raw_config(config)
+        self.identity = identity
+        _check(ref_register_init(&self.core, _key(key), &raw, &options.raw))
 
     @property
     def value(self):
-        """The state that a wanted change starts from, or that a done one left."""
+        """The input of a requested change, or the result of a completed one."""
         return _value(&self.core.round.value)
 
     @property
@@ -141,25 +172,87 @@ cdef class Register(_Machine):
     def stable(self):
         return bool(self.core.stable)
 
+    def configure(self, config):
+        cdef ref_paxos_config raw = _raw_config(config)
+        _check(ref_register_configure(&self.core, &raw))
+
     def begin(self, now, deadline, repeatable=False):
-        _check(dsm_register_begin(&self.core, &self.identity.core, bool(repeatable), now_of(now),
+        _check(ref_register_begin(&self.core, &self.identity.core, bool(repeatable), now_of(now),
                                   now_of(deadline), &self.outputs))
-        return self._taken(self.key)
+        return self._take_outputs()
 
     def change(self, value, now):
-        cdef dsm_paxos_value raw
+        cdef ref_paxos_value raw
         _set_value(&raw, value)
-        _check(dsm_register_change(&self.core, &self.identity.core, &raw, now_of(now),
+        _check(ref_register_change(&self.core, &self.identity.core, &raw, now_of(now),
                                    &self.outputs))
-        return self._taken(self.key)
+        return self._take_outputs()
 
     def receive(self, PaxosMessage message not None, now):
-        if message.key != self.key:
-            raise UsageError(f"a message for register {message.key} came to {self.key}")
-        dsm_register_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
-                             &self.outputs)
-        return self._taken(self.key)
+        _check(ref_register_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+                                    &self.outputs))
+        return self._take_outputs()
 
     def tick(self, now):
-        dsm_register_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
-        return self._taken(self.key)
+        ref_register_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        return self._take_outputs()
+
+
+cdef class Fence(_Machine):
+    """The lowest age that an acceptor admits from each proposer."""
+
+    cdef ref_fence core
+    cdef uint32_t node
+
+    def __init__(self, node, ages=()):
+        self.node = _node(node)
+        ref_fence_init(&self.core)
+        for row in ages:
+            about, age = parts(row, 2, "an age of a fence")
+            self.core.age[_node(about)] = number(age, "an age", U64_MAX)
+
+    @property
+    def durable(self):
+        """((proposer, age), ...) for each nonzero age."""
+        return tuple([(about, self.core.age[about]) for about in range(REF_PAXOS_NODES_MAX)
+                      if self.core.age[about]])
+
+    def admits(self, PaxosMessage message not None):
+        return bool(ref_fence_admits(&self.core, &message.raw))
+
+    def receive(self, PaxosMessage message not None):
+        _check(ref_fence_receive(&self.core, self.node, &message.raw, &self.outputs))
+        return self._take_outputs()
+
+
+cdef class Collector(_Machine):
+    """Removes one deleted register from every acceptor."""
+
+    cdef ref_collector core
+    cdef Identity identity
+
+    def __cinit__(self, *_args, **_options):
+        self.identity = Identity.__new__(Identity)
+
+    def __init__(self, key, config, proposers, Identity identity not None,
+                 Options options not None):
+        cdef ref_paxos_config raw = _raw_config(config)
+        self.identity = identity
+        _check(ref_collector_init(&self.core, _key(key), &raw, _set_of(proposers), &options.raw))
+
+    @property
+    def phase(self):
+        return COLLECTOR_PHASES[self.core.phase]
+
+    def begin(self, now):
+        ref_collector_begin(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        return self._take_outputs()
+
+    def receive(self, PaxosMessage message not None, now):
+        _check(ref_collector_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+                                     &self.outputs))
+        return self._take_outputs()
+
+    def tick(self, now):
+        ref_collector_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        return self._take_outputs()

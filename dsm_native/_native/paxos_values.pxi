@@ -1,4 +1,4 @@
-# Part of paxos.pyx: ballots, values and messages between C and Python.
+# Part of paxos.pyx: ballots, values, configs and messages between C and Python.
 
 cdef _check(dsm_status status):
     if status != DSM_OK:
@@ -6,7 +6,7 @@ cdef _check(dsm_status status):
 
 
 cdef uint32_t _node(node) except? U32_MAX:
-    return <uint32_t>number(node, "a node", DSM_PAXOS_NODES_MAX - 1)
+    return <uint32_t>number(node, "a node", REF_PAXOS_NODES_MAX - 1)
 
 
 cdef uint64_t _set_of(nodes) except? 0:
@@ -20,12 +20,16 @@ cdef uint64_t _key(key) except? U64_MAX:
     return number(key, "a key", U64_MAX)
 
 
-cdef _ballot(const dsm_ballot *raw):
+cdef frozenset _nodes_of(uint64_t members):
+    return frozenset([node for node in range(REF_PAXOS_NODES_MAX) if members >> node & 1])
+
+
+cdef _ballot(const ref_ballot *raw):
     return Ballot(raw.counter, raw.node, raw.incarnation)
 
 
-cdef dsm_ballot _raw_ballot(ballot) except *:
-    cdef dsm_ballot raw
+cdef ref_ballot _raw_ballot(ballot) except *:
+    cdef ref_ballot raw
     counter, node, incarnation = parts(ballot, 3, "a ballot")
     raw.counter = number(counter, "a ballot's counter", U64_MAX)
     raw.node = _node(node)
@@ -33,39 +37,82 @@ cdef dsm_ballot _raw_ballot(ballot) except *:
     return raw
 
 
-cdef _value(const dsm_paxos_value *raw):
+cdef _value(const ref_paxos_value *raw):
     return (<const char *>raw.bytes)[:raw.size] if raw.present else None
 
 
-cdef int _set_value(dsm_paxos_value *raw, value) except -1:
+cdef int _set_value(ref_paxos_value *raw, value) except -1:
     raw.present = False
     raw.size = 0
     if value is None:
         return 0
     cdef bytes data = value
-    if len(data) > DSM_PAXOS_VALUE_BYTES_MAX:
-        raise UsageError(f"{len(data)} bytes exceed the {DSM_PAXOS_VALUE_BYTES_MAX} of a value")
-    _check(dsm_paxos_value_set(raw, <const char *>data, <uint32_t>len(data)))
+    if len(data) > REF_PAXOS_VALUE_BYTES_MAX:
+        raise UsageError(f"{len(data)} bytes exceed the {REF_PAXOS_VALUE_BYTES_MAX} of a value")
+    _check(ref_paxos_value_set(raw, <const char *>data, <uint32_t>len(data)))
     return 0
+
+
+cdef ref_paxos_config _raw_config(config) except *:
+    cdef ref_paxos_config raw
+    of_type(config, Config, "the quorums")
+    raw.prepare_nodes = _set_of(config.prepare_nodes)
+    raw.accept_nodes = _set_of(config.accept_nodes)
+    raw.prepare_quorum = <uint32_t>number(config.prepare_quorum, "a quorum", REF_PAXOS_NODES_MAX)
+    raw.accept_quorum = <uint32_t>number(config.accept_quorum, "a quorum", REF_PAXOS_NODES_MAX)
+    return raw
+
+
+cdef _config(const ref_paxos_config *raw):
+    return Config(_nodes_of(raw.prepare_nodes), _nodes_of(raw.accept_nodes), raw.prepare_quorum,
+                  raw.accept_quorum)
+
+
+def majority(nodes):
+    """Return the config in which both phases need a majority of `nodes`."""
+    cdef ref_paxos_config raw = ref_paxos_config_majority(_set_of(nodes))
+    return _config(&raw)
+
+
+def compatible(one, other):
+    """Return whether rounds of the two configs may run at the same time."""
+    cdef ref_paxos_config first = _raw_config(one)
+    cdef ref_paxos_config second = _raw_config(other)
+    return bool(ref_paxos_config_compatible(&first, &second))
+
+
+def expand(nodes, node):
+    """Return the steps that add `node` to the acceptors, or none if it is one already."""
+    cdef ref_member_step[2] steps
+    cdef uint32_t count = ref_members_expand(_set_of(nodes), _node(node), steps)
+    return [Step(_config(&steps[i].config), bool(steps[i].rescan)) for i in range(count)]
+
+
+def shrink(nodes, node):
+    """Return the steps that remove `node` from the acceptors, or none if that is impossible."""
+    cdef ref_member_step[2] steps
+    cdef uint32_t count = ref_members_shrink(_set_of(nodes), _node(node), steps)
+    return [Step(_config(&steps[i].config), bool(steps[i].rescan)) for i in range(count)]
 
 
 cdef class PaxosMessage:
     """One immutable message to one node."""
 
-    cdef dsm_paxos_message raw
+    cdef ref_paxos_message raw
     cdef readonly int target
-    cdef readonly object key
 
     def __init__(self, source, target, kind, key, ballot, *, value=None, accepted=NO_BALLOT,
-                 following=NO_BALLOT):
+                 following=NO_BALLOT, age=0, about=0):
         self.target = _node(target)
-        self.key = _key(key)
         self.raw.source = _node(source)
         self.raw.targets = _set_of([target])
         self.raw.kind = named(KINDS, kind, "a kind of message")
+        self.raw.key = _key(key)
         self.raw.ballot = _raw_ballot(ballot)
         self.raw.accepted = _raw_ballot(accepted)
         self.raw.next = _raw_ballot(following)
+        self.raw.age = number(age, "an age", U64_MAX)
+        self.raw.about = _node(about)
         _set_value(&self.raw.value, value)
 
     @property
@@ -75,6 +122,10 @@ cdef class PaxosMessage:
     @property
     def kind(self):
         return KINDS[self.raw.kind]
+
+    @property
+    def key(self):
+        return self.raw.key
 
     @property
     def ballot(self):
@@ -89,12 +140,20 @@ cdef class PaxosMessage:
         return _ballot(&self.raw.next)
 
     @property
+    def age(self):
+        return self.raw.age
+
+    @property
+    def about(self):
+        return self.raw.about
+
+    @property
     def value(self):
         return _value(&self.raw.value)
 
     def _key(self):
         return (self.source, self.target, self.kind, self.key, self.ballot, self.accepted,
-                self.next, self.value)
+                self.next, self.age, self.about, self.value)
 
     def __eq__(self, other):
         return isinstance(other, PaxosMessage) and self._key() == other._key()
@@ -110,6 +169,8 @@ cdef class PaxosMessage:
             parts.append(f"next {_dots(self.next)}")
         if self.value is not None:
             parts.append(repr(self.value))
+        if self.kind in ("aged", "fence", "fenced"):
+            parts.append(f"p{self.about} age {self.age}")
         return " ".join(parts)
 
 
@@ -117,16 +178,15 @@ def _dots(ballot):
     return ".".join(map(str, ballot))
 
 
-cdef tuple _messages(const dsm_paxos_message *list, uint32_t count, key):
+cdef tuple _messages(const ref_paxos_message *list, uint32_t count):
     cdef PaxosMessage message
     messages = []
     for i in range(count):
-        for target in range(DSM_PAXOS_NODES_MAX):
+        for target in range(REF_PAXOS_NODES_MAX):
             if list[i].targets >> target & 1:
                 message = PaxosMessage.__new__(PaxosMessage)
                 message.raw = list[i]
                 message.raw.targets = <uint64_t>1 << <int>target
                 message.target = target
-                message.key = key
                 messages.append(message)
     return tuple(messages)

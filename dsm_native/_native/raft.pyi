@@ -7,6 +7,8 @@ from dsm_native.exceptions import DSMError
 class RaftEntry:
     index: int
     term: int
+    session: int
+    sequence: int
     payload: bytes
     def __init__(
         self,
@@ -14,15 +16,27 @@ class RaftEntry:
         term: int = 0,
         kind: str = "command",
         payload: bytes = b"",
+        *,
+        session: int = 0,
+        sequence: int = 0,
     ) -> None: ...
     @property
     def kind(self) -> str: ...
     def __eq__(self, other: object, /) -> bool: ...
     def __hash__(self) -> int: ...
 
+class RaftMembership(NamedTuple):
+    voters: frozenset[int]
+    outgoing: frozenset[int] = ...
+    learners: frozenset[int] = ...
+    learners_next: frozenset[int] = ...
+    auto_leave: bool = ...
+
 class RaftSnapshot(NamedTuple):
     index: int  # type: ignore[assignment]
     term: int
+    membership: RaftMembership
+    sessions: tuple[tuple[int, int, int], ...]
     state: Any
 
 class RaftApplied(NamedTuple):
@@ -32,6 +46,7 @@ class RaftApplied(NamedTuple):
 class RaftRead(NamedTuple):
     context: int
     index: int  # type: ignore[assignment]
+    valid_until: int
 
 class RaftPeer(NamedTuple):
     match: int
@@ -89,6 +104,10 @@ class RaftRefusedError(DSMError, RuntimeError):
     retry: bool
     def __init__(self, reason: str, leader: int | None, retry: bool) -> None: ...
 
+def changed_membership(
+    membership: RaftMembership, transition: str, steps: Sequence[tuple[str, int]]
+) -> RaftMembership: ...
+
 @final
 class Raft:
     started: RaftOutputs
@@ -103,6 +122,7 @@ class Raft:
         now: int = 0,
         election_timeout_us: int = 150_000,
         heartbeat_us: int = 30_000,
+        clock_drift_ppm: int = 0,
         log_capacity: int = 1024,
         payload_capacity_bytes: int = 65536,
         entries_per_message_max: int = 64,
@@ -110,16 +130,22 @@ class Raft:
         inflight_max: int = 16,
         message_capacity: int = 512,
         read_capacity: int = 64,
+        session_capacity: int = 64,
         pre_vote: bool = True,
         check_quorum: bool = True,
+        lease_reads: bool = False,
     ) -> None: ...
     def step(self, message: RaftMessage, now: int) -> RaftOutputs: ...
     def tick(self, now: int) -> RaftOutputs: ...
     def campaign(self, now: int) -> RaftOutputs: ...
     def propose(self, entries: Sequence[RaftEntry], now: int) -> RaftOutputs: ...
-    def learn_commit(self, index: int) -> RaftOutputs: ...
+    def propose_change(
+        self, transition: str, steps: Sequence[tuple[str, int]], now: int
+    ) -> RaftOutputs: ...
     def transfer(self, target: int, now: int) -> RaftOutputs: ...
     def read(self, context: int, now: int) -> RaftOutputs: ...
+    def report_unreachable(self, node: int, now: int) -> RaftOutputs: ...
+    def report_snapshot(self, node: int, arrived: bool, now: int) -> RaftOutputs: ...
     def take_snapshot(self, state: Any, now: int, *, keep_entries: int = 0) -> RaftOutputs: ...
     def entry(self, index: int) -> RaftEntry: ...
     def peer(self, node: int) -> RaftPeer | None: ...
@@ -142,3 +168,5 @@ class Raft:
     def last_term(self) -> int: ...
     @property
     def election_at(self) -> int: ...
+    @property
+    def membership(self) -> RaftMembership: ...

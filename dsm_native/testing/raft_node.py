@@ -1,15 +1,17 @@
-"""A Raft node with a key-value state machine on top, as a `Protocol` for the simulation.
+"""A Raft node with a key-value state machine, as a `Protocol` for the simulator.
 
 A client sends a `Message` whose body starts with a request number of its choice:
 
 - `open` (number,) starts a session. The index in the reply identifies the session.
-- `put` (number, key, value, session, sequence) is applied once, however often it is sent.
-  Session 0 means no session: every such put is applied.
+- `put` (number, key, value, session, sequence) is applied once, however often it is sent. Session 0
+  means no session, and every such put is applied.
 - `get` (number, key) is a linearizable read.
-- `transfer` (number, target) hands leadership to another voter.
+- `change` (number, transition, steps) changes the membership, as in `changed_membership`.
+- `transfer` (number, target) transfers leadership to another voter.
 
-The node answers with a `reply` whose body is (number, outcome, value, index). The outcome is `ok`
-or `retry`. With `retry`, the value is the node to ask next, or None.
+The node answers with a `reply` whose body is (number, outcome, value, index). The outcome is `ok`,
+`retry` or `expired` (the session was evicted). With `retry`, the value is the node to ask next, or
+None.
 """
 
 from __future__ import annotations
@@ -26,11 +28,9 @@ from dsm_native._native.raft import (
     RaftRead,
     RaftRefusedError,
 )
-from dsm_native.exceptions import UsageError
 from dsm_native.testing.protocol import CLIENT, Message, Outputs
 
-# Settings of an earlier core. Reads always ask a quorum, and sessions never expire.
-_UNUSED_SETTINGS = ("lease_reads", "clock_drift_ppm", "session_capacity")
+_SEPARATOR = b"="
 
 
 class RaftNode:
@@ -49,8 +49,6 @@ class RaftNode:
     ) -> None:
         self.node = node
         self.values: dict[bytes, bytes] = {}
-        self.done: dict[int, int] = {}
-        """Session -> the sequence number of its last put."""
         self._snapshot_every = snapshot_every
         self._applied = 0
         self._snapshot_index = 0
@@ -61,24 +59,23 @@ class RaftNode:
         snapshot = durable.get("snapshot")
         if snapshot is not None:
             self._install(snapshot)
-        settings = {name: settings[name] for name in settings if name not in _UNUSED_SETTINGS}
         self.raft = Raft(node, voters, seed=seed, durable=durable, now=now, **settings)
         self._unsent: Outputs | None = None
-        """What starting asked for; it leaves with the first input's outputs."""
-        self._unsent = self._carry(self.raft.started, now)
+        """The outputs of startup, which are returned with those of the first input."""
+        self._unsent = self._complete(self.raft.started, now)
 
     def step(self, message: Any, now: int) -> Outputs:
-        """A message from a peer, from the node itself, or from a client."""
+        """Handle a message from a peer, from the node itself, or from a client."""
         if type(message) is RaftMessage:
-            return self._carry(self.raft.step(message, now), now)
+            return self._complete(self.raft.step(message, now), now)
         return self._request(message, now)
 
     def tick(self, now: int) -> Outputs:
-        """Looks at the clock."""
-        return self._carry(self.raft.tick(now), now)
+        """Handle the timers that have expired."""
+        return self._complete(self.raft.tick(now), now)
 
-    def _carry(self, outputs: RaftOutputs, now: int) -> Outputs:
-        """Applies what is committed, and adds answers and snapshots to the core's outputs."""
+    def _complete(self, outputs: RaftOutputs, now: int) -> Outputs:
+        """Apply committed entries, and add replies and snapshots to the core's outputs."""
         if not outputs.apply and self._unsent is None:
             # Most inputs: there is nothing to add, and both tuples have the same fields.
             return cast(Outputs, outputs)
@@ -86,53 +83,54 @@ class RaftNode:
         after: tuple[Any, ...] = outputs.send_after_persist
         applied = outputs.apply
         if applied:
-            after += tuple(self._apply(applied))
+            after += tuple(self._apply(applied, now))
             if self._snapshot_every and self._applied - self._snapshot_index > self._snapshot_every:
-                state = (tuple(sorted(self.values.items())), tuple(sorted(self.done.items())))
+                state = tuple(sorted(self.values.items()))
                 more = self.raft.take_snapshot(state, now, keep_entries=self._snapshot_every // 4)
                 self._snapshot_index = self._applied
                 persist += more.persist
-        carried = Outputs(outputs.send_now, persist, after, applied)
+        completed = Outputs(outputs.send_now, persist, after, applied)
         if self._unsent is not None:
             early, self._unsent = self._unsent, None
-            carried = Outputs(*(a + b for a, b in zip(early, carried, strict=True)))
-        return carried
+            completed = Outputs(*(a + b for a, b in zip(early, completed, strict=True)))
+        return completed
 
-    def _apply(self, applied: tuple[Any, ...]) -> list[Message]:
+    def _apply(self, applied: tuple[Any, ...], now: int) -> list[Message]:
         replies: list[Message] = []
         for item in applied:
             if type(item) is RaftApplied:
-                replies += self._apply_entry(item.entry)
+                replies += self._apply_entry(item)
             elif type(item) is RaftRead:
-                replies += self._serve(item)
+                replies += self._serve(item, now)
             else:
                 self._install(item)
         return replies
 
-    def _apply_entry(self, entry: RaftEntry) -> list[Message]:
+    def _apply_entry(self, item: RaftApplied) -> list[Message]:
+        entry, verdict = item
         self._applied = entry.index
-        if entry.kind == "command" and entry.payload:
-            assignment, session, sequence = entry.payload.rsplit(b" ", 2)
-            key, value = assignment.split(b"=", 1)
-            if session == b"0" or int(sequence) > self.done.get(int(session), 0):
-                self.done[int(session)] = int(sequence)
-                self.values[key] = value
-        term, number = self._waiting.pop(entry.index, (0, 0))
-        if term == 0:
+        if entry.kind == "command" and verdict == "apply":
+            key, value = entry.payload.split(_SEPARATOR, 1)
+            self.values[key] = value
+        waiting = self._waiting.pop(entry.index, None)
+        if waiting is None:
             return []
-        outcome = "ok" if term == entry.term else "retry"
+        term, number = waiting
+        if term != entry.term or verdict in ("gap", "refused"):
+            return [self._reply(number, "retry", None, entry.index)]
+        outcome = "expired" if verdict == "expired" else "ok"
         return [self._reply(number, outcome, None, entry.index)]
 
-    def _serve(self, read: RaftRead) -> list[Message]:
+    def _serve(self, read: RaftRead, now: int) -> list[Message]:
         number, key = self._reads.pop(read.context, (None, b""))
         if number is None:
             return []
-        if read.index > self._applied:
+        if read.index > self._applied or (read.valid_until and now >= read.valid_until):
             return [self._reply(number, "retry", None, read.index)]
         return [self._reply(number, "ok", self.values.get(key), self._applied)]
 
     def _install(self, snapshot: Any) -> None:
-        self.values, self.done = map(dict, snapshot.state)
+        self.values = dict(snapshot.state)
         self._applied = self._snapshot_index = snapshot.index
         self._waiting = {at: w for at, w in self._waiting.items() if at > snapshot.index}
 
@@ -144,23 +142,24 @@ class RaftNode:
         try:
             if message.kind == "get":
                 outputs = self._get(number, arguments[0], now)
+            elif message.kind == "change":
+                outputs = self.raft.propose_change(arguments[0], arguments[1], now)
             elif message.kind == "transfer":
                 outputs = self.raft.transfer(arguments[0], now)
-            elif message.kind == "open":
-                outputs = self._propose(number, b"", now)
-            elif message.kind == "put":
-                outputs = self._propose(number, b"%b=%b %d %d" % tuple(arguments), now)
             else:
-                raise UsageError(
-                    f"RaftNode cannot handle a {message.kind!r} message: its voters are fixed, "
-                    "and it takes 'open', 'put', 'get' and 'transfer'"
-                )
+                outputs = self._propose(message.kind, number, arguments, now)
         except RaftRefusedError as refusal:
             return Outputs(send_now=(self._reply(number, "retry", refusal.leader, 0),))
-        return self._carry(outputs, now)
+        return self._complete(outputs, now)
 
-    def _propose(self, number: int, payload: bytes, now: int) -> RaftOutputs:
-        outputs = self.raft.propose([RaftEntry(payload=payload)], now)
+    def _propose(self, kind: str, number: int, arguments: list[Any], now: int) -> RaftOutputs:
+        if kind == "open":
+            entry = RaftEntry(kind="session_open")
+        else:
+            key, value, session, sequence = arguments
+            payload = key + _SEPARATOR + value
+            entry = RaftEntry(payload=payload, session=session, sequence=sequence)
+        outputs = self.raft.propose([entry], now)
         self._waiting[self.raft.last_index] = (self.raft.term, number)
         return outputs
 

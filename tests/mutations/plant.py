@@ -116,8 +116,8 @@ def compile_core(tree: Path, name: str) -> None:
 
 
 def folder_of(face: str) -> Path:
-    """The package ships every binding but that of the regions' two-phase commit."""
-    return PROTOCOLS if face == "two_phase" else Path("dsm_native", "_native")
+    """The package ships the detector's binding. The others exist only for tests."""
+    return PROTOCOLS if face != "detector" else Path("dsm_native", "_native")
 
 
 def compile_face(tree: Path, face: str) -> None:

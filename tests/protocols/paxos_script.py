@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from paxos_node import RegisterNode
+
 from dsm_native.testing.node_script import NodeScript
-from dsm_native.testing.paxos_node import RegisterNode
 
 
 def _append(value: bytes | None, text: bytes) -> bytes:

@@ -11,11 +11,11 @@ from random import Random
 from typing import Any
 
 from paxos_invariants import CHANGES, LinearizableLists, PromiseKept, RegisterClient
+from paxos_node import RegisterNode
 from trial import Finally, Outcome, Trial, outcome_of
 
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.network import Conditions
-from dsm_native.testing.paxos_node import RegisterNode
 from dsm_native.testing.protocol import CLIENT, Message
 from dsm_native.testing.simulator import Simulation
 

@@ -6,7 +6,7 @@ ticks, so `run(10)` lets an election time-out pass.
 
 from __future__ import annotations
 
-from dsm_native._native.raft import Raft, RaftApplied, RaftEntry, RaftMessage
+from raft import Raft, RaftApplied, RaftEntry, RaftMessage
 
 ELECTION = 10
 

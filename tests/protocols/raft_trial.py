@@ -12,13 +12,13 @@ from typing import Any
 
 from raft_client import RaftClient
 from raft_invariants import raft_invariants
+from raft_node import RaftNode
 from trial import Finally, Outcome, outcome_of
 from trial import Trial as SeededTrial
 
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.history import Operation as History
 from dsm_native.testing.linearizability import check_linearizable
-from dsm_native.testing.raft_node import RaftNode
 from dsm_native.testing.simulator import Simulation
 
 FAULTS_US = 1_500_000

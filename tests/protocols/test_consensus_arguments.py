@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from paxos import Acceptor, Identity, PaxosMessage, Register
+from paxos import Options as PaxosOptions
+from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError, RaftSnapshot
 from two_phase import Coordinator, Options, Participant, TwoPhaseMessage
 
 import dsm_native as dsm
-from dsm_native._native.paxos import Acceptor, Identity, PaxosMessage, Register
-from dsm_native._native.paxos import Options as PaxosOptions
-from dsm_native._native.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError, RaftSnapshot
 
 NAN = float("nan")
 # For a number, each of these is wrong in every place below.

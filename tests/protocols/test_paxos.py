@@ -3,9 +3,8 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-from dsm_native._native.paxos import Acceptor, Ballot, Identity, Options, PaxosMessage, Register
-from dsm_native.testing.paxos_node import RegisterNode
+from paxos import Acceptor, Ballot, Identity, Options, PaxosMessage, Register
+from paxos_node import RegisterNode
 
 NONE = Ballot(0, 0, 0)
 BALLOTS = st.builds(Ballot, st.integers(1, 4), st.integers(5, 6), st.integers(1, 2))

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 from raft_stepping import Stepper, accept, deliver, log_of
-
-from dsm_native._native.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 
 
 def leader(voters=(0, 1, 2), **settings):
@@ -132,7 +131,7 @@ def test_a_full_log_refuses_proposals_and_takes_part_of_an_append():
     node.lead()
     for _ in range(32 - 8 - 1):
         node.propose(b"x")
-    with pytest.raises(RaftRefusedError, match="no room"):
+    with pytest.raises(RaftRefusedError, match="no space"):
         node.propose(b"x")
     follower = Stepper(1, (0, 1), log_capacity=32)
     follower.step("append", 0, 1, entries=log_of(*[1] * 40))

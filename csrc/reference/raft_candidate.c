@@ -1,0 +1,78 @@
+/* The candidate role: requests and counts votes (section 5.2; dissertation 9.6).
+ *
+ * A vote request is sent only after the candidate's own vote is durable. Otherwise a crash could
+ * return the node to the same term with a shorter log, and replies to the first request would elect
+ * it.
+ */
+#include "raft_state.h"
+
+static void ask_for_votes(ref_raft *raft, bool pre_vote, bool force) {
+  ref_raft_message ask = {
+      .kind = pre_vote ? REF_RAFT_PRE_VOTE : REF_RAFT_VOTE,
+      .term = pre_vote ? raft->term + 1 : raft->term,
+      .index = raft->log.last,
+      .log_term = ref__raft_log_last_term(&raft->log),
+      .force = force,
+  };
+  uint64_t voters = ref__raft_voters(&raft->membership);
+  for (uint64_t rest = voters; rest != 0; rest &= rest - 1) {
+    ask.target = (uint8_t)__builtin_ctzll(rest);
+    if (ask.target == raft->config.node) {
+      /* The node's own vote arrives as a message once it is durable. */
+      ref_raft_message own = {.kind = pre_vote ? REF_RAFT_PRE_VOTE_REPLY : REF_RAFT_VOTE_REPLY,
+                              .target = ask.target,
+                              .term = ask.term};
+      ref__raft_send_durable(raft, &own);
+    } else {
+      ref__raft_send_durable(raft, &ask);
+    }
+  }
+}
+
+void ref__raft_campaign(ref_raft *raft, bool pre_vote, bool force) {
+  if (pre_vote) {
+    /* A pre-vote changes neither the term nor the vote. */
+    ref__raft_reset_role(raft, raft->term);
+    raft->role = REF_RAFT_PRE_CANDIDATE;
+  } else {
+    ref__raft_reset_role(raft, raft->term + 1);
+    raft->role = REF_RAFT_CANDIDATE;
+    ref__raft_set_vote(raft, raft->term, raft->config.node);
+  }
+  ask_for_votes(raft, pre_vote, force);
+}
+
+/* Any node with the same entry may learn that it is committed, in any term. Without this, a change
+ * could stall: a removed leader steps down and its last commit message is lost. The others then
+ * still need its vote, which it refuses because its log is longer. */
+void ref__raft_learn_commit(ref_raft *raft, const ref_raft_message *m) {
+  uint64_t term;
+  if (m->kind != REF_RAFT_PRE_VOTE_REPLY && m->kind != REF_RAFT_VOTE_REPLY) return;
+  if (raft->role == REF_RAFT_LEADER || m->commit <= raft->commit || m->log_term == 0) return;
+  if (ref__raft_log_term(&raft->log, m->commit, &term) && term == m->log_term)
+    ref__raft_commit_to(raft, m->commit);
+}
+
+void ref__raft_candidate_step(ref_raft *raft, const ref_raft_message *m) {
+  bool pre_vote = raft->role == REF_RAFT_PRE_CANDIDATE;
+  if (m->kind != (pre_vote ? REF_RAFT_PRE_VOTE_REPLY : REF_RAFT_VOTE_REPLY)) return;
+  uint64_t bit = ref__raft_bit(m->source);
+  if ((raft->votes_granted | raft->votes_refused) & bit) return;
+  if (m->reject)
+    raft->votes_refused |= bit;
+  else
+    raft->votes_granted |= bit;
+  switch (ref__raft_quorum_vote(&raft->membership, raft->votes_granted, raft->votes_refused)) {
+  case DSM_VOTE_WON:
+    if (pre_vote)
+      ref__raft_campaign(raft, false, false);
+    else
+      ref__raft_become_leader(raft);
+    break;
+  case DSM_VOTE_LOST:
+    ref__raft_become_follower(raft, raft->term, REF_RAFT_NONE);
+    break;
+  case DSM_VOTE_PENDING:
+    break;
+  }
+}

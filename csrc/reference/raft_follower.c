@@ -1,0 +1,136 @@
+/* The follower role: answers the leader and votes (sections 5.2 to 5.4).
+ *
+ * An acknowledgment is sent only after the acknowledged state is durable. Committed entries are
+ * never truncated.
+ */
+#include "raft_state.h"
+
+static bool up_to_date(const ref_raft *raft, const ref_raft_message *m) {
+  uint64_t own = ref__raft_log_last_term(&raft->log);
+  return m->log_term > own || (m->log_term == own && m->index >= raft->log.last);
+}
+
+void ref__raft_answer_vote(ref_raft *raft, const ref_raft_message *m) {
+  bool pre_vote = m->kind == REF_RAFT_PRE_VOTE;
+  bool free = raft->vote == m->source ||
+              (raft->vote == REF_RAFT_NONE && raft->leader == REF_RAFT_NONE) ||
+              (pre_vote && m->term > raft->term);
+  ref_raft_message reply = {
+      .kind = pre_vote ? REF_RAFT_PRE_VOTE_REPLY : REF_RAFT_VOTE_REPLY,
+      .target = m->source,
+      .term = raft->term,
+      .reject = !free || !up_to_date(raft, m),
+      .commit = raft->commit,
+  };
+  /* The reply carries the commit index for ref__raft_learn_commit. */
+  (void)ref__raft_log_term(&raft->log, raft->commit, &reply.log_term);
+  if (!reply.reject) {
+    reply.term = m->term;
+    if (!pre_vote) {
+      ref__raft_set_vote(raft, m->term, m->source);
+      ref__raft_reset_election_timer(raft);
+    }
+  }
+  ref__raft_send_durable(raft, &reply);
+}
+
+static void acknowledge(ref_raft *raft, const ref_raft_message *m, uint64_t index) {
+  ref__raft_send_durable(raft, &(ref_raft_message){.kind = REF_RAFT_APPEND_REPLY,
+                                                   .target = m->source,
+                                                   .term = raft->term,
+                                                   .index = index});
+}
+
+/* Replies with the last index at which the logs can match, given the term of the probe. */
+static void refuse(ref_raft *raft, const ref_raft_message *m) {
+  uint64_t from = m->index < raft->log.last ? m->index : raft->log.last;
+  uint64_t hint_term;
+  uint64_t hint = ref__raft_log_agreement(&raft->log, from, m->log_term, &hint_term);
+  ref__raft_send_durable(raft, &(ref_raft_message){.kind = REF_RAFT_APPEND_REPLY,
+                                                   .target = m->source,
+                                                   .term = raft->term,
+                                                   .index = m->index,
+                                                   .reject = true,
+                                                   .hint = hint,
+                                                   .log_term = hint_term});
+}
+
+/* Appends new entries and truncates conflicting ones. *last is the last matching index. */
+static dsm_status take_entries(ref_raft *raft, const ref_raft_message *m, uint64_t *last) {
+  ref__raft_log *log = &raft->log;
+  uint32_t i = 0;
+  uint64_t term;
+  while (i < m->entry_count && ref__raft_log_term(log, m->index + 1 + i, &term) &&
+         term == m->entries[i].term)
+    i++;
+  *last = m->index + i;
+  if (i == m->entry_count) return DSM_OK;
+  if (*last < log->last) {
+    if (*last < raft->commit) return DSM_CORRUPT;
+    ref__raft_log_cut(log, *last);
+    raft->persist_first = *last + 1;
+  }
+  for (; i < m->entry_count; i++) {
+    /* A full log takes the entries that fit. The leader resends the rest. */
+    if (!ref__raft_log_append(log, &m->entries[i])) break;
+    if (raft->persist_first == 0) raft->persist_first = log->last;
+    *last = log->last;
+  }
+  return DSM_OK;
+}
+
+static dsm_status take_append(ref_raft *raft, const ref_raft_message *m) {
+  if (m->index < raft->commit) {
+    acknowledge(raft, m, raft->commit);
+    return DSM_OK;
+  }
+  uint64_t term;
+  if (!ref__raft_log_term(&raft->log, m->index, &term) || term != m->log_term) {
+    refuse(raft, m);
+    return DSM_OK;
+  }
+  uint64_t last;
+  DSM_TRY(take_entries(raft, m, &last));
+  ref__raft_commit_to(raft, m->commit < last ? m->commit : last);
+  acknowledge(raft, m, last);
+  return DSM_OK;
+}
+
+static dsm_status take_heartbeat(ref_raft *raft, const ref_raft_message *m) {
+  /* The leader never sends a commit index beyond this node's acknowledgments. */
+  if (m->commit > raft->log.last) return DSM_CORRUPT;
+  ref__raft_commit_to(raft, m->commit);
+  ref__raft_send(raft, &(ref_raft_message){.kind = REF_RAFT_HEARTBEAT_REPLY,
+                                           .target = m->source,
+                                           .term = raft->term,
+                                           .context = m->context});
+  return DSM_OK;
+}
+
+static void hear_leader(ref_raft *raft, uint8_t leader) {
+  raft->leader = leader;
+  raft->promised_until = raft->now + raft->config.election_timeout_us;
+  ref__raft_reset_election_timer(raft);
+}
+
+dsm_status ref__raft_follower_step(ref_raft *raft, const ref_raft_message *m) {
+  switch (m->kind) {
+  case REF_RAFT_APPEND:
+    hear_leader(raft, m->source);
+    return take_append(raft, m);
+  case REF_RAFT_HEARTBEAT:
+    hear_leader(raft, m->source);
+    return take_heartbeat(raft, m);
+  case REF_RAFT_SNAPSHOT:
+    hear_leader(raft, m->source);
+    return ref__raft_snapshot_receive(raft, m);
+  case REF_RAFT_TIMEOUT_NOW:
+    if (ref__raft_promotable(raft)) ref__raft_campaign(raft, false, true);
+    return DSM_OK;
+  case REF_RAFT_READ_INDEX_REPLY:
+    ref__raft_read_done(raft, raft->config.node, m->context, m->index, 0);
+    return DSM_OK;
+  default:
+    return DSM_OK; /* a reply to a request from an earlier role */
+  }
+}
