@@ -7,7 +7,9 @@ All other names are unchanged.
 
 from __future__ import annotations
 
+import importlib
 import multiprocessing
+from importlib.util import find_spec
 from typing import Any
 
 from dsm_native.managed.manager import Manager as Manager
@@ -36,8 +38,6 @@ _WITH_SEMAPHORES = {
 def __getattr__(name: str) -> Any:
     if name.startswith("_"):  # with its __path__, its modules would be imported a second time
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name == "shared_memory":
-        from multiprocessing import shared_memory
-
-        return shared_memory
+    if not hasattr(multiprocessing, name) and find_spec(f"multiprocessing.{name}"):
+        return importlib.import_module(f"multiprocessing.{name}")
     return getattr(_SPAWN if name in _WITH_SEMAPHORES else multiprocessing, name)

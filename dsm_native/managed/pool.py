@@ -12,14 +12,16 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from functools import partial
+from pickle import PicklingError
 from typing import Any, TypeVar, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
 from dsm_native._native.parsing import parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import DSMError
 from dsm_native.managed.logs import LogServer, LogSettings
-from dsm_native.managed.results import AsyncResult, Parts, ResultIterator
+from dsm_native.managed.results import AsyncResult, Parts, ResultIterator, UnsentTask
 from dsm_native.managed.workers import Preparation, is_measuring_coverage, start_worker
 from dsm_native.nodes.top_level import GuardedScript, find_guarded_script
 from dsm_native.tasks.executor import ClusterExecutor
@@ -140,8 +142,8 @@ class Pool:
             ValueError: If the pool is closed.
         """
         self._check()
-        parts: Parts = [self._executor.submit(func, *args, **(kwds or {}))]
-        return self._noted(AsyncResult(parts, _only, callback, error_callback))
+        part = _try_submit(lambda: self._executor.submit(func, *args, **(kwds or {})))
+        return self._noted(AsyncResult([part], _only, callback, error_callback))
 
     # ---- many calls ------------------------------------------------------------------------------
 
@@ -154,7 +156,7 @@ class Pool:
             chunksize: The number of items per task. Defaults to about four tasks per worker.
 
         Raises:
-            ValueError: If the pool is closed.
+            ValueError: If the pool is closed or `chunksize` is negative.
         """
         return self.starmap(func, _rows(iterable), chunksize)
 
@@ -213,13 +215,18 @@ class Pool:
         blocking: bool = False,
     ) -> AsyncResult:
         chunksize = None if chunksize is None else parse_count("chunksize", chunksize)
+        if chunksize is not None and chunksize < 0:
+            raise ValueError(
+                f"cannot map with chunksize={chunksize}: pass a positive number of items per "
+                "task, or None to choose one automatically"
+            )
         self._check()
         rows = list(rows)
         size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
         submit, ahead = self._submitter(func), ReadAhead(2 * self._processes)
         parts: Parts = []
         for chunk in chunks_of(rows, size):
-            parts.append(submit(chunk))
+            parts.append(submit(chunk) if blocking else _try_submit(submit, chunk))
             if blocking:
                 ahead.add(parts[-1])
                 while ahead.is_full(0):
@@ -232,7 +239,7 @@ class Pool:
         self._check()
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
-        submit = self._submitter(func)
+        submit = partial(_try_submit, self._submitter(func))
         chunks = chunks_of(_rows(iterable), chunksize)
         return self._noted(ResultIterator(submit, chunks, ordered, self._processes))
 
@@ -338,6 +345,16 @@ def _same_pool(executor: Any, processes: int, _limit: int | None = None) -> Pool
     pool._own, pool._executor, pool._processes, pool._logs = None, executor, processes, LogServer()
     pool._running, pool._results = True, weakref.WeakSet()
     return pool
+
+
+def _try_submit(submit: Callable[..., Future[Any]], *args: Any) -> Future[Any]:
+    """Submit a task. As in `multiprocessing`, arguments that cannot be pickled fail its result."""
+    try:
+        return submit(*args)
+    except (TypeError, AttributeError, ValueError, NotImplementedError, PicklingError) as error:
+        if isinstance(error, DSMError):
+            raise
+        return UnsentTask(error)
 
 
 def _rows(items: Iterable[Any]) -> Iterator[tuple[Any]]:

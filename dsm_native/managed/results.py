@@ -38,6 +38,19 @@ def _over(end: float | None) -> Iterator[None]:
             raise
 
 
+class UnsentTask(Future[Any]):
+    """The failed future of a task that could not be submitted. `ReadAhead` counts it as empty."""
+
+    _argument_bytes = 0
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__()
+        self.set_exception(error)
+
+    def _result_bytes(self) -> int:
+        return 0
+
+
 class AsyncResult:
     """The pending result of a call on a `Pool`."""
 

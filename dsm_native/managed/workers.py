@@ -33,10 +33,22 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
         process: Any = multiprocessing.current_process()
         number = current()._handle.participant
         process.name, process._identity = f"PoolWorker-{number}", (number,)
+        _set_parent_process()
         if measure_coverage:
             _start_coverage()
     if guarded is not None:
         guarded.run()
+
+
+def _set_parent_process() -> None:
+    """Make `multiprocessing.parent_process()` return the pool's owner, as in a standard worker."""
+    module: Any = multiprocessing.process
+    pid = os.getppid()
+    try:
+        sentinel = os.pidfd_open(pid)  # readable once that process has exited
+    except (OSError, AttributeError):  # an old kernel; a worker never outlives its owner for long
+        sentinel = os.pipe()[0]
+    module._parent_process = module._ParentProcess("MainProcess", pid, sentinel)
 
 
 def _start_coverage() -> None:

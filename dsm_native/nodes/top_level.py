@@ -177,6 +177,8 @@ def _analyze(file: str) -> tuple[str, _Spans, frozenset[str]]:
             name = node.name
         elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
             name = node.id
+        elif isinstance(node, ast.alias):
+            name = (node.asname or node.name).partition(".")[0]
         else:
             continue
         # A worker also runs the lines after the guard, which the script itself has yet to reach.

@@ -5,6 +5,7 @@ No library is imported here until one of its objects is pickled or unpickled.
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from typing import Any
@@ -49,6 +50,38 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
     lock: Any = TqdmDefaultWriteLock.__new__(TqdmDefaultWriteLock)
     lock.named_lock, lock.locks = named_lock, [named_lock]
     return lock
+
+
+_GENERATORS = {
+    "random": ("Random",),
+    "numpy.random": ("Generator", "RandomState", "BitGenerator", "SeedSequence"),
+    "torch": ("Generator",),
+}
+
+
+def is_random_generator(value: Any) -> bool:
+    """Return whether the value is a random generator of the standard library, numpy or PyTorch."""
+    return any(
+        issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+        for module, names in _GENERATORS.items()
+        for name in names
+    )
+
+
+def reduce_random_function(method: Any) -> Any:
+    """Return a reduction by name for a function such as `random.randint`, or None.
+
+    Such a function is a method of its module's generator. A pickle would contain a copy of that
+    generator, and all workers would draw the same numbers.
+    """
+    for module, generator in (("random", "_inst"), ("numpy.random.mtrand", "_rand")):
+        if method.__self__ is getattr(sys.modules.get(module), generator, method):
+            return _find_method, (module, generator, method.__name__)
+    return None
+
+
+def _find_method(module: str, generator: str, name: str) -> Any:
+    return getattr(getattr(importlib.import_module(module), generator), name)
 
 
 def is_shared_tensor(value: Any) -> bool:

@@ -19,7 +19,7 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder
-from types import CodeType, FunctionType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType
 from typing import Any, NewType
 from weakref import WeakKeyDictionary
 
@@ -259,6 +259,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_container(self.containers[type(value)], self.shared, value)
         if self.extension and (extended := self.extension(value, super().reducer_override)):
             return extended
+        is_method = type(value) in (MethodType, BuiltinMethodType)
+        if is_method and (by_name := libraries.reduce_random_function(value)):
+            return by_name
         if type(value) is FunctionType and value.__code__ is _DISPATCH and not is_importable(value):
             return _dispatching, (dict(vars(value)["registry"]),)
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())

@@ -9,6 +9,8 @@ keeps its own object in these cases:
 
 - The value cannot be pickled.
 - Its own object has the same digest. Sentinels and registries then keep their identity.
+  The digest of a global that only the top level binds omits the state of random generators. Each
+  worker therefore draws from its own, as a spawned worker does.
 - The digest has not changed since the last task. Caches and counters then persist.
 - The initializer uses or sets the global.
 
@@ -20,6 +22,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import pickle
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
@@ -36,6 +39,7 @@ from dsm_native.tasks.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 
 _DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
+_GENERATOR_MARK = re.compile(rb"[Rr]andom|Generator|main__")  # a pickle without it has no generator
 # Attributes through which a decorator or descriptor refers to a function.
 _WRAPPERS: dict[type, tuple[str, ...]] = {
     property: ("fget", "fset", "fdel"),
@@ -107,6 +111,15 @@ class ByName:
         return False
 
 
+class _WithoutGenerators(ByName):
+    """A pickler extension for digests. It replaces each random generator by its class."""
+
+    def __call__(self, value: Any, by_value: Any) -> Any:
+        if libraries.is_random_generator(value):
+            return tuple, ([type(value)],)
+        return super().__call__(value, by_value)
+
+
 class WithGlobals(ByName):
     """A pickler extension for one pickle of tasks. It adds the globals that definitions use."""
 
@@ -174,7 +187,7 @@ class WithGlobals(ByName):
         binding = self._bindings.get((owner, name))
         if binding is None:
             try:
-                binding = owner, name, *_digest(value, self.names)
+                binding = owner, name, *_digest(owner, name, value, self.names)
             except Exception as error:
                 # A lock or queue that each worker created for itself would silently not work.
                 module = str(type(value).__module__)
@@ -196,16 +209,23 @@ def _data_attributes(kind: type) -> list[str]:
     ]
 
 
-def _digest(value: Any, names: frozenset[str]) -> tuple[int, Any]:
+def _digest(owner: type | None, name: str, value: Any, names: frozenset[str]) -> tuple[int, Any]:
     """Return a checksum of the value's pickle, and the object to pickle in its place."""
-    buffers: list[pickle.PickleBuffer] = []
     with inheritance.spawning() as inherited:
-        data = pickled(value, buffers.append, buffers.clear, extension=ByName(names), shared=[])
-    digest = hash((checksum(data), *(checksum(buffer.raw()) for buffer in buffers)))
+        data, *buffers = compared = _pickle(value, ByName(names))
+        if (owner is not None or name in names) and _GENERATOR_MARK.search(data):
+            compared = _pickle(value, _WithoutGenerators(names), always=True)
+    digest = hash((checksum(compared[0]), *(checksum(buffer.raw()) for buffer in compared[1:])))
     # Locks, queues and shared values can be pickled only while a child is being spawned.
-    if inherited:
-        return digest, Pickled(data, *buffers)
-    return digest, value
+    return digest, Pickled(data, *buffers) if inherited else value
+
+
+def _pickle(value: Any, extension: ByName, always: bool = False) -> list[Any]:
+    """Return the pickle and its buffers. With `always`, the extension sees every object."""
+    buffers: list[pickle.PickleBuffer] = []
+    arrays = (lambda _: None) if always else None  # this rules out the plain pickler
+    data = pickled(value, buffers.append, buffers.clear, arrays, extension=extension, shared=[])
+    return [data, *buffers]
 
 
 # ---- on a worker -------------------------------------------------------------------------------
@@ -229,7 +249,7 @@ def _apply(bindings: list[_Binding]) -> None:
         elif _digests.get(key) != digest and key not in _owned:
             holder: Mapping[str, Any] = _script_namespace() if owner is None else vars(owner)
             own = holder.get(name, _ABSENT)
-            if own is not value and (key in _digests or not _has_digest(own, digest)):
+            if own is not value and (key in _digests or not _has_digest(key, own, digest)):
                 if owner is None:
                     _script_namespace()[name] = value
                 else:
@@ -237,9 +257,9 @@ def _apply(bindings: list[_Binding]) -> None:
             _digests[key] = digest
 
 
-def _has_digest(value: Any, digest: int) -> bool:
+def _has_digest(key: tuple[type | None, str], value: Any, digest: int) -> bool:
     try:
-        return value is not _ABSENT and _digest(value, script.top_level_names)[0] == digest
+        return value is not _ABSENT and _digest(*key, value, script.top_level_names)[0] == digest
     except Exception:
         return False
 

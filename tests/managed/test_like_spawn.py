@@ -120,6 +120,42 @@ if __name__ == "__main__":
         print(pool.map(options, [0, 1], 1), pool.map(count, [1, 2], 1))
 """
 
+GENERATORS = """
+import multiprocessing, operator, random, threading
+from random import random as uniform
+from numpy.random import default_rng, rand
+
+class Simulation:
+    common = random.Random()
+    def __init__(self):
+        self.generator = default_rng()
+
+plain, generator, simulation = random.Random(), default_rng(), Simulation()
+seeded = random.Random(5)
+
+def draw(_):
+    sources = plain, generator, simulation.generator, Simulation.common
+    return [uniform(), rand(), *(source.random() for source in sources)]
+
+def repeat(_):
+    return seeded.random(), multiprocessing.parent_process().is_alive()
+
+if __name__ == "__main__":
+    generator.random(), seeded.random()
+    with Pool(1, maxtasksperchild=2) as pool:
+        print(pool.apply(repeat, [0]), seeded.random(), pool.apply(repeat, [0]))
+        draws = pool.map(draw, range(3), 1)
+        print([len(set(numbers)) for numbers in zip(*draws)])
+        errors, lock = [], threading.Lock()
+        pool.apply_async(id, [lock], error_callback=errors.append).wait()
+        pool.map_async(id, [1, lock], error_callback=errors.append).wait()
+        results = pool.imap(operator.neg, [lock, 2])
+        try:
+            next(results)
+        except TypeError as error:
+            print([type(one) for one in (*errors, error)], next(results))
+"""
+
 UNDER_THE_GUARD = """
 import functools
 from multiprocessing import current_process
@@ -237,6 +273,7 @@ def needs(module, *values, marks=()):
     ("source", "method"),
     [
         pytest.param(TOP_LEVEL, "spawn", id="top level"),
+        pytest.param(GENERATORS, "spawn", id="random generators and unpicklable arguments"),
         pytest.param(UNDER_THE_GUARD, "fork", id="under the guard"),
         pytest.param(LOGS, "fork", id="logging"),
         needs("loguru", LOGURU, "fork"),
@@ -279,6 +316,26 @@ def test_workers_follow_changes_of_globals(tmp_path):
         "2",
         "True",
     ]
+
+
+UNGUARDED = """
+import random
+from random import randrange
+def draw(_):
+    return randrange(1 << 60), seeded.random()
+seeded = random.Random(1)
+with Pool(1) as pool:
+    drawn, copied = pool.apply(draw, [0])
+    print(drawn != randrange(1 << 60), copied == seeded.random())
+    try:
+        pool.map(abs, [1], -1)
+    except ValueError as error:
+        print("chunksize=-1" in str(error))
+"""
+
+
+def test_an_imported_random_function_uses_the_generator_of_the_worker(tmp_path):
+    assert run(tmp_path, OURS + UNGUARDED).stdout.split() == ["True"] * 3
 
 
 ELSEWHERE = """
