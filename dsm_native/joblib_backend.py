@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from importlib.util import find_spec
+from operator import length_hint
 from typing import Any, cast
 
 from joblib._memmapping_reducer import (
@@ -34,12 +35,14 @@ from joblib.parallel import (
 )
 
 from dsm_native._base.validation import NODES_MAX, check_name
-from dsm_native.attached import only, reattach
+from dsm_native._native.payload import address
+from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.preparation import THREADS
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.pickling import Pickled, pickled
+from dsm_native.tasks.read_ahead import AHEAD_BYTES
 
 BLAS = "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode
@@ -91,10 +94,10 @@ class Memmaps:
         self._reducer = ArrayMemmapForwardReducer(self._limit, folder, mode, False, prewarm=False)
         self._lock = threading.Lock()  # no task may get a partly written file
 
-    def pickle_batch(self, function: Callable[[], Any]) -> Pickled:
-        """Pickle a batch of calls, with memory-mapped arrays by reference."""
+    def pickle_batch(self, batch: Callable[[], Any]) -> tuple[bytes, list[Any]]:
+        """Return a batch's pickle and buffers. Memory-mapped arrays are pickled by reference."""
         buffers: list[Any] = []
-        return Pickled(pickled(function, buffers.append, buffers.clear, self._reduce), *buffers)
+        return pickled(batch, buffers.append, buffers.clear, self._reduce), buffers
 
     def _reduce(self, array: Any) -> Any:
         large = self._limit is not None and array.nbytes > self._limit and not array.dtype.hasobject
@@ -107,6 +110,28 @@ class Memmaps:
         """Remove the temporary files."""
         if self._files is not None:
             self._files._clean_temporary_resources(force=True)
+
+
+class CallSizes:
+    """Estimates the bytes of one call from the latest batch, to limit the size of batches."""
+
+    def __init__(self) -> None:
+        self._arguments = self._results = 0
+        self._latest: dict[tuple[int, int], Any] = {}  # alive, so that no address is reused
+
+    def add_arguments(self, calls: int, data: bytes, buffers: list[Any]) -> None:
+        """Record a batch. A buffer that the previous one also had is shared, and does not count."""
+        known = {(address(raw), raw.nbytes): raw for raw in (one.raw() for one in buffers)}
+        new_bytes = sum(size for _, size in known.keys() - self._latest.keys())
+        self._arguments, self._latest = (len(data) + new_bytes) // calls, known
+
+    def add_results(self, calls: int, task: Any) -> None:
+        """Record the results of a finished batch."""
+        self._results = task._result_bytes() // calls
+
+    def calls_within(self, limit: int) -> int:
+        """Return the number of calls that fit into so many bytes, but at least one."""
+        return max(1, limit // max(1, self._arguments + self._results))
 
 
 class Throttle:
@@ -154,6 +179,17 @@ class Throttle:
             future.set_exception(error)
 
 
+def _send_batch(
+    submit: Callable[[Any], Future[Any]], memmaps: Memmaps, sizes: CallSizes, batch: Any
+) -> Future[Any]:
+    data, buffers = memmaps.pickle_batch(batch)
+    calls = max(1, length_hint(batch))
+    sizes.add_arguments(calls, data, buffers)
+    task = submit(Pickled(data, *buffers))
+    task.add_done_callback(partial(sizes.add_results, calls))
+    return task
+
+
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs the batches of `joblib.Parallel` as tasks on a cluster's nodes.
 
@@ -174,6 +210,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._executor: ClusterExecutor | None = None
         self._throttle: Throttle | None = None
         self._resources = contextlib.ExitStack()  # added nodes and temporary files
+        self._sizes, self._jobs = CallSizes(), 1
 
     @property
     def cluster(self) -> Cluster:
@@ -210,6 +247,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if self.inner_max_num_threads is not None and not find_spec("threadpoolctl"):
             raise UsageError("inner_max_num_threads needs threadpoolctl: pip install threadpoolctl")
+        self._sizes, self._jobs = CallSizes(), jobs
         overrides = {name: settings[name] for name in SETTINGS if name in settings}
         executor = self._executor = self.cluster.executor(**self._settings | overrides)
         variables = self._prepare_worker_env(jobs)
@@ -218,10 +256,21 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if isinstance(self.cluster, Cluster):
             self._resources.enter_context(self.cluster._at_least(jobs))
             memmaps = self._resources.enter_context(contextlib.closing(Memmaps(settings)))
-            self._throttle = Throttle(lambda function: submit(memmaps.pickle_batch(function)), jobs)
+            # If every node is used, the nodes enforce the limit, and each can have a batch in
+            # reserve. That does not hold for subtasks, which run in threads.
+            is_limited = jobs < self.cluster.node_count or own() is not None
+            send = partial(_send_batch, submit, memmaps, self._sizes)
+            self._throttle = Throttle(send, jobs if is_limited else 2 * jobs)
         else:  # other hosts cannot read this host's files
             self._throttle = Throttle(submit, jobs)
         return jobs
+
+    def compute_batch_size(self) -> int:
+        """Return joblib's batch size, reduced so that the dispatched batches fit the byte limit."""
+        most = self._sizes.calls_within(AHEAD_BYTES // (2 * self._jobs))
+        size: int = min(super().compute_batch_size(), most)
+        self._effective_batch_size = size
+        return size
 
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
         """Schedule a batch of calls and return its future."""
@@ -240,6 +289,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._executor.shutdown(wait=False)
             self._executor = self._throttle = None
         self._resources.close()
+        self._sizes = CallSizes()
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

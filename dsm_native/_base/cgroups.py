@@ -1,4 +1,4 @@
-"""Reads the CPU quota of this process from control groups of version 1 or 2."""
+"""Reads the CPU quota and memory limit of this process from control groups of version 1 or 2."""
 
 from __future__ import annotations
 
@@ -13,13 +13,27 @@ def cpu_quota() -> int | None:
     return min(_quotas(), default=None)
 
 
+def memory_limit() -> int | None:
+    """Return the tightest limit at any level in bytes, or None without one."""
+    settings = _read_settings("memory", ["memory.max"], ["memory.limit_in_bytes"])
+    return min((numbers[0] for numbers in settings), default=None)
+
+
 def _quotas() -> Iterator[int]:
+    # cpu.max has "QUOTA PERIOD", or "max PERIOD".
+    for numbers in _read_settings("cpu", ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        if len(numbers) == 2:
+            yield -(-numbers[0] // numbers[1])
+
+
+def _read_settings(controller: str, v2: list[str], v1: list[str]) -> Iterator[list[int]]:
+    """Yield the numbers in the files of each level at which all of them are positive."""
     for line in _read(MEMBERSHIP).splitlines():
         _, controllers, group = line.split(":", 2)
         if not controllers:
-            mount, files = MOUNT, ["cpu.max"]  # "QUOTA PERIOD", or "max PERIOD"
-        elif "cpu" in controllers.split(","):
-            mount, files = f"{MOUNT}/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            mount, files = MOUNT, v2
+        elif controller in controllers.split(","):
+            mount, files = f"{MOUNT}/{controller}", v1
         else:
             continue
         # In a container the path may not exist, and the container's own group is the root.
@@ -27,8 +41,8 @@ def _quotas() -> Iterator[int]:
         for depth in range(1, len(parts) + 1):
             folder = mount + "/".join(parts[:depth])
             words = " ".join(_read(f"{folder}/{name}") for name in files).split()
-            if len(words) == 2 and all(word.isdigit() and int(word) for word in words):
-                yield -(-int(words[0]) // int(words[1]))
+            if words and all(word.isdigit() and int(word) for word in words):
+                yield [int(word) for word in words]
 
 
 def _read(path: str) -> str:

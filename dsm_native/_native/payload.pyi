@@ -8,8 +8,30 @@ from dsm_native._native.handle import Handle
 class Noted: ...
 
 @disjoint_base
-class StoredBuffer(Noted):
+class Tally:
+    @property
+    def bytes(self) -> int: ...
+
+@disjoint_base
+class Charged(Noted):
     check: int | None
+    def charge(self, tally: Tally, size: int) -> None: ...
+
+@disjoint_base
+class Snapshot(Charged):
+    def __new__(
+        cls, data: Any, store: Any, known: dict[Any, int] | None = None, place: Any = None
+    ) -> Self: ...
+    @property
+    def data(self) -> Any: ...
+    @property
+    def store(self) -> Any: ...
+    @property
+    def stored(self) -> Any: ...
+    def settle(self, stored: StoredBuffer) -> None: ...
+
+@disjoint_base
+class StoredBuffer(Charged):
     def __new__(
         cls,
         key: bytes,

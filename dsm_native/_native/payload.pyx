@@ -57,10 +57,58 @@ def living(dict known, place):
     return None if at is None else <object><void *><size_t>at
 
 
-cdef class StoredBuffer(Noted):
-    """Whoever refers to it keeps what is stored under the key."""
+cdef class Tally:
+    """The total size of the live buffers that were charged to it."""
 
-    cdef public object check  # the checksum of what is stored, once it was wanted
+    cdef readonly Py_ssize_t bytes
+
+
+@cython.no_gc_clear
+cdef class Charged(Noted):
+    """A buffer that counts in a tally until it is freed."""
+
+    cdef public object check  # the checksum of the contents, computed on demand
+    cdef Tally tally
+    cdef Py_ssize_t size
+
+    def charge(self, Tally tally not None, Py_ssize_t size):
+        """Add the size to the tally. Call this at most once."""
+        self.tally, self.size = tally, size
+        tally.bytes += size
+
+    cdef void discharge(self) noexcept:
+        if self.tally is not None:
+            self.tally.bytes -= self.size
+        self.size = 0
+
+    def __dealloc__(self):
+        self.discharge()
+
+
+@cython.no_gc_clear
+cdef class Snapshot(Charged):
+    """A private copy of a buffer. `store([data])` stores it when its first task is sent."""
+
+    cdef readonly object data    # None once it is stored
+    cdef readonly object store
+    cdef readonly object stored  # the StoredBuffer, or None
+
+    def __cinit__(self, data, store, dict known=None, place=None):
+        self.data, self.store, self.known, self.place = data, store, known, place
+        if known is not None:
+            known[place] = <size_t><void *>self
+
+    def settle(self, stored):
+        """Replace the copy by the stored buffer, unless another thread has done so."""
+        if self.stored is None:
+            self.stored = stored
+            self.discharge()
+            self.data = self.store = None
+
+
+@cython.no_gc_clear
+cdef class StoredBuffer(Charged):
+    """A reference that keeps the object under the key from being deleted."""
 
     def __cinit__(self, bytes key, list gone, dict known=None, place=None):
         self.note, self.gone, self.known, self.place = key, gone, known, place

@@ -3,7 +3,7 @@
 # A Task is in exactly one place: a scheduler queue, a channel slot, or finished. Each move is one
 # call without a thread switch, so it is atomic with respect to other threads and Ctrl-C. Tasks,
 # channels and map results share this module so that the hot path can call between them in C.
-from cpython.bytes cimport PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
     dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
@@ -112,6 +112,18 @@ cdef class Task(Outcome):
         self.node = node
         self.timeout = timeout
         self.slot = -1
+
+    cdef bint is_deferred(self) noexcept:
+        # Whether its buffers are not stored yet. The body then starts with an empty list of keys.
+        if self.codec <= PAYLOAD_PICKLE or type(self.body) is not bytes:
+            return False
+        cdef const char *body = PyBytes_AS_STRING(self.body)
+        return body[0] == 0 and body[1] == 0
+
+    def replace_body(self, old, new):
+        """Replace the body, unless another thread has done so or has finished the task."""
+        if self.body is old:
+            self.body = new
 
     def completed(self):
         """Nobody wants it any more: lets go of all that it was sent with, wherever it stands."""
@@ -261,11 +273,10 @@ cdef class WorkerChannel(Mailbox):
         return status
 
     def offer_nested(self, queue):
-        """Sends one task of a task, if the first is one, whatever the window, unless one waits here
-        to be begun.
+        """Send the first task regardless of the window, if it is a subtask. Return as `offer` does.
 
-        One at a time, since the node begins it on top of what it is doing: the latest asked for
-        comes first, so stacks stay as deep as the tasks are nested.
+        No subtask is sent while another waits to start here. The node runs each on top of its
+        current task, so its stacks stay only as deep as the tasks are nested.
         """
         cdef Task task
         if not queue or not (<Task?>queue[0]).depth:
@@ -273,25 +284,33 @@ cdef class WorkerChannel(Mailbox):
         for task in self.tasks:
             if task is not None and task.depth and not self.begun(task):
                 return
-        self.send_from(queue, self.in_flight + 1)
+        deferred = self.send_from(queue, self.in_flight + 1)
         dsm_wakeup_signal_second(&self.worker().wakeup)  # its first listener may be inside a task
+        return deferred
 
     def offer(self, queue, int limit):
-        """Sends tasks from the front of the queue (a deque) as far as window and ring admit."""
-        self.send_from(queue, min(self.window, limit))
+        """Send tasks from the front of a deque while the window and the ring have space.
 
-    cdef int send_from(self, object queue, int limit) except -1:
+        Returns:
+            The next task, if only its unstored buffers kept it from being sent. Otherwise None.
+        """
+        return self.send_from(queue, min(self.window, limit))
+
+    cdef Task send_from(self, object queue, int limit):
         cdef dsm_status status = DSM_OK
-        cdef Task task
+        cdef Task task, deferred = None
         cdef uint64_t at, first
         handle_ready(self.handle)
         if not self.incarnation:  # its process has ended since the caller's look
-            return 0
+            return None
         cdef dsm_mailbox_shm *box = self.box()
         first = at = dsm_ring_tail(&box.to_node)
         while queue and self.in_flight < limit and self.free_count:
             task = queue[0]
             if task.receiver is not None:
+                if task.is_deferred():
+                    deferred = task
+                    break
                 status = self.send_task(box, &at, task)
                 if status != DSM_OK:
                     break
@@ -301,7 +320,7 @@ cdef class WorkerChannel(Mailbox):
             dsm_wakeup_signal(&self.worker().wakeup)
         if status != DSM_OK and status != DSM_TOO_MANY:
             raise CorruptError(f"the mailbox of node {self.node} is damaged")
-        return 0
+        return deferred
 
     def tell(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
         """Sends another record; False if there is no room now."""
@@ -771,11 +790,11 @@ cdef class Supply:
             task = Task.__new__(Task, self.function, self.receiver, 0, item, 0, self.retries, -1,
                                 self.timeout)
         else:
-            before = self.payloads.stored_bytes
+            before = self.payloads.new_bytes
             body, codec, payloads = self.payloads.encode(item)
             task = Task.__new__(Task, self.function, self.receiver, 0, body, codec, self.retries,
                                 -1, self.timeout)
             task.payloads = payloads
-            weight = <Py_ssize_t>self.payloads.stored_bytes - before + PyBytes_GET_SIZE(body)
+            weight = <Py_ssize_t>self.payloads.new_bytes - before + PyBytes_GET_SIZE(body)
         self.receiver.expect(task, weight)
         return task

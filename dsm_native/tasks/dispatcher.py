@@ -9,12 +9,17 @@ from __future__ import annotations
 
 from collections import deque
 
+from dsm_native._native.completion import complete_task
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
+from dsm_native._native.payload import Tally
 from dsm_native._native.worker_channel import Task, Wakeup, WorkerChannel
+from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog
+from dsm_native.tasks.task_payloads import STORED_BYTES_MAX, store_deferred
 
 LARGE_WINDOW = 256
+SMALL_WINDOW = 2  # tasks that a node gets whatever their size
 
 
 class Dispatcher:
@@ -24,9 +29,15 @@ class Dispatcher:
     """
 
     def __init__(
-        self, channels: list[WorkerChannel], backlog: Backlog, wakeup: Wakeup, own: int
+        self,
+        channels: list[WorkerChannel],
+        backlog: Backlog,
+        wakeup: Wakeup,
+        own: int,
+        stored: Tally,
     ) -> None:
         self._channels, self._backlog, self._wakeup, self._own = channels, backlog, wakeup, own
+        self._stored = stored
         self._epoch = 0  # of the node table at the last update
 
     def follow(self, handle: Handle) -> None:
@@ -76,18 +87,31 @@ class Dispatcher:
         if common and self._wakeup.others():
             for channel in serving:
                 if common and not channel.in_flight and channel.idle():
-                    channel.offer(common, 1)
+                    self._offer(channel, common, 1)
         for channel in serving:
             if bound[channel.node]:
-                channel.offer_nested(bound[channel.node])
-                channel.offer(bound[channel.node], LARGE_WINDOW)
+                _offer_nested(channel, bound[channel.node])
+                self._offer(channel, bound[channel.node], LARGE_WINDOW)
         if not common:
             return
         unblocked = _unblocked(serving)
         for limit in (1, LARGE_WINDOW):
             for channel in unblocked:
                 if common:
-                    channel.offer(common, limit)
+                    self._offer(channel, common, limit)
+
+    def _offer(self, channel: WorkerChannel, queue: deque[Task], limit: int) -> None:
+        """Send tasks, and store their deferred buffers as far as the byte limit allows."""
+        while (task := channel.offer(queue, limit)) is not None:
+            is_full = channel.in_flight >= SMALL_WINDOW and self._stored.bytes >= STORED_BYTES_MAX
+            if is_full or not _store_buffers(task):
+                break
+
+    def is_backlogged(self) -> bool:
+        """Return whether the unfinished tasks suffice to keep all nodes busy."""
+        queued = sum(map(len, self._backlog.queues()))
+        sent = sum(channel.in_flight for channel in self._channels)
+        return queued + sent >= SMALL_WINDOW * len(self._channels)
 
     def _feed_nested(self, serving: list[WorkerChannel]) -> None:
         """Send nested tasks to nodes that can start them immediately.
@@ -97,7 +121,7 @@ class Dispatcher:
         ready = [channel for channel in serving if channel.node == self._own or channel.idle()]
         for channel in sorted(ready or serving, key=self._order):
             if nested := self._backlog.nested():
-                channel.offer_nested(nested)
+                _offer_nested(channel, nested)
 
     def _order(self, channel: WorkerChannel) -> tuple[int, bool]:
         return channel.in_flight, channel.node == self._own
@@ -140,6 +164,22 @@ class Dispatcher:
                 self._backlog.put_back(task)
         if reclaimed:
             self.feed()
+
+
+def _offer_nested(channel: WorkerChannel, queue: deque[Task]) -> None:
+    while (task := channel.offer_nested(queue)) is not None and _store_buffers(task):
+        pass
+
+
+def _store_buffers(task: Task) -> bool:
+    """Store a queued task's deferred buffers, or fail the task. Return False to retry later."""
+    body, held = task.body, task.payloads
+    if held is not None:  # otherwise another thread has cancelled the task
+        try:
+            task.replace_body(body, store_deferred(body, task.codec, held))
+        except DSMError as error:
+            return complete_task(task.end(error.with_traceback(None)))
+    return True
 
 
 def _unblocked(channels: list[WorkerChannel]) -> list[WorkerChannel]:

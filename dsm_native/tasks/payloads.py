@@ -147,12 +147,24 @@ def _padded(size: int) -> int:
     return size + -size % _ALIGNMENT
 
 
+def aligned(parts: list[Any]) -> list[Any]:
+    """Return the buffers, each followed by padding up to a multiple of 64 bytes."""
+    return [one for part in parts for one in (part, bytes(-len(part) % _ALIGNMENT))]
+
+
+def with_keys(codec: int, payload: bytes, keys: bytes) -> bytes:
+    """Insert keys into a payload that was encoded without any."""
+    at = ARRAYS_HEAD_BYTES if codec in (ARRAY, CALL_ARRAYS) else _HEAD.size
+    return len(keys).to_bytes(2, "little") + payload[2:at] + keys + payload[at:]
+
+
 def spill_offset(key: bytes) -> int | None:
     """Return the offset in the temporary file, or None for a key of the hidden region."""
     return int(key.rpartition(b"@")[2], 16) if b"@" in key else None
 
 
-def _copy(view: memoryview) -> memoryview:
+def private_copy(view: memoryview) -> memoryview:
+    """Return a writable copy in this process's own memory."""
     if view.nbytes < 1 << 22:
         return memoryview(bytearray(view))
     copy = allocate(view.nbytes)
@@ -175,7 +187,6 @@ class Payloads:
         self._slot = handle.participant
         # Every key has this prefix, which identifies the leftovers of a killed process.
         self._sender = f"{self._slot}-{os.getpid()}>{'' if to is None else to}."
-        self.stored_bytes = 0  # a running total
         self._region: RegionCore | None = None
         self._is_shm_small: bool | None = None
         self.spill: SpillFile | None = None  # the submitter's file
@@ -227,15 +238,11 @@ class Payloads:
 
     def store_together(self, key: bytes, parts: list[Any]) -> bytes:
         """Store buffers as one object, each at a multiple of 64 bytes, and return its key."""
-        padded: list[Any] = []
-        for part in parts:
-            padded += [part, bytes(-len(part) % _ALIGNMENT)]
-        return self.store(key, padded)
+        return self.store(key, aligned(parts))
 
     def store(self, key: bytes, parts: list[Any]) -> bytes:
         """Store buffers under the key, or else in the temporary file. Return the key in use."""
         size = sum(map(len, parts))
-        self.stored_bytes += size
         if self.spill is not None and self._is_shm_short(size):
             with contextlib.suppress(OSError):
                 return self._spill(self.spill, parts)
@@ -314,7 +321,10 @@ class Payloads:
         if type(payload) is bytes and task.outcome_codec in STORED:
             keys = self.keys_of(task.outcome_codec, payload)
             try:
-                task.outcome = (payload, [self._load(key, self.spill, _copy) for key in keys])
+                task.outcome = (
+                    payload,
+                    [self._load(key, self.spill, private_copy) for key in keys],
+                )
             except Exception as error:
                 if type(task.outcome) is bytes:  # otherwise another thread was faster
                     task.end(error)

@@ -120,7 +120,9 @@ class Scheduler:
         self.maps = RunningMaps(self._wakeup)
         self.workload = Workload(handle, self._backlog, self.channels, self.maps)
         own = -1 if subtasks is None else subtasks.node
-        self._dispatcher = Dispatcher(self.channels, self._backlog, self._wakeup, own)
+        stored = self.payloads.stored
+        self._dispatcher = Dispatcher(self.channels, self._backlog, self._wakeup, own, stored)
+        self.payloads.is_backlogged = self._dispatcher.is_backlogged
         self._cancellation = Cancellation(handle, self.channels, self._backlog)
         self._arrived: deque[Any] = deque()
         self._result_pump = ResultPump(self._wakeup, handle)
@@ -266,7 +268,7 @@ class Scheduler:
     def _encode_settings(self, environment: NodeEnvironment) -> tuple[bytes, int]:
         spill = self.payloads.spill
         environment = environment._replace(spill=None if spill is None else spill.address)
-        payload, codec, self._settings_buffers = self.payloads.encode(environment)
+        payload, codec, self._settings_buffers = self.payloads.encode_now(environment)
         return payload, codec
 
     def _send_settings(self, channel: WorkerChannel, environment: NodeEnvironment) -> bool:

@@ -15,6 +15,7 @@ import fcntl
 import mmap
 import os
 import struct
+import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -36,6 +37,9 @@ def allocate(size: int) -> memoryview:
     """Return writable private memory. Large blocks use huge pages, which fill much faster."""
     if size < 2 * _HUGE_PAGE_BYTES:
         return memoryview(bytearray(size))
+    empty = getattr(sys.modules.get("numpy"), "empty", None)
+    if empty is not None:  # it asks for huge pages too, and also reuses freed blocks
+        return memoryview(empty(size, "u1"))
     memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)

@@ -4,22 +4,42 @@ Each buffer is one stored object, which lives as long as a task or function refe
 are therefore deleted with their task, however it ends, and are still there for a retry. A buffer
 that is sent again is stored again only if its checksum has changed. Each task gets the contents at
 the time of its submission.
+
+Submitting never blocks, and yet the stored bytes are bounded. Once they reach STORED_BYTES_MAX and
+every node has work, new buffers are deferred. A `Snapshot` holds a private copy, and the payload
+lacks its keys until the dispatcher calls `store_deferred`. Snapshots take at most a quarter of the
+memory. Further buffers are stored at once, so that they can overflow into the temporary file.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
+import functools
+import os
+from collections.abc import Callable
 from typing import Any
 
+from dsm_native._base import cgroups
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
-from dsm_native._native.payload import StoredBuffer, address, checksum, living
+from dsm_native._native.payload import Snapshot, StoredBuffer, Tally, address, checksum, living
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks import inheritance
-from dsm_native.tasks.payloads import READ_ONLY, Encoded, Payloads, join_keys, spill_offset
+from dsm_native.tasks.payloads import (
+    READ_ONLY,
+    STORED,
+    Encoded,
+    Payloads,
+    aligned,
+    join_keys,
+    private_copy,
+    spill_offset,
+    with_keys,
+)
 from dsm_native.tasks.spill import SpillFile
 
+STORED_BYTES_MAX = 1 << 26  # above a map's read-ahead, so that lazy maps defer nothing
 BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 
@@ -34,6 +54,9 @@ class TaskPayloads(Payloads):
         self._known: dict[Any, int] = {}  # see Noted
         self._unreferenced: list[bytes] = []  # the keys of buffers that are no longer referenced
         self.sent_bytes = 0  # a running total, including buffers that were already stored
+        self.new_bytes = 0  # a running total without those
+        self.stored, self._copied = Tally(), Tally()  # live stored buffers, and snapshots
+        self.is_backlogged: Callable[[], bool] = bool  # whether a new task would have to wait
         self.spill = SpillFile.create()
 
     def read_only(self) -> TaskPayloads:
@@ -50,49 +73,73 @@ class TaskPayloads(Payloads):
     def encode_function(self, function: Any) -> Encoded:
         """Encode a function, or an initializer with its arguments."""
         try:
-            return self._encode(function, PICKLE, SPLIT_PICKLE)
+            return self.encode_now(function)
         except RuntimeError as error:
             if not inheritance.is_refused(error):
                 raise
         with inheritance.spawning() as inherited:
-            payload, codec, held = self._encode(function, PICKLE, SPLIT_PICKLE)
+            payload, codec, held = self.encode_now(function)
         return payload, codec, (held, inherited)
 
+    def encode_now(self, value: Any) -> Encoded:
+        """Pickle a value without deferring its buffers."""
+        payload, codec, held = self._encode(value, PICKLE, SPLIT_PICKLE)
+        return store_deferred(payload, codec, held), codec, held
+
     def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
-        """Store the buffers that are not stored yet. See `Payloads.store_buffers`."""
+        """Store the buffers that are not stored yet. The keys are empty if any is deferred."""
         self.sent_bytes += sum(map(len, parts))
+        defer = self.stored.bytes >= STORED_BYTES_MAX and self._may_defer()
         if len(parts) > BUFFERS_MAX:
-            entry = StoredBuffer(
-                self.new_key(), self._unreferenced
-            )  # first, in case of an interrupt
-            key = self.store_together(entry.key, parts)
-            if key != entry.key:
-                entry = StoredBuffer(key, self._unreferenced)
-            return entry.key, entry
-        entries = [self._store_once(part) for part in parts]
+            entries = [self._add(aligned(parts), defer)]
+        else:
+            entries = [self._add_once(part, defer) for part in parts]
+        if Snapshot in map(type, entries):
+            return b"", entries
         return join_keys([entry.key for entry in entries]), entries
 
-    def _store_once(self, part: Any) -> StoredBuffer:
-        # A buffer is identified by its address. A pickle is a new object each time, so it is
-        # identified by its checksum.
+    def _may_defer(self) -> bool:
+        return self.is_backlogged() and self._copied.bytes < _memory_bytes() // 4
+
+    def _add_once(self, part: Any, defer: bool) -> Any:
+        # A buffer is identified by its address. A pickle is new each time, so its checksum is used.
         locator = checksum(part) if type(part) is bytes else address(part)
         identity = (type(part), locator, len(part))
-        entry: StoredBuffer | None = living(self._known, identity)
+        entry = living(self._known, identity)
         if entry is None or not self._is_current(entry, part):
-            entry = StoredBuffer(self.new_key(), self._unreferenced, self._known, identity)
-            key = self.store(entry.key, [part])
-            if key != entry.key:
-                entry = StoredBuffer(key, self._unreferenced, self._known, identity)
-                entry.check = checksum(part)
+            entry = self._add([part], defer, self._known, identity)
         return entry
 
-    def _is_current(self, entry: StoredBuffer, part: Any) -> bool:
-        if spill_offset(entry.key) is not None:
+    def _add(self, parts: list[Any], defer: bool, *known_as: Any) -> Any:
+        size = sum(map(len, parts))
+        self.new_bytes += size
+        if not defer:
+            return self._store_new(parts, *known_as)
+        snapshot = Snapshot(_freeze(parts), self._store_new, *known_as)
+        snapshot.charge(self._copied, size)
+        return snapshot
+
+    def _store_new(self, parts: list[Any], *known_as: Any) -> StoredBuffer:
+        entry = StoredBuffer(self.new_key(), self._unreferenced, *known_as)  # first, for Ctrl-C
+        key = self.store(entry.key, parts)
+        if key != entry.key:
+            entry = StoredBuffer(key, self._unreferenced, *known_as)
+            entry.check = checksum(parts[0])
+        entry.charge(self.stored, sum(map(len, parts)))
+        return entry
+
+    def _is_current(self, entry: Any, part: Any) -> bool:
+        if type(entry) is Snapshot:
+            stored = entry.data
+            if stored is None:
+                return self._is_current(entry.stored, part)
+        elif spill_offset(entry.key) is not None:
             return bool(entry.check == checksum(part))
-        try:
-            stored = memoryview(self.region.view(entry.key))
-        except DSMError:
-            return False
+        else:
+            try:
+                stored = memoryview(self.region.view(entry.key))
+            except DSMError:
+                return False
         for ends in (slice(_ENDS_BYTES), slice(-_ENDS_BYTES, None)):
             if bytes(stored[ends]) != bytes(part[ends]):
                 return False
@@ -106,3 +153,36 @@ class TaskPayloads(Payloads):
             self.drop((key,))
             with contextlib.suppress(ValueError):  # another thread was faster
                 self._unreferenced.remove(key)  # last, in case of an interrupt
+
+
+def store_deferred(payload: bytes, codec: int, held: Any) -> bytes:
+    """Store the snapshots of an encoded value, and return its payload with their keys.
+
+    No user code runs. The call may be interrupted and repeated, and several threads may make it.
+    """
+    if codec not in STORED or payload[:2] != b"\0\0":
+        return payload
+    keys = []
+    for entry in held[0] if type(held) is tuple else held:
+        if type(entry) is Snapshot:
+            data, store = entry.data, entry.store
+            if store is not None:
+                entry.settle(store([data]))
+            keys.append(entry.stored.key)
+        else:
+            keys.append(entry.key)
+    return with_keys(codec, payload, join_keys(keys))
+
+
+def _freeze(parts: list[Any]) -> Any:
+    """Return the buffers as one whose contents cannot change."""
+    if len(parts) > 1:
+        return b"".join(parts)
+    view = memoryview(parts[0])
+    return view if type(view.obj) is bytes else private_copy(view)
+
+
+@functools.cache
+def _memory_bytes() -> int:
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min(physical, cgroups.memory_limit() or physical)

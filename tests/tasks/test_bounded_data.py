@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
+from functools import partial
 
 import numpy as np
 import psutil
@@ -11,6 +13,9 @@ import pytest
 from processes import PATIENCE_S, eventually
 
 import dsm_native as dsm
+from dsm_native.joblib_backend import ClusterBackend
+from dsm_native.managed.results import AsyncResult
+from dsm_native.tasks import dispatcher, task_payloads
 from dsm_native.tasks.read_ahead import AHEAD_BYTES
 from dsm_native.tasks.spill import SpillFile
 
@@ -99,6 +104,85 @@ def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
     assert count == 60
     # Until the first result arrives, its size is unknown.
     assert max(ahead[30:] if large == "results" else ahead) <= AHEAD_BYTES // (4 * MIB) + 2
+
+
+@pytest.fixture
+def small_limit(monkeypatch):
+    for module in (dispatcher, task_payloads):
+        monkeypatch.setattr(module, "STORED_BYTES_MAX", MIB)
+
+
+def sum_after(flag, data):
+    wait_for(flag)
+    return int(np.sum(np.frombuffer(data, "u1") if type(data) is bytes else data))
+
+
+@pytest.mark.usefixtures("small_limit")
+@pytest.mark.parametrize("kind", ["map", "chunks", "lane", "read-only", "submit", "map_async"])
+def test_eager_maps_bound_the_stored_bytes(shared, tmp_path, kind):
+    flag, size, buffer = tmp_path / "go", MIB // 8, np.zeros(MIB // 8, "u1")
+    options = {"lane": {"max_workers": 1}, "read-only": {"read_only_args": True}}.get(kind, {})
+    function, payloads = partial(sum_after, flag), shared._get_scheduler().payloads
+
+    def refilled():
+        for number in range(80):
+            buffer[:] = number
+            yield buffer if kind in ("map", "lane", "read-only", "submit") else buffer.tobytes()
+
+    with dsm.Pool(cluster=shared) as pool, shared.executor(**options) as executor:
+        if kind == "submit":
+            results = (
+                one.result() for one in [*map(partial(executor.submit, function), refilled())]
+            )
+        elif kind == "map_async":
+            results = map(AsyncResult.get, [pool.map_async(function, refilled(), 2)])
+        else:
+            results = executor.map(function, refilled(), chunksize=2 if kind == "chunks" else 1)
+        stored = len(payloads._keys())
+        flag.touch()
+        found = np.ravel([*results]).tolist()
+    assert found == [number * size for number in range(80)]
+    assert stored <= 8 + 2 * 2 * 3  # the limit, and two tasks of two items for each node
+    eventually(lambda: not payloads.stored.bytes + payloads._copied.bytes, "all data is freed")
+
+
+@pytest.mark.usefixtures("small_limit")
+def test_deferred_tasks_share_buffers_and_can_be_cancelled_or_fail(shared, tmp_path, monkeypatch):
+    flag, payloads, common = tmp_path / "go", shared._get_scheduler().payloads, np.ones(MIB, "u1")
+    with shared.executor(1) as executor:
+        first = [executor.submit(sum_after, flag, np.ones(MIB, "u1")) for _ in range(6)]
+        later = [executor.submit(sum_after, flag, common) for _ in range(9)]
+        assert payloads._copied.bytes == MIB
+        many = executor.submit(sum_after, flag, [np.ones(40_000, "u1") for _ in range(70)])
+        refused = executor.submit(sum_after, flag, np.ones(MIB + 1, "u1"))
+        original = task_payloads.TaskPayloads.store
+
+        def store(self, key, parts):
+            if len(parts[0]) == MIB + 1:
+                raise dsm.StoreFullError("no space")
+            return original(self, key, parts)
+
+        monkeypatch.setattr(task_payloads.TaskPayloads, "store", store)
+        last = executor.submit(sum_after, flag, common)
+        assert later.pop(0).cancel()
+        flag.touch()
+        assert {future.result() for future in [*first, *later, last]} == {MIB}
+        assert many.result() == 70 * 40_000
+        assert isinstance(refused.exception(), dsm.StoreFullError)
+
+
+def test_joblib_limits_its_batches_by_bytes(shared):
+    backend = ClusterBackend(shared)
+    backend.configure(2)
+    common, sizes = np.ones(MIB), []
+    for arguments in ([common], [common], [np.ones(2 * MIB, "u1")]):
+        done = threading.Event()
+        backend.submit(partial(len, arguments), lambda _, done=done: done.set())
+        assert done.wait(PATIENCE_S)
+        backend._effective_batch_size = 100
+        sizes.append(backend.compute_batch_size())
+    backend.terminate()
+    assert sizes == [1, 100, 3]  # an array that all batches share does not count
 
 
 def test_max_workers_limits_the_processes(shared, tmp_path):
