@@ -56,13 +56,13 @@ from dsm_native.tasks.spill import SpillFile
 
 IMPORT_POLL_S = 0.01
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
-EXIT_S = 4.0  # for what libraries that tasks have used do at the end of a process
-FLUSH_S = 1.0  # for whoever reads what tasks have printed, to take it
+EXIT_S = 4.0  # for the exit handlers of libraries that tasks have used
+FLUSH_S = 1.0  # for the reader of the tasks' output to consume it
 IDLE_SLICES = 20
-ROOM_WAIT_S = 0.01  # between two looks whether who was stopped takes his answers
+ROOM_WAIT_S = 0.01  # between attempts to send answers to a sender that was stopped
 
 
-Origin = tuple[int, int, int, int]  # of a task, as the endpoint answers it
+Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
 
 
 class TaskRunner:
@@ -70,21 +70,23 @@ class TaskRunner:
 
     def __init__(self, handle: Handle, node: int) -> None:
         self.payloads = Payloads(handle)
-        self._senders: dict[int, tuple[Any, Payloads]] = {}  # by place, with their settings
+        # By participant slot, with their settings.
+        self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
         self.endpoint = WorkerEndpoint(handle, node, self)
         self.subtasks = Subtasks(self.endpoint)
-        self._surroundings: tuple[int, bytes] | None = None  # as they hold now
-        self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()  # answers without room
+        self._surroundings: tuple[int, bytes] | None = None  # the settings in effect
+        # Answers that did not fit into a mailbox.
+        self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._postman: Thread | None = None
         self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
 
     def serve(self, sender: int) -> None:
         """Adopt the settings of the sender whose tasks run next."""
         told = self.endpoint.settings[sender]
-        if told != self._surroundings:  # those of one program's processes mostly are the same
-            _flush()  # an unfinished line is for who has sent tasks until now
-            self._surroundings = None  # it may be interrupted
+        if told != self._surroundings:  # processes of one program usually have equal settings
+            _flush()  # an unfinished line belongs to the previous sender
+            self._surroundings = None  # the next step may be interrupted
             take_over(self.payloads.decode(*told))
             self._surroundings = told
 
@@ -109,7 +111,7 @@ class TaskRunner:
             else:
                 result = call(value)
                 del value
-        except BaseException as error:  # SystemExit of a task is the task's, too
+        except BaseException as error:  # a task's SystemExit is reported like any exception
             self.endpoint.returned()
             self.fail(origin, error)
         else:
@@ -133,7 +135,7 @@ class TaskRunner:
         return ""
 
     def _namespaces(self, key: int) -> Any:
-        """Those of the function's initializer, if it has one: kept in its place, and as long."""
+        """Return the namespaces of the function's initializer, which are cached as its entry."""
         setup = self.endpoint.defined[key][2]
         return setup and self.endpoint.functions[setup]
 
@@ -142,11 +144,12 @@ class TaskRunner:
         try:
             shared: Any = Namespaces()
             shared.initialize(payloads.decode, codec, payload)
-            # One that has brought nothing of the script's leaves functions as without any.
+            # An initializer that uses nothing of the script does not affect how functions are
+            # loaded.
             self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) and self.endpoint.unwanted():
-                raise  # it is for this task: the next one runs the initializer again
+                raise  # it targets this task; the next one reruns the initializer
             return failure(error)[1]
         return ""
 
@@ -194,7 +197,7 @@ class TaskRunner:
     def answer_later(self, *answer: Any) -> None:
         """Queue an answer until the mailbox has space, without blocking."""
         self._late.put(answer)
-        if self._postman is None:  # two of them would do no harm
+        if self._postman is None:  # a second thread would be harmless
             self._postman = Thread(self._post)
             self._postman.start()
 
@@ -209,7 +212,7 @@ class TaskRunner:
     def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
         try:
             told = self.endpoint.post(origin, kind, codec, payload)
-        except CorruptError:  # its reader finds that, too, and has us replaced
+        except CorruptError:  # the reader detects it too, and has this process replaced
             return True
         if told is False:
             self.payloads.drop(Payloads.keys_of(codec, payload))
@@ -222,12 +225,12 @@ class TaskRunner:
             event = event_of(entry, self._events.next)
             if event.kind in (MISSED, *DEATHS):
                 dead.add((-1 if event.node is None else 1 + event.node, event.incarnation))
-        if dead:  # it may wait for locks, and whoever looks around has more to do
-            with contextlib.suppress(RuntimeError):  # no thread can be had
+        if dead:  # it may wait for locks, which would delay the calling thread's other work
+            with contextlib.suppress(RuntimeError):  # the thread cannot be started
                 Thread(self._forget_dead, (dead,)).start()
 
     def _forget_dead(self, dead: set[tuple[int, int]]) -> None:
-        with contextlib.suppress(DSMError):  # whoever has such a place next deletes it, too
+        with contextlib.suppress(DSMError):  # the next user of the slot deletes the data too
             self.payloads.forget_dead(dead)
 
     def end_fork(self) -> None:
@@ -244,14 +247,15 @@ class TaskRunner:
                     pass
                 wait(1 if self.subtasks.leaving else IDLE_SLICES)
             except KeyboardInterrupt:
-                pass  # it came when its task was over, or just answered
+                pass  # it arrived after its task had finished
 
 
 def _obey(endpoint: WorkerEndpoint) -> None:
-    """From now on SIGINT ends the task that nobody wants, if it still runs, and nothing else.
+    """Make SIGINT interrupt a running task that was abandoned, and nothing else.
 
-    Not that of a terminal: nodes are in process groups of their own. An import is finished first,
-    for the tasks that follow: half of numpy's, say, can neither be undone nor repeated.
+    A terminal's Ctrl-C does not reach nodes, which have their own process groups. An import
+    finishes first, because later tasks need it and a half-imported package such as numpy cannot be
+    imported again.
     """
     node, main = os.getpid(), threading.get_ident()
 
@@ -264,7 +268,7 @@ def _obey(endpoint: WorkerEndpoint) -> None:
             return
         if os.getpid() != node or not _imports(frame):
             signal.default_int_handler(number, frame)
-        with contextlib.suppress(RuntimeError):  # no thread can be had: the kill will come
+        with contextlib.suppress(RuntimeError):  # no thread can be started; the task is killed soon
             Thread(again).start()
 
     signal.signal(signal.SIGINT, end_task)
@@ -283,15 +287,15 @@ def _flush() -> None:
 
 
 def _flush_in_time() -> None:
-    """Lets out what tasks have printed, unless nobody reads it: then it is lost."""
+    """Flush the output of tasks. The output is lost if its reader does not consume it in time."""
     flushing = Thread(_flush)
-    with contextlib.suppress(RuntimeError):  # the interpreter ends, and flushes by itself
+    with contextlib.suppress(RuntimeError):  # the interpreter is exiting and flushes the streams
         flushing.start()
         flushing.join(FLUSH_S)
 
 
 def _let_go_of_output() -> None:
-    """The owner has left a detached cluster: who reads its output must see the end of it."""
+    """Close the inherited output after a detached cluster's owner exits, so readers get EOF."""
     _flush_in_time()
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 1)
@@ -301,7 +305,7 @@ def _let_go_of_output() -> None:
 
 
 def _leave_if_removed(handle: Handle, node: int) -> None:
-    """Ends the process if its node is no more: nothing waits here that would be lost."""
+    """Exit if this node was removed. No unsaved state is lost."""
     try:
         removed = node_state(handle, node) in ("leaving", "")
     except ClosedError:
@@ -314,10 +318,10 @@ def _leave_if_removed(handle: Handle, node: int) -> None:
 def _watch(
     handle: Handle, tasks: TaskRunner, stopping: int, descriptor: int, served: threading.Event
 ) -> None:
-    """A thread that ends the process when the cluster has stopped but a task is still running.
+    """Exit the process if the cluster stops while a task is still running. Runs in a thread.
 
-    And when this node has been removed: the owner then closes its end, or, without an owner, the
-    service thread tells.
+    It also exits after this node is removed. The owner signals that by closing its socket. Without
+    an owner, the service thread reports it.
     """
     owner = [] if descriptor < 0 else [descriptor]
     ready, _, _ = select.select([stopping, *owner], [], [])
@@ -330,13 +334,13 @@ def _watch(
         time.sleep(EXIT_S)
     handle.unlink()
     _flush_in_time()
-    if tasks.endpoint.inside:  # programs for which the task waits are not to outlive it
+    if tasks.endpoint.inside:  # programs that the task started must not outlive it
         end_at_once()
     os._exit(0)
 
 
 def _let_go_of_file_lock(descriptor: int) -> int:
-    """Started by whoever found no node, this process held the file lock until it had joined."""
+    """Release the file lock that the first node of an ownerless cluster holds until it joins."""
     if descriptor < 0 or stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         return descriptor
     os.close(descriptor)
@@ -353,8 +357,8 @@ def _start_filler(handle: Handle, node: int) -> None:
 
 
 def main() -> None:
-    """Entry point; see the module's text."""
-    gc.freeze()  # what is imported by now stays: no collection looks at it, nor that at the end
+    """Run the node with the command-line arguments."""
+    gc.freeze()  # exempt the imported modules from all garbage collections
     name, number, end = sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -364,17 +368,18 @@ def main() -> None:
         handle = Handle.attach(name, node)
         descriptor = _let_go_of_file_lock(descriptor)
         note_command(handle, os.environ)
-        # At once: from its joining on the others expect it to beat.
-        stopping = os.dup(handle.start_service(node))  # its own is closed when the node leaves
+        # Start immediately, because other processes expect heartbeats once the node has joined.
+        stopping = os.dup(handle.start_service(node))  # the original is closed when the node leaves
         cluster = Cluster._of(handle, 10.0)
     except (ClusterNotFoundError, ClosedError):
-        return  # the owner was interrupted, and has cleaned up, before this process had started
-    except UsageError as error:  # somebody else has started this node, too, and was faster
+        return  # the owner was interrupted and cleaned up before this process started
+    except UsageError as error:  # another process started this node first
         print(f"node {node} of cluster {name!r} was not started: {error}", file=sys.stderr)
         sys.exit(1)
     if descriptor < 0:
         output.forward()
-    elif isinstance(sys.stdout, io.TextIOWrapper):  # or a notebook would see it when the node ends
+    # Or a notebook would show it when the node exits.
+    elif isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     tasks = TaskRunner(handle, node)
     set_current(cluster)

@@ -23,11 +23,11 @@ from dsm_native._native.reload import key_of
 from dsm_native.exceptions import UsageError
 
 _PLAIN = (str, int, float, bytes, type(None))
-_KINDS = 32  # kinds of keys are below, text is above
-_INTEGERS = range(-(1 << 63), 1 << 63)  # what SQLite keeps as a number
+_KINDS = 32  # key kinds are smaller than this byte, and text is larger
+_INTEGERS = range(-(1 << 63), 1 << 63)  # the range of SQLite's integers
 _RETRY_S = 0.005
 _BATCH = 1000  # keys in one Redis command
-_SURROGATE = re.compile("[\ud800-\udfff]")  # SQLite's text is UTF-8, which has none
+_SURROGATE = re.compile("[\ud800-\udfff]")  # lone surrogates, which SQLite's UTF-8 text cannot hold
 # Name, declared type and position in the primary key. With a type, SQLite would convert values.
 _COLUMNS = [("key", "", 1), ("value", "", 0), ("pickled", "INTEGER", 0)]
 _REPLACE = "REPLACE INTO {table} (key, value, pickled) VALUES (?, ?, ?)"
@@ -345,18 +345,19 @@ def _key(key: Any) -> Any:
     if type(key) is bytes and key[:1] != b"\0":
         return key
     encoded = encoded_key(key)
-    plain = key_of(encoded[0], encoded[1:])  # keys that are equal are one, whatever their types
+    plain = key_of(encoded[0], encoded[1:])  # equal keys of different types are the same key
     if type(plain) is not type(key) and isinstance(plain, str | bytes | int):
         return _key(plain)
     try:
         ast.literal_eval(repr(plain))
-    except (ValueError, SyntaxError, RecursionError, MemoryError):  # the last two: deep nesting
+    # The last two come from deep nesting.
+    except (ValueError, SyntaxError, RecursionError, MemoryError):
         return b"\0" + encoded
     return b"\0" + repr(plain).encode()
 
 
 def _value(value: Any) -> tuple[Any, bool]:
-    # SQLite would make a NaN a NULL.
+    # SQLite would store NaN as NULL.
     plain = type(value) in _PLAIN and (type(value) is not int or value in _INTEGERS)
     plain = plain and value == value and not (type(value) is str and _SURROGATE.search(value))
     return (value, False) if plain else (pickle.dumps(value, 5), True)

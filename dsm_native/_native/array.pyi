@@ -6,7 +6,7 @@ from dsm_native._native.handle import Handle
 
 @disjoint_base
 class ArrayMap:
-    """An array under one segment number, mapped. A buffer of all its bytes, writable."""
+    """The mapping of one array segment. It exports all of its bytes as a writable buffer."""
 
     handle: Handle
     name: str
@@ -61,7 +61,7 @@ class ArrayMap:
 
 @disjoint_base
 class ArrayBlock:
-    """Tiles that are held. It ends by publish(), restore() or cancel(), in the same process."""
+    """Locked tiles. The same process releases them with `publish`, `restore` or `cancel`."""
 
     def publish(self) -> int: ...
     def restore(self) -> None: ...

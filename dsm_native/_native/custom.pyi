@@ -7,6 +7,6 @@ from dsm_native._native.handle import Handle
 
 @disjoint_base
 class Speaker:
-    """A member's protocol."""
+    """The Python protocol object of one member."""
 
 def drive_custom(handle: Handle, find: Callable[[int], Any]) -> None: ...

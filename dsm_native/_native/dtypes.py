@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import numpy as np
 
-REGISTERED = "ml_dtypes"  # the only module that is imported because a text names it
+REGISTERED = "ml_dtypes"  # the only module that a stored description may cause to be imported
 TEXT_BYTES_MAX = 65535
 NUMPY_KINDS = 24  # numbers of numpy's own element types
 
@@ -23,7 +23,7 @@ def text_of(dtype: np.dtype[Any]) -> str | None:
     if dtype.hasobject or _has_metadata(dtype):
         return None
     if dtype.names is None and 0 <= dtype.num < NUMPY_KINDS and dtype.type.__name__ != "record":
-        return repr(dtype.str)  # most, and their own text tells all
+        return repr(dtype.str)  # the usual case: the dtype's string is a complete description
     for description in (_as_numpy, _as_layout):
         try:
             text = repr(description(dtype))
@@ -105,7 +105,7 @@ def _made(description: Any) -> np.dtype[Any]:
 
 
 def _same(found: np.dtype[Any], dtype: np.dtype[Any]) -> bool:
-    """Equality, and what numpy's own leaves out."""
+    """Compare two dtypes, including the properties that numpy's equality ignores."""
     return (
         found == dtype
         and found.type is dtype.type

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 REAL, OTHER = 5, 6  # kinds, as in csrc/stripe/object.h
 SHOWN_AS_BOOL, SHOWN_AS_FLOAT = 1 << 4, 2 << 4
-# The value itself: str() of a member of `class Colour(str, Enum)` is its name.
+# Use the value, because str() of a member of `class Color(str, Enum)` is its name.
 _PLAIN: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     bytes: bytes.__bytes__,
@@ -98,11 +98,11 @@ def encoded(key: Any) -> tuple[int, Any]:
             return OTHER, f"{base.__name__} {formatter(key)}".encode()
     import datetime
 
-    if isinstance(key, datetime.datetime):  # a Timestamp of pandas
+    if isinstance(key, datetime.datetime):  # pandas.Timestamp
         moment = datetime.datetime.combine(key, datetime.datetime.timetz(key))
         if key == moment:
             return encoded(moment)
-    if hasattr(kind, "asm8") and getattr(key, "tzinfo", None) is None:  # times of pandas
+    if hasattr(kind, "asm8") and getattr(key, "tzinfo", None) is None:  # pandas time types
         return _time(key.asm8)
     raise KeyTypeError(
         f"a key must be a str, bytes, number, None, Enum member, date, datetime, timedelta, UUID "
@@ -125,7 +125,7 @@ def _real(key: float) -> tuple[int, Any]:
 def _time(key: Any) -> tuple[int, Any]:
     """Normalize a numpy time regardless of its unit, to match `datetime` where possible."""
     kind, unit = key.dtype.kind, sys.modules["numpy"].datetime_data(key.dtype)[0]
-    if kind == "M" or unit not in ("Y", "M", "generic"):  # such spans have no length
+    if kind == "M" or unit not in ("Y", "M", "generic"):  # such spans have no fixed length
         with contextlib.suppress(OverflowError):  # older versions of numpy wrap around instead
             coarse = key.astype(f"{kind}8[us]")
             if coarse.astype(key.dtype) == key and type(coarse.item()) is not int:
@@ -144,7 +144,7 @@ def _in_utc(at: datetime.datetime) -> datetime.datetime:
 def _member(key: enum.Enum) -> bytes:
     kind = type(key)
     module, name = kind.__module__, kind.__qualname__
-    if module in ("__main__", "__mp_main__"):  # nodes are to know it
+    if module in ("__main__", "__mp_main__"):  # nodes need the class to decode the key
         resolve("publish_main_names")({name.partition(".")[0]})
         module = "__main__"
     if _attribute(module, name) is not kind:
@@ -197,7 +197,7 @@ def _find_member(module: str, name: str, member: str | int) -> Any:
     failure = f"cannot decode the stored key {module}.{name}.{member}"
     try:
         found = _attribute(module, name)
-    except (ModuleNotFoundError, ValueError, TypeError) as error:  # or no valid module name
+    except (ModuleNotFoundError, ValueError, TypeError) as error:  # or the module name is invalid
         raise _EnumModuleError(f"{failure}: {error}; install the module", name=module) from error
     if not isinstance(found, enum.EnumMeta):
         raise _EnumMemberError(f"{failure}: {name} is no enum here; define it in this process")

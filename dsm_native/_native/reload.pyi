@@ -14,10 +14,11 @@ def value_of(codec: int, encoded: bytearray) -> Any: ...
 
 @disjoint_base
 class Reloader:
-    """Puts records back into a cluster. replicas: of each region, by index; 0: no such region.
+    """Loads saved records into a cluster.
 
-    lost_only: into a cluster that lives, and there only what it has lost; else into a new one.
-    `refused`: the latest error came of the cluster and not of the record.
+    `replicas` has each region's replica count by index, or 0 for an absent region. With
+    `lost_only`, only the lost objects of a running cluster are written. Otherwise the cluster must
+    be new. `refused` is true if the cluster, and not the record, caused the latest error.
     """
 
     objects: int

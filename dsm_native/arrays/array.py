@@ -53,16 +53,16 @@ def check_array(handle: Handle, name: str, repair: bool) -> tuple[int, int, list
         The numbers of problems and repairs, all messages, and the messages about repairs.
     """
     try:
-        made_anew = repair_array(handle, name) if repair else 0
+        recreated = repair_array(handle, name) if repair else 0
         seen = look_at_array(handle, name)
         if seen is None:
-            return made_anew, made_anew, [], []
+            return recreated, recreated, [], []
         problems, repaired, texts, repairs = check_mapping(seen, repair)
     except (NoReplicasAvailableError, LockTimeoutError, StoreFullError) as error:
         return 1, 0, [str(error)], []
-    text = f"array {name!r}: {made_anew} copies or words of tiles were made anew"
-    told = [text] if made_anew else []
-    return problems + made_anew, repaired + made_anew, told + texts, told + repairs
+    text = f"array {name!r}: {recreated} replicas or tile headers were recreated"
+    notes = [text] if recreated else []
+    return problems + recreated, repaired + recreated, notes + texts, notes + repairs
 
 
 def _elements_of(mapping: ArrayMap) -> np.ndarray[Any, Any]:
@@ -105,7 +105,7 @@ class Array(ArrayCore):
     def __init__(self, handle: Handle, name: str) -> None:
         self._opened = None
 
-    # ---- which memory ---------------------------------------------------------------------------
+    # ---- memory ----------------------------------------------------------------------------------
 
     def _remember(self, mapping: ArrayMap) -> tuple[ArrayMap, np.ndarray[Any, Any]]:
         self._opened = (mapping, _elements_of(mapping))
@@ -122,7 +122,9 @@ class Array(ArrayCore):
             return opened
         found = self._find()
         if found is None:
-            raise KeyNotFoundError(f"array {self.name!r} was deleted")
+            raise KeyNotFoundError(
+                f"cannot use array {self.name!r}: it was deleted; create it again with array()"
+            )
         return found
 
     def _mapping(self) -> ArrayMap:
@@ -140,10 +142,10 @@ class Array(ArrayCore):
 
         base = self._build()[1]
         try:
-            told = np.asarray(memoryview(base.data)).dtype
+            notes = np.asarray(memoryview(base.data)).dtype
         except (ValueError, TypeError):
-            told = None
-        if told != base.dtype:
+            notes = None
+        if notes != base.dtype:
             raise BufferError(
                 f"cannot export the array: the buffer protocol has no format for {base.dtype}"
             )
@@ -161,7 +163,7 @@ class Array(ArrayCore):
         return base.astype(wanted)
 
     def __dlpack__(self, **options: Any) -> Any:
-        """A DLPack capsule of the shared memory (CPU), writable and without a copy."""
+        """Return a DLPack capsule of the writable shared memory, without a copy."""
         return self._exported().__dlpack__(**options)
 
     def __dlpack_device__(self) -> tuple[int, int]:
@@ -203,6 +205,9 @@ class Array(ArrayCore):
         The name is removed when the notifier is closed, this process exits or is killed, the array
         is deleted, or the cluster stops.
 
+        Returns:
+            The notifier. Close it, or use it in a `with` block.
+
         Raises:
             KeyNotFoundError: If the array was deleted.
             LimitError: If the array already has 64 notifiers.
@@ -215,7 +220,7 @@ class Array(ArrayCore):
             pass
         return Notifier(registration)
 
-    # ---- what it is -----------------------------------------------------------------------------
+    # ---- properties ------------------------------------------------------------------------------
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -437,7 +442,7 @@ class Array(ArrayCore):
             elif block is not None:
                 block.publish()
 
-    # ---- as a whole -----------------------------------------------------------------------------
+    # ---- the array as a whole --------------------------------------------------------------------
 
     def resize(self, shape: int | Iterable[int], *, timeout: float | None = None) -> None:
         """Change the shape, and keep the elements that both shapes have. New elements are zero.
@@ -459,7 +464,10 @@ class Array(ArrayCore):
         while True:
             mapping, old = self._build()
             if len(sizes) != old.ndim:
-                raise UsageError(f"array {self.name!r} has {old.ndim} axes, {shape!r} has others")
+                raise UsageError(
+                    f"cannot resize array {self.name!r} to {shape!r}: it has {old.ndim} axes; "
+                    "pass a shape with as many"
+                )
             rows = self.tile_rows if mapping.tile_bytes <= old.nbytes else None
             asked = geometry_of(sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo)
 
@@ -500,7 +508,14 @@ class Array(ArrayCore):
         }
 
     def check(self, repair: bool = False) -> tuple[int, int, list[str]]:
-        """Verify this array. Return (problems, repaired, messages), as `Cluster.check` sums."""
+        """Verify the replicas and tiles of this array.
+
+        Args:
+            repair: Whether to repair the problems that are found.
+
+        Returns:
+            The number of problems, the number repaired, and their descriptions.
+        """
         return check_array(self.handle, self.name, repair)[:3]
 
     def __repr__(self) -> str:

@@ -45,7 +45,7 @@ class _Block:
     def _ended(self) -> ArrayBlock:
         assert self._block is not None
         assert self._view is not None
-        # What is kept of the block shows the array; changes go through another block.
+        # A view that outlives the block becomes read-only. Further changes need another block.
         self._view.flags.writeable = False
         return self._block
 

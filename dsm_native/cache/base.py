@@ -23,7 +23,7 @@ from dsm_native.cache.writes import release
 from dsm_native.exceptions import DSMError, VersionConflictError
 
 MAINTENANCE = "maintenance:"  # followed by the cache's name, in `Handle.kept`
-_RELEASE_S = 0.1  # that a failed call waits to remove its holder, before maintenance takes over
+_RELEASE_S = 0.1  # how long a failed call tries to remove its holder before maintenance does
 
 
 class CacheBase(Entries):

@@ -314,7 +314,22 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Store a value like `put`, without blocking the event loop on the backing store."""
+        """Store a value like `put`, without blocking the event loop on the backing store.
+
+        Args:
+            key: The key of the entry.
+            value: The value, which is copied.
+            ttl: Seconds until the entry expires. Defaults to the cache's `ttl`.
+            if_version: Store only if the entry has this version. 0 means that it must be absent.
+            timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted as for `Region.put`.
+
+        Returns:
+            The new version of the entry.
+
+        Raises:
+            VersionConflictError: If `if_version` does not match.
+        """
         put = partial(
             self.put, ttl=ttl, if_version=if_version, timeout=timeout, consistency=consistency
         )
@@ -405,7 +420,22 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Remove a value like `delete`, without blocking the event loop on the backing store."""
+        """Remove a value like `delete`, without blocking the event loop on the backing store.
+
+        Args:
+            key: The key of the entry.
+            if_version: Delete only if the entry has this version.
+            timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted as for `Region.delete`.
+
+        Returns:
+            The version at which the value ended.
+
+        Raises:
+            KeyNotFoundError: If the key has no value.
+            VersionConflictError: If `if_version` does not match.
+            UsageError: If the cache has `save=` but no `delete=`.
+        """
         options = {"if_version": if_version, "timeout": timeout, "consistency": consistency}
         return int(await beside(self.delete, key, **options))
 

@@ -60,7 +60,7 @@ class Entries(CacheCore):
     def __init__(self, handle: Handle, name: str) -> None:
         known = handle.region_numbers()
         if ENTRIES + name not in known:
-            raise UsageError(f"cluster {handle.name!r} has no cache {name!r}")
+            raise UsageError(f"cluster {handle.name!r} has no cache {name!r}; see `dsm stat`")
         self._objects: RegionCore = kept_region(handle, ENTRIES + name)
         as_region = lookup(handle, EXPIRING, name)
         super().__init__(

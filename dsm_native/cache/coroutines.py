@@ -17,10 +17,10 @@ from typing import Any
 
 from dsm_native.exceptions import UsageError
 
-THREADS = 32  # not the loop's own executor: the storage may need that while these wait for it
+THREADS = 32  # separate from the loop's executor, which the backing store may need
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
-_pools: dict[int, ThreadPoolExecutor] = {}  # both by process: a fork leaves threads behind
+_pools: dict[int, ThreadPoolExecutor] = {}  # both by pid, because threads do not survive a fork
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 
@@ -40,14 +40,19 @@ def result_of(awaitable: Awaitable[Any]) -> Any:
 
     loop = _awaiting.get(None) or own_loop()
     if loop is asyncio._get_running_loop():
-        raise UsageError("within a storage's coroutine, await get_async() and put_async()")
+        raise UsageError(
+            "cannot make a blocking cache call inside a backing store's coroutine; "
+            "await get_async() and put_async()"
+        )
     future = asyncio.run_coroutine_threadsafe(awaited(), loop)
     done = threading.Event()
     future.add_done_callback(lambda _: done.set())
     try:
         while not done.wait(0.05):
             if loop.is_closed():
-                raise UsageError("the event loop was closed before the storage had answered")
+                raise UsageError(
+                    "the event loop was closed before the backing store answered; retry the call"
+                )
         return future.result()
     finally:
         future.cancel()  # if this thread was interrupted

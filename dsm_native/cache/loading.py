@@ -28,13 +28,13 @@ from dsm_native.regions.holders import watch_holder
 if TYPE_CHECKING:
     from dsm_native.cache.base import CacheBase
 
-FAILED_LOADS_MAX = 2  # that a caller waits for
+FAILED_LOADS_MAX = 2  # the most failed loads that a caller waits for
 
 
 class Request:
-    """One caller's way to the value of a key.
+    """One caller's attempt to get the value of a key.
 
-    As a context manager it removes its placeholder, and replaces a loader's error with the stale
+    As a context manager, it removes its placeholder, and replaces a loader's error with the stale
     value that was being refreshed.
     """
 
@@ -43,8 +43,8 @@ class Request:
     ) -> None:
         self.cache, self.key, self._lifetimes = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE
-        self.version = 0  # that was read last, or of the placeholder
-        self.holder: Holder | None = None  # while the entry may list it
+        self.version = 0  # of the entry that was read last, or of the placeholder
+        self.holder: Holder | None = None  # set while the entry may list this holder
         self._started = cache._now()
         self._stale: Entry | None = None
         self._awaited: Holder | None = None

@@ -28,7 +28,7 @@ _PAUSE_MIN_S = 0.05  # between two checks of an idle write-back cache
 _SAVER_LINGER_S = 10.0  # so that the backing store's per-thread connection is reused
 _AUDIT_S = 60.0
 _AUDIT_SLACK = 16  # entries and tickets are not counted at one instant
-_FORK_S = 10.0  # that a fork waits for a backing store
+_FORK_S = 10.0  # how long a fork waits for a backing store
 
 _all: weakref.WeakSet[Maintenance] = weakref.WeakSet()
 _serial = itertools.count()

@@ -36,9 +36,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
-_PLAIN = (str, int, bytes, float, bool, type(None))  # equal only if they are written alike
+# Types whose values are equal only if their reprs are.
+_PLAIN = (str, int, bytes, float, bool, type(None))
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
-_WRITTEN_MAX = 240  # characters of a call
+_WRITTEN_MAX = 240  # the most characters in a call's key
 _MISSING: Any = missing()
 
 
@@ -78,7 +79,7 @@ class _ByDefinition(_ByValue):
     def persistent_id(self, value: Any) -> Any:
         if isinstance(value, ModuleType):
             return value.__name__
-        if isinstance(value, _LOCKS):  # no result depends on which
+        if isinstance(value, _LOCKS):  # results do not depend on which object it is
             return "lock"
         if isinstance(value, CodeType):
             return value.co_code, value.co_consts, value.co_names
@@ -91,14 +92,15 @@ class _ByDefinition(_ByValue):
         self.seen.append(value)
         bound = [value.__code__, value.__defaults__, value.__kwdefaults__]
         for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # empty as yet
+            with contextlib.suppress(ValueError):  # an empty cell
                 bound.append(cell.cell_contents)
         return _name(value), bound
 
 
 def _digest(value: Any, by: type[_ByValue] = _ByValue, fast: bool = True) -> str:
     digest = hashlib.blake2b(digest_size=16)
-    pickler = by(SimpleNamespace(write=digest.update), 4)  # 5 tells read-only arrays from others
+    # Protocol 5 would distinguish read-only arrays.
+    pickler = by(SimpleNamespace(write=digest.update), 4)
     pickler.fast = fast
     try:
         pickler.dump(value)
@@ -121,7 +123,7 @@ def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
             text = f"{prefix}{arguments}{sorted(named.items()) if named else ''}"
             if len(text) <= _WRITTEN_MAX:
                 return text
-        except ValueError:  # an int of more digits than Python writes
+        except ValueError:  # an int with too many digits to format
             pass
     try:
         return f"{prefix}(#{_digest((arguments, sorted(named.items())))})"
@@ -147,8 +149,8 @@ def _identity(function: Callable[..., Any], otherwise: str) -> str:
         return f"{_name(function)}@{_digest(plain, _ByDefinition)}"
     except Exception as error:
         warnings.warn(
-            f"memoize cannot compare what {_name(function)} encloses ({error}), so a process that "
-            f"defines it again shares no results with this one; make that object a global",
+            f"memoize cannot compare the closure of {_name(function)} ({error}), so other "
+            "processes that define it will not share its results; make that object a global",
             RuntimeWarning,
             stacklevel=2,
         )
@@ -251,15 +253,15 @@ def _memoized(
 ) -> Any:
     if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):
         raise UsageError(
-            "memoize identifies functions by module and name, so that all processes agree: "
-            f"define one by `def` in place of {function!r}"
+            f"cannot memoize {function!r}: processes identify a function by its module and name; "
+            "define it with `def`"
         )
     calls, unique = Calls(), os.urandom(16).hex()
     call_natively = calls.call
     known: list[str] = []
 
     def prefix() -> str:
-        if not known:  # not before the first call: the closure may be set after the `def`
+        if not known:  # wait for the first call, because the closure may be set after the `def`
             known.append(_identity(function, unique))
         return known[0]
 

@@ -25,9 +25,10 @@ def main(file_lock: str, owner: str, settings: str, cluster_name: str, name: str
     import pickle
 
     with importlib.import_module("dsm_native").attach(cluster_name) as cluster:
-        os.close(int(file_lock))  # so that the cluster ends when we leave
+        os.close(int(file_lock))  # so that the cluster stops when this process leaves
         with open(int(settings), "rb") as file:
-            cluster.cache(name, **pickle.load(file))  # leaving saves, and warns of what is left
+            # Closing saves the dirty entries, and warns about failures.
+            cluster.cache(name, **pickle.load(file))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from typing import Any
 from dsm_native._native.reader import missing
 from dsm_native.exceptions import UsageError
 
-NO_VALUE: Any = missing()  # what is loaded when there is nothing, and saved to delete
+NO_VALUE: Any = missing()  # loaded for a missing key, and saved to delete a key
 FUNCTIONS = ("load", "save", "delete", "load_many", "save_many", "delete_many")
 
 
@@ -26,14 +26,19 @@ class Storage:
         given = {name: functions[name] for name in FUNCTIONS if functions[name] is not None}
         for name, function in given.items():
             if store is not None or not callable(function):
-                raise UsageError(f"{name} must be a function, and without store=, not {function!r}")
+                raise UsageError(
+                    f"{name} must be a function, not {function!r}, and cannot be used with store="
+                )
         self._given = given = given if store is None else _functions_of(store)
         self.loads_many = "load_many" in given
         self.loads = "load" in given or self.loads_many
         self.saves = "save" in given or "save_many" in given
         self.deletes = "delete" in given or "delete_many" in given
         if self.deletes and not self.saves:
-            raise UsageError("a cache that deletes in its storage needs save= as well")
+            raise UsageError(
+                "cannot open a cache that can delete from its backing store but not write to it; "
+                "it needs save= as well"
+            )
 
     def prepare(self) -> None:
         """Start the event loop that saving needs, because no thread can start at exit."""
@@ -73,7 +78,7 @@ class Storage:
         if gone and "delete_many" in self._given:
             _called(self._given["delete_many"], gone)
         else:
-            for key in gone:  # which the storage may never have had
+            for key in gone:  # the backing store may never have had the key
                 from_function(self._given["delete"], key)
 
 
@@ -81,7 +86,7 @@ def _functions_of(store: Any) -> dict[str, Any]:
     if hasattr(store, "connection_pool") and hasattr(store, "mget"):
         from dsm_native.stores import Redis
 
-        store = Redis(store)  # by itself, redis-py would give back bytes for whatever it took
+        store = Redis(store)  # a bare redis-py client would return bytes for every value
     if isinstance(store, (str, bytes)):
         raise UsageError(
             "store must be a mapping, not a path or URL; "
@@ -98,7 +103,7 @@ def _functions_of(store: Any) -> dict[str, Any]:
 
 
 def _if_there(method: Callable[[Any], Any], key: Any) -> Any:
-    with contextlib.suppress(KeyError):  # a mapping's, in whatever words
+    with contextlib.suppress(KeyError):  # any KeyError of a mapping means a missing key
         return method(key)
     return NO_VALUE
 
@@ -124,7 +129,7 @@ def from_function(load: Callable[[Any], Any], key: Any) -> Any:
     try:
         return _called(load, key)
     except KeyError as error:
-        if error.args[:1] == (key,):  # any other is a mistake in the function
+        if error.args[:1] == (key,):  # a KeyError for another key is a bug in the function
             return NO_VALUE
         raise
 

@@ -35,7 +35,7 @@ from dsm_native.regions.hidden import kept_region
 from dsm_native.regions.region import Key, Value
 from dsm_native.sync.locks import Lock
 
-ATTEMPTS = 6  # then a key is parked, and its pauses stop growing
+ATTEMPTS = 6  # failures after which a key is parked and its pauses stop growing
 BATCH = 200
 # Writers help to save if more entries than this are dirty and the oldest is overdue by LAG_MAX_S.
 BACKLOG_MAX = 10_000
@@ -147,7 +147,7 @@ class WriteBackCache(Cache[Key, Value]):
         try:
             try:
                 self._mark_saved(key, entry)
-            except StoreFullError:  # no room for the clean copy, and the backing store has it
+            except StoreFullError:  # no space for the clean entry; the backing store has the value
                 self._drop(key, entry.version)
         except (VersionConflictError, KeyNotFoundError):
             self._postpone(key, None, 0)  # it changed meanwhile, and is no longer the oldest change
@@ -162,7 +162,7 @@ class WriteBackCache(Cache[Key, Value]):
             self._postpone(key, entry.version, pause)
             self._failures[key] = tuple(failure)
 
-    # ---- the end of a process -------------------------------------------------------------------
+    # ---- process exit ----------------------------------------------------------------------------
 
     def _ensure_standby(self) -> None:
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
@@ -176,7 +176,7 @@ class WriteBackCache(Cache[Key, Value]):
             settings = pickled(self._settings._asdict())
             standby = start_standby(self.handle, program, settings, self.name)
         except Exception as error:  # from pickling the user's objects, or from the kernel
-            need = "a new process" if isinstance(error, OSError) else "a storage that pickles"
+            need = "a new process" if isinstance(error, OSError) else "a picklable backing store"
             warnings.warn(
                 f"cache {self.name!r}: if this process is killed, no process saves the values that "
                 f"are not written back yet ({error}); that takes {need}, or write='through'",
@@ -204,7 +204,8 @@ class WriteBackCache(Cache[Key, Value]):
         if unsaved := self.flush(FLUSH_S):
             key, problem = next(iter(unsaved.items()))
             warnings.warn(
-                f"cache {self.name!r}: {len(unsaved)} values are not in its storage, such as "
+                f"cache {self.name!r}: {len(unsaved)} values were not saved to its backing store, "
+                "such as "
                 f"{key!r}: {problem}; the next process that uses the cache saves them, if the "
                 f"cluster still exists",
                 RuntimeWarning,

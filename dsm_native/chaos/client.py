@@ -15,7 +15,7 @@ from dsm_native.chaos.load import Client
 from dsm_native.cluster import attach
 from dsm_native.exceptions import ClusterNotFoundError
 
-BREATH_S = 0.001  # after every second call: faults are the point, not the rate
+BREATH_S = 0.001  # after every second call; the run tests faults, not throughput
 
 
 def main(arguments: list[str]) -> int:
@@ -23,7 +23,8 @@ def main(arguments: list[str]) -> int:
     name, folder, keys, large, seed = arguments
     try:
         cluster = attach(name)
-    except ClusterNotFoundError:  # it has ended meanwhile; the trial knows whether it was to
+    # The cluster has stopped; the trial decides whether that is a violation.
+    except ClusterNotFoundError:
         return 1
     with cluster:
         client = Client(cluster, Path(folder), int(keys), int(seed), large == "large")

@@ -17,7 +17,7 @@ from dsm_native.cluster import Cluster
 from dsm_native.exceptions import NodeLostError
 from dsm_native.health.reports import NodeInfo
 
-PAUSE_S = (0.02, 0.4)  # a short pause is to be forgiven, a long one to be found
+PAUSE_S = (0.02, 0.4)  # a short pause must be tolerated, and a long one detected
 BYTES_FLIPPED = (1, 64)
 NODES_ADDED_MAX = 4
 LOST = 0.2
@@ -38,7 +38,7 @@ class Victim:
 
     cluster: Cluster
     draw: random.Random
-    kill_client: Callable[[random.Random], int]  # and start its successor; pid of the killed
+    kill_client: Callable[[random.Random], int]  # kills and replaces a client, and returns its pid
     nodes_at_first: int
     is_damaged: bool = False
     paused: dict[int, Pause] = field(default_factory=dict)  # by node
@@ -75,13 +75,14 @@ def kill(victim: Victim) -> str | None:
 def stop(victim: Victim) -> str | None:
     """Stop a node with SIGSTOP, briefly or until the cluster detects it."""
     nodes = victim.alive()
-    if len(nodes) < (1 if victim.is_owned() else 2):  # somebody must be left to find it
+    # Another process must remain to detect the pause.
+    if len(nodes) < (1 if victim.is_owned() else 2):
         return None
     node = victim.draw.choice(nodes)
     seconds = victim.draw.uniform(*PAUSE_S) if victim.draw.random() < 0.5 else math.inf
     victim.cluster.faults.pause(node.id)
     victim.paused[node.id] = Pause(node.incarnation, time.monotonic() + seconds)
-    until = f"for {seconds * 1000:.0f} ms" if seconds < math.inf else "until it is found"
+    until = f"for {seconds * 1000:.0f} ms" if seconds < math.inf else "until it is detected"
     return f"stopped node {node.id} (pid {node.pid}) {until}"
 
 
@@ -105,7 +106,7 @@ def unlink(victim: Victim) -> str | None:
     node = victim.draw.choice(nodes)
     try:
         victim.cluster.faults.unlink(node.id)
-    except NodeLostError:  # the segment before has not been replaced yet
+    except NodeLostError:  # the previously unlinked segment is not replaced yet
         return None
     victim.is_damaged = True
     return f"unlinked the segment of node {node.id}"
@@ -148,9 +149,9 @@ def links(victim: Victim) -> str | None:
         return f"slowed the link {a} – {b} by {ms:g} ms"
     if what == 2:
         victim.cluster.links.lose(a, b, LOST, repeat=LOST)
-        return f"the link {a} – {b} loses {LOST:.0%} of messages, and repeats as many"
+        return f"the link {a} – {b} loses {LOST:.0%} of messages, and duplicates as many"
     victim.cluster.links.heal()
-    return "all links are whole"
+    return "healed all links"
 
 
 INJURIES: dict[str, Injury] = {

@@ -39,12 +39,12 @@ from dsm_native.testing import (
 from dsm_native.testing.history import Operation
 from dsm_native.testing.verdict import Verdict
 
-AGREED = PROTOCOLS[1:]  # whose regions are linearizable
+AGREED = PROTOCOLS[1:]  # the protocols whose regions are linearizable
 LEVELS = ("sequential", "causal", "eventual", *AGREED)
 KEYS = "xyz"
 KINDS = 60 * ("get",) + 40 * ("put",) + ("delete",)
 ROUND_S = 0.25
-MOVES = 0.03  # of calls that are made from another home
+MOVES = 0.03  # the share of calls that use another home
 REFUSED = (KeyNotFoundError, UnreachableError, LockTimeoutError)  # nothing was changed
 CATCH_UP_S = 60.0
 
@@ -86,7 +86,7 @@ class LevelSession:
         self._recorder: Recorder | None = None
 
     def _begin(self, number: int) -> None:
-        """A new session of the history, with keys of its own from the first call of a round on."""
+        """Start a new recorded session. Each round uses its own keys."""
         self.close()
         folder = self._folder / str(number)
         folder.mkdir(parents=True, exist_ok=True)
@@ -126,7 +126,7 @@ class LevelSession:
                         region.delete(f"{number} {key}")
                 except REFUSED:
                     outcome.refuse()
-        except ReplicaBehindError:  # a change may come later, so it is the last of its session
+        except ReplicaBehindError:  # the change may still be applied, so it ends its session
             self.close()
 
     def _may_delete(self, key: str) -> bool:
@@ -157,7 +157,7 @@ def judge(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]:
         copy.catch_up(CATCH_UP_S)
     held = [dict(copy.items()) for copy in copies]
     if any(other != held[0] for other in held):
-        return 0, f"the copies of the {level} region differ"
+        return 0, f"the replicas of the {level} region differ"
     total = 0
     for path in sorted((folder / level).glob("*")):
         operations = merge(path)

@@ -36,7 +36,7 @@ BALANCE = 1000
 GRID = (16, 512)
 STALL_NS = 1_000_000
 PATIENCE_S = 0.3
-LINKS = "links"  # a file that says that links are cut, so that replicated regions are of interest
+LINKS = "links"  # a marker file: links are cut, so clients use replicated regions
 
 
 class Journal:
@@ -99,7 +99,8 @@ class Client:
             (self.snapshot, 3),
         ]
         if (folder / LINKS).exists():
-            hasty = attach(cluster.name, lock_timeout=PATIENCE_S)  # who is cut off goes on soon
+            # So that a client that is cut off continues soon.
+            hasty = attach(cluster.name, lock_timeout=PATIENCE_S)
             self._steps += [(LevelSession(hasty, folder, level, seed).step, 20) for level in LEVELS]
 
     def step(self) -> bool:
@@ -162,7 +163,7 @@ def set_up(cluster: Cluster) -> None:
     """Create the objects that the clients use. Call this once before any client starts."""
     accounts = own_region(cluster, ACCOUNTS)
     accounts.put_many(dict.fromkeys(range(ACCOUNT_COUNT), BALANCE))
-    own_region(cluster, REGION).clear()  # of what a killed run left
+    own_region(cluster, REGION).clear()  # remove the leftovers of a killed run
     cluster.array(ARRAY, GRID, "i8", tile_rows=1)
 
 
@@ -175,7 +176,7 @@ def set_up_levels(cluster: Cluster, folder: Path) -> None:
 
 def clear_up(cluster: Cluster) -> None:
     """Remove the run's regions and arrays from the user's cluster and free their memory."""
-    with contextlib.suppress(DSMError):  # a broken promise has been told by now
+    with contextlib.suppress(DSMError):  # any violation has already been reported
         cluster.array(ARRAY).delete()
     for name, region in cluster._regions.items():
         if name.startswith(OWN_REGIONS):

@@ -11,7 +11,7 @@ from dsm_native.chaos.injuries import INJURIES
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
 
-QUIET_S = 1.0  # of load without faults, for comparison, before the first of them
+QUIET_S = 1.0  # of fault-free load before the first fault, as a baseline
 SEEDS = 1 << 31
 GAP_S_MAX = 3600.0
 
@@ -49,7 +49,8 @@ class Plan:
         unknown = [kind for kind in self.kinds if kind not in INJURIES]
         if unknown or not self.kinds:
             raise UsageError(
-                f"kinds of faults are {', '.join(INJURIES)}; not {', '.join(unknown) or 'none'}"
+                f"kinds must be one or more of {', '.join(INJURIES)}, "
+                f"not {', '.join(unknown) or 'none'}"
             )
         keep = partial(object.__setattr__, self)
         keep("name", cluster_name_of(self.name))

@@ -37,10 +37,10 @@ class Report:
     open_operations: int = 0
     quiet: Stalls = field(default_factory=Stalls)
     stalls: Stalls = field(default_factory=Stalls)
-    failures: int = 0  # that the cluster recorded
+    failures: int = 0  # as recorded by the cluster
     repaired: int = 0
     healed_s: float = 0.0
-    interrupted: bool = False  # by Ctrl-C, before its time
+    interrupted: bool = False  # ended early by Ctrl-C
     violations: list[str] = field(default_factory=list)
 
     @property
@@ -63,14 +63,14 @@ class Report:
         )
         yield (
             f"  {self.failures} failures recorded by the cluster, {self.repaired} problems "
-            f"repaired; whole again {self.healed_s:.2f} s after the last fault"
+            f"repaired; recovered {self.healed_s:.2f} s after the last fault"
         )
-        found = Counter(self.violations)  # in order of the first of each
+        found = Counter(self.violations)  # in order of first occurrence
         for text, times in list(found.items())[:VIOLATIONS_SHOWN]:
             yield f"  VIOLATION: {text}" + (f" ({times} times)" if times > 1 else "")
         hidden = sum(list(found.values())[VIOLATIONS_SHOWN:])
         if hidden > 0:
-            yield f"  and {hidden} violations more"
+            yield f"  and {hidden} more violations"
         if not self.injuries:
-            yield "  NOTHING WAS INJECTED: there was no victim that the cluster could spare"
+            yield "  NOTHING WAS INJECTED: the cluster could not tolerate any selected fault"
         yield "  all promises kept" if self.good else f"  repeat with --seed {self.seed}"

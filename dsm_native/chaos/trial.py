@@ -38,7 +38,7 @@ class Load:
         sizes = "small" if "corrupt" in plan.kinds else "large"
         self._arguments = [cluster, str(folder), str(plan.keys), sizes]
         self._next_seed = 1
-        self._told: list[str] = []  # of each client that has ended: what went wrong, or ""
+        self._told: list[str] = []  # for each client that has exited: its error, or ""
         self._running: list[subprocess.Popen[str]] = []
         for _ in range(plan.clients):
             self._running.append(self._start())
@@ -52,7 +52,7 @@ class Load:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # Ctrl-C is for us, who end them
+            process_group=0,  # only this process gets Ctrl-C, and it stops the clients
         )
 
     @staticmethod
@@ -66,7 +66,7 @@ class Load:
         """Kill a client and start its replacement."""
         client = self._running.pop(draw.randrange(len(self._running)))
         client.kill()
-        self._told.append(self._close(client))  # it may have ended by itself before
+        self._told.append(self._close(client))  # it may already have exited
         self._running.append(self._start())
         return client.pid
 
@@ -138,7 +138,7 @@ class _Trial:
                 self._injure(victim, began + QUIET_S + self.plan.seconds)
             except KeyboardInterrupt:
                 self.report.interrupted = True
-                self.tell("interrupted: what was done so far is judged")
+                self.tell("interrupted: checking the operations recorded so far")
             self._heal(victim)
             self.report.seconds = time.monotonic() - began
         finally:
@@ -158,7 +158,7 @@ class _Trial:
                 done = INJURIES[kind](victim)
             except DSMError as error:
                 early = isinstance(error, NodeLostError) and kind not in ("add", "remove")
-                if not early:  # otherwise the victim had ended before it was hurt
+                if not early:  # otherwise the target exited before the fault
                     self.report.violations.append(f"{kind}: {type(error).__name__}: {error}")
             if done:
                 rounds += 1
@@ -183,10 +183,10 @@ class _Trial:
             pause = victim.paused.get(info.id)
             if pause is None:
                 continue
-            if info.incarnation != pause.incarnation:  # it was found, and replaced
+            if info.incarnation != pause.incarnation:  # it was detected and replaced
                 del victim.paused[info.id]
             elif now >= pause.until:
-                with contextlib.suppress(NodeLostError):  # it was found just now
+                with contextlib.suppress(NodeLostError):  # it was detected just now
                     self.cluster.faults.resume(info.id)
                 del victim.paused[info.id]
 
@@ -207,11 +207,11 @@ class _Trial:
         while not self._is_whole(victim):
             if time.monotonic() - began > HEAL_S_MAX:
                 states = ", ".join(f"{info.id} {info.state}" for info in self.cluster.nodes)
-                self.report.violations.append(f"not whole after {HEAL_S_MAX:.0f} s: {states}")
+                self.report.violations.append(f"not recovered after {HEAL_S_MAX:.0f} s: {states}")
                 break
             self._wait(victim, POLL_S)
         self.report.healed_s = time.monotonic() - began
-        if victim.is_damaged:  # when nodes were missing, so that it had to wait
+        if victim.is_damaged:  # it had to wait while nodes were missing
             self._repair(victim)
 
     def _judge(self, hurt_at: int) -> None:
@@ -228,7 +228,7 @@ class _Trial:
             if not verdict:
                 self.report.violations.append(str(verdict))
         except UndecidedError as error:
-            self.report.violations.append(f"the history could not be judged: {error}")
+            self.report.violations.append(f"the history could not be checked: {error}")
         except (DSMError, keys.TornError) as error:
             self.report.violations.append(f"at the end: {type(error).__name__}: {error}")
         if "links" in self.plan.kinds:

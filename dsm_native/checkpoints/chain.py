@@ -58,7 +58,10 @@ def open_latest(
     while True:
         found = manifests(path)[skip:]
         if not found:
-            raise UsageError(f"{path!r} holds no {'earlier ' if skip else ''}checkpoint")
+            raise UsageError(
+                f"{path!r} holds no {'earlier ' if skip else ''}checkpoint; "
+                "pass a directory that Cluster.checkpoint has written to"
+            )
         try:
             return [*open_chain(stack, found[0][1])]
         except SweptError:

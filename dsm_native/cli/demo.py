@@ -25,10 +25,10 @@ from dsm_native.cluster import Cluster
 from dsm_native.cluster.cluster import current
 
 PICTURE = "demo.picture"
-HEIGHT_MAX, ROUNDS = 20_000, 400  # lines of the picture; steps until a point counts as inside
-BAND = 8  # lines of a task
+HEIGHT_MAX, ROUNDS = 20_000, 400  # the picture's height; iterations until a point counts as inside
+BAND = 8  # lines per task
 INK = " .:-=+*#%@"
-COLORS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # of a terminal with 256
+COLORS = (17, 18, 19, 25, 31, 37, 72, 108, 144, 180, 216, 223)  # codes of a 256-color terminal
 
 
 def band(top: int, height: int) -> Any:
@@ -78,10 +78,10 @@ def _expected(nodes: int, height: int) -> Iterator[str]:
     at_once = min(nodes, processors())
     points = f"{height * 3 // 2} x {height} points"
     yield f"{nodes} nodes draw a picture of {points} into one shared array."
-    yield "One of them is killed on the way. A single process then draws the same picture."
-    yield f"On {processors()} processors: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
+    yield "One of them is killed midway. A single process then draws the same picture."
+    yield f"On {processors()} CPUs: about {alone / at_once:.0f} s, and {alone:.0f} s alone."
     if at_once < nodes:
-        yield f"(With {nodes} processors, {nodes} nodes would be up to {nodes} times as fast.)"
+        yield f"(With {nodes} CPUs, {nodes} nodes would be up to {nodes} times as fast.)"
 
 
 def render(picture: Any, colors: bool) -> Iterator[str]:
@@ -138,7 +138,7 @@ def run(arguments: argparse.Namespace) -> int:
     lines = [
         *render(drawn, sys.stdout.isatty()),
         *_bars({"one process": alone, f"{nodes} nodes": together}),
-        f"  killed on the way: pid {killer.pid}; its work was done again by another process",
+        f"  killed midway: pid {killer.pid}; another process repeated its work",
         f"  the same picture as one process draws: {'yes' if same else 'NO'}",
         f"  problems in shared memory: {problems}; left in /dev/shm: {len(left)} segments",
         "all matched" if good else "FAILED",

@@ -15,7 +15,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.health.figures import lag_text, pids_text, repairs_text, state_text
 
 INTERVAL_S_MAX = 86_400.0
-LINES_MAX = 20  # about queues and locks
+LINES_MAX = 20  # the most lines about queues and locks
 CLEAR = "\x1b[H\x1b[J"
 COLUMNS = "node  pid      state      incarnation   tasks/s  busy  running  queued        done  pins"
 
@@ -33,7 +33,8 @@ class Top:
         now = time.monotonic()
         elapsed = max(now - self._since, 1e-9)
         pins = {entry["node"]: entry["pins"] for entry in stats["participants"]}
-        others = sum(entry["node"] is None for entry in stats["participants"]) - 1  # but this one
+        # Excluding this process.
+        others = sum(entry["node"] is None for entry in stats["participants"]) - 1
         lines = [f"cluster {stats['name']}, {others} other processes"]
         lines.append(COLUMNS + "    memory   objects")
         for node, info in stats["nodes"].items():

@@ -1,1 +1,1 @@
-"""A live page about a cluster; `server` serves it, `history` looks, `stream` and `page` draw."""
+"""A live web page about a cluster: `history` samples, `page` and `stream` draw, `server` serves."""

@@ -29,21 +29,21 @@ if TYPE_CHECKING:
 
 SPAN_S = 30.0
 BARS_MAX = 4000
-ASLEEP = "SDTt"  # states of a process that has no use for a processor, or is stopped
+ASLEEP = "SDTt"  # the states of a process that is sleeping or stopped
 
 
 class Bar(NamedTuple):
-    """A task of a node, or part of one that still runs. Times as of time.monotonic()."""
+    """A task, or part of a running task, on one node. Times come from `time.monotonic`."""
 
-    name: str  # of its function; "" while it runs
+    name: str  # the function's name, or "" while the task runs
     start: float
     end: float
-    waited: float  # share of the time without a processor
+    waited: float  # the share of its time without a CPU
     failed: bool = False
 
 
 class Load(NamedTuple):
-    """How much of the time between two looks a node spent in tasks, traced ones not counted."""
+    """The share of the time between two samples that a node spent in untraced tasks."""
 
     start: float
     end: float
@@ -60,14 +60,15 @@ class CacheUse(NamedTuple):
 
 @dataclass
 class Lane:
-    """One node's time."""
+    """The recent activity of one node."""
 
     traced: int = 0
     busy_s: float = 0.0
     bars: deque[Bar] = field(default_factory=lambda: deque(maxlen=BARS_MAX))
     running: list[Bar] = field(default_factory=list)
     loads: deque[Load] = field(default_factory=deque)
-    states: deque[tuple[float, bool]] = field(default_factory=deque)  # when, whether it slept
+    # (time, whether the process slept).
+    states: deque[tuple[float, bool]] = field(default_factory=deque)
 
     def forget(self, before: float) -> None:
         """Drop the samples that are too old to be shown."""
@@ -78,7 +79,7 @@ class Lane:
             self.states.popleft()
 
     def asleep(self, since: float) -> float:
-        """The share of the looks since then at which its process slept."""
+        """Return the share of the samples since then in which the node's process slept."""
         seen = [slept for when, slept in self.states if when >= since]
         return sum(seen) / len(seen) if seen else 0.0
 
@@ -91,7 +92,7 @@ def _use(handle: Handle, name: str) -> CacheUse:
 
 
 class History:
-    """The samples of one dashboard. Only one thread at a time may call `look`."""
+    """The samples of one dashboard. Only one thread at a time may call `sample`."""
 
     def __init__(self) -> None:
         self.lanes: dict[int, Lane] = {}
@@ -99,14 +100,14 @@ class History:
         self.stats: dict[str, Any] = {}
         self.failures: list[Failure] = []
         self.maps: dict[int, tuple[int, int]] = {}
-        self.rates: deque[tuple[float, float]] = deque()  # when, tasks per second
-        self.memory: deque[tuple[float, float]] = deque()  # when, bytes in use
+        self.rates: deque[tuple[float, float]] = deque()  # (time, tasks per second)
+        self.memory: deque[tuple[float, float]] = deque()  # (time, bytes in use)
         self.functions: dict[str, Progress] = {}
         self.caches: dict[str, CacheUse] = {}
         self.memory_limit = 0
         self._done = -1
 
-    def look(self, cluster: ClusterLike) -> None:
+    def sample(self, cluster: ClusterLike) -> None:
         """Take the next sample."""
         before = self.now
         self.stats = cluster.stats()

@@ -1,13 +1,13 @@
-"""Serves the page on 127.0.0.1: reads only, and only for who has the token.
+"""Serves the read-only dashboard on 127.0.0.1 to clients that have its token.
 
-The link holds a token, without which nothing is answered but 403. A `Host` header with another name
-than this machine's own is refused, so that no web site can have a browser read the page under its
-name (DNS rebinding). No answer repeats anything of a request. What a page may do is bounded by its
-Content-Security-Policy. Whoever looks has a thread of his own; who is first to find the latest
-sample too old takes the next one for all, so nothing runs while nobody looks.
+A request without the token gets status 403. A `Host` header that is not a loopback name is refused,
+which prevents DNS rebinding. No response echoes any part of a request, and a
+Content-Security-Policy restricts the page. Each connection has its own thread. The first thread
+that finds the latest sample stale takes the next one for all, so an unwatched dashboard does no
+work.
 
-Any user of this machine can connect. So there are few connections at a time, the next ones wait in
-the kernel, and who has not sent his request in HEAD_S, token and all, has to go.
+Any local user can connect. The number of connections is therefore limited, further ones wait in the
+kernel's backlog, and a client that has not sent its request within REQUEST_TIMEOUT_S is dropped.
 """
 
 from __future__ import annotations
@@ -41,48 +41,53 @@ if TYPE_CHECKING:
 
 ADDRESS = "127.0.0.1"
 HOSTS = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d*)?", re.I)  # ssh forwards ::1 too
-TOKEN = "DSM_DASHBOARD_TOKEN"  # the variable that keeps it the same, as Prometheus needs it
-EVERY_S = 0.5
+TOKEN = "DSM_DASHBOARD_TOKEN"  # the variable that fixes the token, as Prometheus needs
+REFRESH_INTERVAL_S = 0.5
 WATCHERS_MAX = 32
 CONNECTIONS_MAX = WATCHERS_MAX + 16
-HEAD_S = 5.0  # for a request to arrive as a whole
-IDLE_S = 30  # a connection that takes nothing of its answer for so long is closed
-FULL_S = 0.1  # until the next try when there is no descriptor for who wants to connect
+REQUEST_TIMEOUT_S = 5.0  # for the complete request to arrive
+IDLE_TIMEOUT_S = 30  # a connection that reads nothing for this long is closed
+ACCEPT_RETRY_S = 0.1  # before `accept` is retried when no file descriptor is free
 
 
 _open: weakref.WeakSet[Dashboard] = weakref.WeakSet()
 
 
-def _leave_to_parent() -> None:
+def _close_after_fork() -> None:
     for dashboard in list(_open):
         dashboard.close()
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_close_after_fork)
 
 
 class Dashboard:
-    """A page about one cluster, served by a thread of this process; made by `Cluster.dashboard`.
+    """A web page about one cluster, served by a thread of this process. See `Cluster.dashboard`.
 
-    `url` is the link, which lets in whoever has it. In a notebook the object shows as one.
+    Anyone on this machine who has `url` can open the page. A notebook displays the object as a
+    link.
     """
 
     def __init__(self, cluster: ClusterLike, port: int = 0) -> None:
         port = check_count("port", port, 0, 65535)
-        self._cluster = weakref.ref(cluster)  # a page keeps no cluster open
+        self._cluster = weakref.ref(cluster)  # the dashboard must not keep the cluster open
         self._history, self._page = History(), Page()
         self._parts: dict[str, str] = {}
-        self._looking = threading.Lock()
-        self._seen = 0.0
+        self._sample_lock = threading.Lock()
+        self._sampled_at = 0.0
         self.token = os.environ.get(TOKEN) or secrets.token_urlsafe(16)
         if not re.fullmatch(r"[\w-]{16,}", self.token, re.ASCII):
-            raise UsageError(f"{TOKEN} must have 16 or more letters, digits, '_' or '-'")
+            raise UsageError(
+                f"cannot start the dashboard: {TOKEN} must have 16 or more letters, digits, "
+                "'_' or '-'; change it, or unset it for a random token"
+            )
         self.watchers = threading.BoundedSemaphore(WATCHERS_MAX)
         try:
             self._server = _Server((ADDRESS, port), _Handler)
         except OSError as error:
             raise UsageError(
-                f"port {port} of {ADDRESS} is not available: {error.strerror}"
+                f"cannot start the dashboard: port {port} of {ADDRESS} is not available "
+                f"({error.strerror}); choose another port, or 0 for any free one"
             ) from None
         self._server.dashboard = self
         self.pid = os.getpid()
@@ -93,11 +98,11 @@ class Dashboard:
 
     @property
     def url(self) -> str:
-        """The link to the page."""
+        """The URL of the page, including its token."""
         return f"http://{ADDRESS}:{self.port}/?token={self.token}"
 
     def close(self) -> None:
-        """Ends the page. Idempotent; closing the cluster does it, too."""
+        """Stop serving the page. Closing the cluster does this too. Closing twice is harmless."""
         if self.pid == os.getpid() and not self._server.closing:
             self._server.closing = True
             with contextlib.suppress(OSError):  # wakes the thread, and needs no descriptor
@@ -106,26 +111,26 @@ class Dashboard:
         self._server.server_close()
 
     def parts(self) -> dict[str, str]:
-        """The page's parts as of now, or of half a second ago. ClosedError without a cluster."""
-        with self._looking:
-            if time.monotonic() - self._seen >= EVERY_S:
-                self._history.look(self._running())
+        """Return the page's HTML parts, at most half a second old. Raises ClosedError."""
+        with self._sample_lock:
+            if time.monotonic() - self._sampled_at >= REFRESH_INTERVAL_S:
+                self._history.sample(self._running())
                 self._parts = self._page.parts(self._history)
-                self._seen = time.monotonic()
+                self._sampled_at = time.monotonic()
             return self._parts
 
     def metrics(self) -> bytes:
-        """All figures, for Prometheus."""
+        """Return all metrics in the Prometheus text format."""
         return generate_latest(self._running())
 
     def _running(self) -> ClusterLike:
         cluster = self._cluster()
         if cluster is None or cluster.closed or self._server.closing:
-            raise ClosedError("the cluster has ended")
+            raise ClosedError("cannot read the dashboard: it or its cluster was closed")
         return cluster
 
     def name(self) -> str:
-        """The cluster's."""
+        """Return the name of the cluster."""
         return str(self._history.stats["name"])
 
     def __repr__(self) -> str:
@@ -142,99 +147,99 @@ class _Server(ThreadingHTTPServer):
     dashboard: Dashboard
 
     def __init__(self, *arguments: Any) -> None:
-        self._room = threading.BoundedSemaphore(CONNECTIONS_MAX)
+        self._connection_slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
         super().__init__(*arguments)
 
     def serve(self) -> None:
-        """Until it is closing; sleeps between requests."""
+        """Accept connections until the server is closed."""
         while not self.closing:
             self.handle_request()
 
     def get_request(self) -> Any:
-        """The next connection."""
+        """Accept the next connection."""
         try:
             return super().get_request()
-        except OSError:  # who waits goes on waiting, so `serve` would be back at once
+        except OSError:  # the connection stays pending, so `serve` would spin
             if not self.closing:
-                time.sleep(FULL_S)
+                time.sleep(ACCEPT_RETRY_S)
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Starts a thread for it, once there are few enough."""
-        self._room.acquire()
+        """Wait for a free connection slot, and start a thread for the request."""
+        self._connection_slots.acquire()
         try:
             super().process_request(request, client_address)
-        except BaseException:  # there was no thread to be had
-            self._room.release()
+        except BaseException:  # the thread could not be started
+            self._connection_slots.release()
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Answers it, in that thread."""
+        """Answer the request, and release its connection slot."""
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._room.release()
+            self._connection_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Who looked has gone; nobody needs to hear of it."""
+        """Ignore the error, which means that the client has disconnected."""
 
 
 class _Request(io.RawIOBase):
-    """What a client sends, all of it within HEAD_S, however it trickles."""
+    """Reads a request, with one deadline for all of its bytes."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection, self._end = connection, time.monotonic() + HEAD_S
+        self._connection, self._end = connection, time.monotonic() + REQUEST_TIMEOUT_S
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        left = self._end - time.monotonic()
-        if left <= 0:
+        remaining = self._end - time.monotonic()
+        if remaining <= 0:
             raise TimeoutError
-        self._connection.settimeout(left)
+        self._connection.settimeout(remaining)
         return self._connection.recv_into(buffer)
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: _Server
     server_version, sys_version = "dsm", ""
-    timeout = IDLE_S
+    timeout = IDLE_TIMEOUT_S
 
     def setup(self) -> None:
-        """Before the request is read."""
+        """Apply the deadline for reading the request."""
         super().setup()
         self.rfile.close()
         self.rfile = io.BufferedReader(_Request(self.connection))
 
-    def do_GET(self) -> None:  # noqa: N802 - as the base class has it
-        """Answers one request."""
-        self.connection.settimeout(IDLE_S)
+    def do_GET(self) -> None:  # noqa: N802 - named by the base class
+        """Answer one request."""
+        self.connection.settimeout(IDLE_TIMEOUT_S)
         address = urlsplit(self.path)
-        given = parse_qs(address.query).get("token", [""])[0]
-        given = given or re.sub("(?i)^bearer ", "", self.headers.get("Authorization", ""))
+        token = parse_qs(address.query).get("token", [""])[0]
+        token = token or re.sub("(?i)^bearer ", "", self.headers.get("Authorization", ""))
         if not HOSTS.fullmatch(self.headers.get("Host", "")):
             self.send_error(HTTPStatus.MISDIRECTED_REQUEST)
-        elif not hmac.compare_digest(given.encode(), self.server.dashboard.token.encode()):
+        elif not hmac.compare_digest(token.encode(), self.server.dashboard.token.encode()):
             self.send_error(HTTPStatus.FORBIDDEN)
-        elif answer := self._answers().get(address.path):
+        elif answer := self._routes().get(address.path):
             try:
                 answer()
             except DSMError as error:
-                ended = isinstance(error, ClosedError)
-                self.send_error(HTTPStatus.GONE if ended else HTTPStatus.SERVICE_UNAVAILABLE)
+                is_closed = isinstance(error, ClosedError)
+                self.send_error(HTTPStatus.GONE if is_closed else HTTPStatus.SERVICE_UNAVAILABLE)
         else:
             self.send_error(HTTPStatus.NOT_FOUND)
 
-    def _answers(self) -> dict[str, Callable[[], None]]:
+    def _routes(self) -> dict[str, Callable[[], None]]:
         return {"/": self._frame, "/events": self._events, "/metrics": self._metrics}
 
     def _metrics(self) -> None:
         text = self.server.dashboard.metrics()
-        self._begin(CONTENT_TYPE)
+        self._send_headers(CONTENT_TYPE)
         self.wfile.write(text)
 
-    def _begin(self, kind: str, policy: str = "default-src 'none'") -> None:
+    def _send_headers(self, kind: str, policy: str = "default-src 'none'") -> None:
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Security-Policy", f"{policy}; frame-ancestors 'none'")
@@ -246,7 +251,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _frame(self) -> None:
         parts, nonce = self.server.dashboard.parts(), secrets.token_urlsafe(16)
         own = f"'nonce-{nonce}'"
-        self._begin(
+        self._send_headers(
             "text/html; charset=utf-8",
             f"default-src 'none'; connect-src 'self'; img-src data:; script-src {own}; "
             f"style-src {own}; base-uri 'none'; form-action 'none'",
@@ -258,28 +263,28 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)
             return
         try:
-            self._begin("text/event-stream; charset=utf-8")
+            self._send_headers("text/event-stream; charset=utf-8")
             sent: dict[str, str] = {}
             while True:
                 try:
                     parts = self.server.dashboard.parts()
                 except DSMError as error:
-                    if isinstance(error, ClosedError):  # after any other the browser comes again
+                    if isinstance(error, ClosedError):  # after other errors the browser reconnects
                         self.wfile.write(b"event: end\ndata: \n\n")
                     return
-                news = {part: html for part, html in parts.items() if sent.get(part) != html}
-                self.wfile.write(f"data: {json.dumps(news)}\n\n".encode())
+                changed = {part: html for part, html in parts.items() if sent.get(part) != html}
+                self.wfile.write(f"data: {json.dumps(changed)}\n\n".encode())
                 sent = parts
-                time.sleep(EVERY_S)
+                time.sleep(REFRESH_INTERVAL_S)
         finally:
             self.server.dashboard.watchers.release()
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        """A status and nothing else: what the base class would say repeats the request."""
+        """Send only a status, because the base class's error page echoes the request."""
         self.close_connection = True
         self.send_response(code)
         self.send_header("Content-Length", "0")
         self.end_headers()
 
     def log_message(self, format: str, *arguments: Any) -> None:  # noqa: A002
-        """Says nothing: requests hold the token."""
+        """Log nothing, because requests contain the token."""

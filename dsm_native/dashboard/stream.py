@@ -28,19 +28,20 @@ TOLD_SHARE = 0.05  # less waiting than this is not drawn
 
 
 class Stream:
-    """Draws lanes; remembers which function has which colour."""
+    """Draws the lanes, and gives each function a stable color."""
 
     def __init__(self) -> None:
         self._colours: defaultdict[str, int] = defaultdict(count().__next__)
 
     def colour(self, name: str) -> int:
-        """Its number, by order of appearance."""
+        """Return the number of a function's color, in order of first appearance."""
         return self._colours[name] % COLOURS
 
     def draw(self, lanes: dict[int, Lane], now: float, outages: Iterable[Outage]) -> str:
-        """All lanes with their axis."""
+        """Return the SVG of all lanes and the time axis."""
         height = AXIS + max(len(lanes), 1) * (HEIGHT + GAP)
-        now = ceil(now * SCALE / COLUMN) * COLUMN / SCALE  # so that columns keep what they sum up
+        # So that a column covers the same interval in each frame.
+        now = ceil(now * SCALE / COLUMN) * COLUMN / SCALE
         parts = [
             f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="Tasks of each node in the '
             f'last {SPAN_S:g} seconds">'
@@ -82,7 +83,7 @@ class Stream:
 
     def _bar(self, bar: Bar, now: float, top: int) -> str:
         x, width = _place(bar.start, bar.end, now)
-        width -= 1  # a gap tells it from the next
+        width -= 1  # a gap separates it from the next bar
         if width <= 0:
             return ""
         kind = f"c{self.colour(bar.name)}" if bar.name else "running"
@@ -90,7 +91,7 @@ class Stream:
         marks = ""
         if bar.waited > TOLD_SHARE:
             title += f", {bar.waited:.0%} of it waiting"
-            high = (HEIGHT - STRIPE) * bar.waited  # above it, the function's colour stays
+            high = (HEIGHT - STRIPE) * bar.waited  # the function's color stays visible above it
             y = top + HEIGHT - high
             marks = f'<rect class="waits" x="{x:.1f}" y="{y:.1f}" {_size(width, high)}/>'
         if bar.failed:
@@ -102,11 +103,11 @@ class Stream:
         )
 
 
-Outage = tuple[int, float, float, str]  # node, from, until, what happened; as time.monotonic()
+Outage = tuple[int, float, float, str]  # (node, start, end, description), with monotonic times
 
 
 def outages_of(failures: Iterable[Failure], offset: float, now: float) -> Iterable[Outage]:
-    """When nodes had no process. offset: of time.time() from time.monotonic()."""
+    """List the intervals without a node process. `offset` converts wall time to monotonic time."""
     for failure in failures:
         if failure.member == "node" and failure.node is not None:
             start = failure.when - offset
@@ -144,7 +145,7 @@ def _column(kind: str, x: float, top: int, share: float) -> str:
 def _spread(
     columns: defaultdict[int, float], start: float, end: float, share: float, now: float
 ) -> None:
-    """Adds to each column the share of it that the time covers."""
+    """Add to each column the share of it that the interval covers."""
     x, width = _place(start, end, now)
     left, right = (x - LEFT) / COLUMN, (x - LEFT + width) / COLUMN
     for column in range(int(left), int(right) + 1):
@@ -154,7 +155,7 @@ def _spread(
 
 
 def line(series: Iterable[tuple[float, float]], now: float, kind: str) -> str:
-    """A figure over the same time, as a small curve from 0 to its highest."""
+    """Draw a metric over the same period as a sparkline from 0 to its maximum."""
     points = list(series)
     top = max([value for _, value in points], default=0.0) or 1.0
     drawn = " ".join(

@@ -174,4 +174,4 @@ class Links:
             set_link(self._handle, *pair, (*(round(number) for number in numbers), cut))
 
     def __repr__(self) -> str:
-        return f"<Links of cluster {self._handle.name!r}, {len(list(self))} of them not clean>"
+        return f"<Links of cluster {self._handle.name!r}, {len(list(self))} with faults>"

@@ -57,7 +57,7 @@ class CheckReport:
     messages: list[str] = field(default_factory=list)
     repairs: list[str] = field(default_factory=list)
 
-    def joined(
+    def _merged(
         self, problems: int, repaired: int, texts: list[str], repairs: list[str]
     ) -> CheckReport:
         """Return a copy of this report with more problems and repairs added."""

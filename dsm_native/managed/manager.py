@@ -53,27 +53,68 @@ class Manager:
     # ruff: noqa: N802
 
     def list(self, sequence: Iterable[Any] = (), /) -> ListProxy:
-        """Create a shared list."""
+        """Create a shared list.
+
+        Args:
+            sequence: The initial items.
+
+        Returns:
+            A picklable proxy with the interface of `list`.
+        """
         return ListProxy._create(self._region, sequence)  # type: ignore[no-any-return]
 
     def dict(self, items: Any = (), /, **more: Any) -> DictProxy:
-        """Create a shared dictionary."""
+        """Create a shared dictionary.
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs.
+            **more: Further items with string keys.
+
+        Returns:
+            A picklable proxy with the interface of `dict`.
+        """
         return DictProxy._create(self._region, items, more)  # type: ignore[no-any-return]
 
     def Namespace(self, **attributes: Any) -> NamespaceProxy:
-        """Create an object whose attributes are shared."""
+        """Create an object whose attributes are shared.
+
+        Returns:
+            A picklable proxy whose initial attributes are the keyword arguments.
+        """
         return NamespaceProxy._create(self._region, attributes)  # type: ignore[no-any-return]
 
     def Value(self, typecode: Any, value: Any, lock: Any = True) -> ValueProxy:
-        """Create a shared value. `typecode` and `lock` are ignored, as in `multiprocessing`."""
+        """Create a shared value.
+
+        Args:
+            typecode: Ignored, as in `multiprocessing`.
+            value: The initial value.
+            lock: Ignored, as in `multiprocessing`.
+
+        Returns:
+            A picklable proxy with the attribute `value`.
+        """
         return ValueProxy._create(self._region, value)  # type: ignore[no-any-return]
 
     def Array(self, typecode: str, sequence: Iterable[Any], lock: Any = True) -> ArrayProxy:
-        """Create a shared `array.array`. Use `Cluster.array` for large arrays."""
+        """Create a shared `array.array`. Use `Cluster.array` for large arrays.
+
+        Args:
+            typecode: A type code of the `array` module.
+            sequence: The initial elements.
+            lock: Ignored, as in `multiprocessing`.
+
+        Returns:
+            A picklable proxy of fixed length.
+        """
         return ArrayProxy(self._region, typecode, sequence)
 
     def Queue(self, maxsize: int = 0) -> queues.Queue:
-        """Create a queue with the interface of `queue.Queue`."""
+        """Create a queue with the interface of `queue.Queue`.
+
+        Args:
+            maxsize: The most items that the queue holds. 0 means no limit.
+        """
         return self._cluster.queue(_name(), maxsize if operator.index(maxsize) > 0 else None)
 
     JoinableQueue = Queue
@@ -87,7 +128,11 @@ class Manager:
         return self._cluster.lock(_name(), reentrant=True)
 
     def Semaphore(self, value: int = 1) -> locks.Semaphore:
-        """Create a semaphore. The permits of a dead process are released."""
+        """Create a semaphore. The permits of a dead process are released.
+
+        Args:
+            value: The initial number of permits.
+        """
         return self._cluster.semaphore(_name(), value)
 
     def BoundedSemaphore(self, value: int = 1) -> locks.Semaphore:
@@ -108,7 +153,13 @@ class Manager:
         action: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> barriers.Barrier:
-        """Create a barrier, which breaks when a party dies."""
+        """Create a barrier, which breaks when a party dies.
+
+        Args:
+            parties: The number of callers that must wait.
+            action: Called by the last party to arrive, before the others continue.
+            timeout: The default timeout of `wait`, in seconds.
+        """
         return self._cluster.barrier(_name(), parties, action, timeout)
 
     def Pool(
@@ -118,11 +169,18 @@ class Manager:
         initargs: Iterable[Any] = (),
         maxtasksperchild: int | None = None,
     ) -> Pool:
-        """Create a pool. It uses the nodes of the manager's `cluster`, if one was given."""
+        """Create a pool. It uses the nodes of the manager's `cluster`, if one was given.
+
+        Args:
+            processes: The number of workers.
+            initializer: Runs once in each worker, before its first task.
+            initargs: The arguments of `initializer`.
+            maxtasksperchild: The number of tasks after which a worker is replaced.
+        """
         given = self._given
         return Pool(processes, initializer, initargs, maxtasksperchild, cluster=given)
 
-    # ---- its end ---------------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Do nothing, because there is no server process."""

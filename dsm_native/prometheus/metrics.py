@@ -305,7 +305,14 @@ class Counter(_Metric):
     def count_exceptions(
         self, exception: type[BaseException] | tuple[type[BaseException], ...] = Exception
     ) -> ExceptionCounter:
-        """Count the exceptions of a block or of a decorated function, and let them propagate."""
+        """Count the exceptions of a block or of a decorated function, and let them propagate.
+
+        Args:
+            exception: The exception class, or a tuple of classes, to count.
+
+        Returns:
+            A context manager that is also a decorator.
+        """
         return ExceptionCounter(self, exception)
 
 
@@ -358,11 +365,19 @@ class Gauge(_Metric):
         registries.gauge_functions[self._cluster, self.name, self._key()[2:]] = self, f
 
     def track_inprogress(self) -> InprogressTracker:
-        """Raise the gauge by one while a block or a decorated function runs."""
+        """Raise the gauge by one while a block or a decorated function runs.
+
+        Returns:
+            A context manager that is also a decorator.
+        """
         return InprogressTracker(self)
 
     def time(self) -> Timer:
-        """Set the gauge to the duration of a block or of a decorated function, in seconds."""
+        """Set the gauge to the duration of a block or of a decorated function, in seconds.
+
+        Returns:
+            A context manager that is also a decorator.
+        """
         return Timer(self, "set")
 
 
@@ -377,7 +392,11 @@ class _Observer(_Metric):
         self._observe(amount)
 
     def time(self) -> Timer:
-        """Observe the duration of a block or of a decorated function, in seconds."""
+        """Observe the duration of a block or of a decorated function, in seconds.
+
+        Returns:
+            A context manager that is also a decorator.
+        """
         return Timer(self, "observe")
 
 
@@ -427,6 +446,9 @@ class Info(_Metric):
 
     def info(self, val: Mapping[str, str]) -> None:
         """Replace the reported labels, for all processes.
+
+        Args:
+            val: The label names and their values.
 
         Raises:
             UsageError: If a key is not a valid label name or is one of the metric's labels, or if

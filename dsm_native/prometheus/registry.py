@@ -58,7 +58,11 @@ class CollectorRegistry:
             self._collectors.append(collector)
 
     def unregister(self, collector: Collector) -> None:
-        """Undo `register`. The values of a metric stay in the cluster, and in `REGISTRY`."""
+        """Undo `register`. The values of a metric stay in the cluster, and in `REGISTRY`.
+
+        Args:
+            collector: A metric or collector that was registered.
+        """
         self._metrics = {name: one for name, one in self._metrics.items() if one is not collector}
         self._collectors = [one for one in self._collectors if one is not collector]
 
@@ -67,7 +71,12 @@ class CollectorRegistry:
         return self._collect(self._find_cluster())
 
     def get_sample_value(self, name: str, labels: Mapping[str, str] | None = None) -> float | None:
-        """Return the value of one sample, or None if it does not exist. Intended for tests."""
+        """Return the value of one sample, or None if it does not exist. Intended for tests.
+
+        Args:
+            name: The name of the sample, including a suffix such as `_total`.
+            labels: All labels of the sample.
+        """
         for metric in self.collect():
             for sample in metric.samples:
                 if sample.name == name and sample.labels == (labels or {}):

@@ -52,7 +52,14 @@ class Metric:
     def add_sample(
         self, name: str, labels: dict[str, str], value: float, timestamp: float | None = None
     ) -> None:
-        """Append a sample to the family."""
+        """Append a sample to the family.
+
+        Args:
+            name: The name of the sample, including any suffix.
+            labels: The label names and their values.
+            value: The value.
+            timestamp: The time in seconds since the epoch, or None for the time of the scrape.
+        """
         self.samples.append(Sample(name, labels, value, timestamp))
 
 

@@ -105,7 +105,12 @@ start_wsgi_server = start_http_server
 
 
 def write_to_textfile(path: str | os.PathLike[str], registry: Collector = REGISTRY) -> None:
-    """Replace a file with a scrape atomically, for the node exporter's textfile collector."""
+    """Replace a file with a scrape atomically, for the node exporter's textfile collector.
+
+    Args:
+        path: The file to replace.
+        registry: The registry to report.
+    """
     path = parse_path("path", path)
     page = generate_latest(registry=registry)
     temporary = f"{path}.{os.getpid()}.{threading.get_ident()}"

@@ -150,7 +150,7 @@ class ConsensusView(TransactionSteps):
         self.target = target
         self.core = core
         self.seen = target._log_progress()[0]  # the end of the log at the last validation
-        # By the key's name, which is the write that removes it.
+        # Indexed by the encoded delete of the key, which identifies it.
         self.known: dict[bytes, _Read] = {}
         self.writes: dict[bytes, tuple[Any, bytes]] = {}
 
@@ -162,7 +162,7 @@ class ConsensusView(TransactionSteps):
 
     def _changed(self, key: Any, expected: int) -> None:
         name = self.target.name
-        try:  # as the home's copy has it: the region may wait for this very transaction
+        try:  # read the home replica directly: the region may be waiting for this transaction
             found = self.target.get_versioned(key, consistency="sequential")[1]
         except KeyNotFoundError:
             found = 0
@@ -283,7 +283,7 @@ def abort_unless_committed(words: RegionCore, number: int, undecided: int) -> bo
     try:
         words.delete(number, if_version=undecided)
     except KeyNotFoundError:
-        return False  # by another
+        return False  # aborted by another process
     except VersionConflictError:
         return bool(words.get(number, 0))  # an interrupt came just after the decision
     return False

@@ -135,6 +135,11 @@ class Region(MutableMapping[Key, Value]):
     def get(self, key: Key, default: Any = None, *, consistency: str | None = None) -> Any:
         """Return a private copy of a key's value, or `default` if the key is absent.
 
+        Args:
+            key: The key.
+            default: The result for an absent key.
+            consistency: The level for this call.
+
         Raises:
             NoReplicasAvailableError: If every replica of the object is lost.
         """
@@ -145,6 +150,10 @@ class Region(MutableMapping[Key, Value]):
 
     def get_versioned(self, key: Key, *, consistency: str | None = None) -> tuple[Value, int]:
         """Return a key's value and its version, which grows with every change of the key.
+
+        Args:
+            key: The key.
+            consistency: The level for this call.
 
         Raises:
             KeyNotFoundError: If the key is absent.
@@ -157,6 +166,11 @@ class Region(MutableMapping[Key, Value]):
         """Return the values of several keys in order, with `default` for each absent key.
 
         Each read is atomic, but the list is not a snapshot.
+
+        Args:
+            keys: The keys.
+            default: The result for an absent key.
+            consistency: The level for this call.
         """
         return [self.get(key, default, consistency=consistency) for key in keys]
 
@@ -195,7 +209,17 @@ class Region(MutableMapping[Key, Value]):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> None:
-        """Store several items. Each put is atomic, but an error can leave some items stored."""
+        """Store several items. Each put is atomic, but an error can leave some items stored.
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Raises:
+            StoreFullError: If shared memory has no space for a value.
+            LockTimeoutError: If the timeout expires.
+        """
         raise self._unsupported("put_many")
 
     def delete(
@@ -207,6 +231,12 @@ class Region(MutableMapping[Key, Value]):
         consistency: str | None = None,
     ) -> int:
         """Remove a key, and return the version at which it was removed.
+
+        Args:
+            key: The key.
+            if_version: Delete only if the key has this version.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
 
         Raises:
             KeyNotFoundError: If the key is absent.
@@ -246,6 +276,10 @@ class Region(MutableMapping[Key, Value]):
 
         The view keeps showing this value after the key is changed or deleted.
 
+        Args:
+            key: The key.
+            consistency: The level for this call.
+
         Raises:
             KeyNotFoundError: If the key is absent.
         """
@@ -265,17 +299,30 @@ class Region(MutableMapping[Key, Value]):
         return KeysView(self) if consistency is None else self._at_level(consistency).keys()
 
     def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
-        """Return a view of the (key, value) pairs, each read when it is reached. See `keys`."""
+        """Return a view of the (key, value) pairs. Each pair is read when it is reached.
+
+        Args:
+            consistency: The view is at least as recent as a `get` at this level during this call.
+        """
         return _Items(self) if consistency is None else self._at_level(consistency).items()
 
     def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
-        """Return a view of the values, each read when it is reached. See `keys`."""
+        """Return a view of the values. Each value is read when it is reached.
+
+        Args:
+            consistency: The view is at least as recent as a `get` at this level during this call.
+        """
         return _Values(self) if consistency is None else self._at_level(consistency).values()
 
     def pop(
         self, key: Key, default: Any = _MISSING, *, consistency: str | None = None
     ) -> Value | Any:
         """Remove a key atomically and return its value, or `default` if the key is absent.
+
+        Args:
+            key: The key.
+            default: The result for an absent key.
+            consistency: The level for this call.
 
         Raises:
             KeyNotFoundError: If the key is absent and no default is given.
@@ -302,7 +349,7 @@ class Region(MutableMapping[Key, Value]):
             KeyError: If the region is empty.
         """
         for key in self:
-            with contextlib.suppress(KeyNotFoundError):  # another has taken it
+            with contextlib.suppress(KeyNotFoundError):  # another process removed it
                 return key, self.pop(key)
         raise KeyNotFoundError("popitem(): region is empty") from None
 
@@ -314,6 +361,7 @@ class Region(MutableMapping[Key, Value]):
         Args:
             key: The key.
             default: The value to store.
+            consistency: The level for this call.
 
         Returns:
             The existing value, or `default` if the key was absent.
@@ -329,7 +377,12 @@ class Region(MutableMapping[Key, Value]):
             return default
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Store all items. Each put is atomic, but the update as a whole is not."""
+        """Store all items. Each put is atomic, but the update as a whole is not.
+
+        Args:
+            other: A mapping, or an iterable of (key, value) pairs.
+            **more: Further items with string keys.
+        """
         if hasattr(other, "keys") and not hasattr(other, "items"):
             other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118
         self.put_many(other)
@@ -353,6 +406,9 @@ class Region(MutableMapping[Key, Value]):
 
         Args:
             timeout: Seconds that the commit may wait for locks.
+
+        Returns:
+            The transaction, which is also its view of this region.
 
         Raises:
             TransactionAbortedError: On commit, if another process changed a key that was read.
@@ -465,7 +521,22 @@ class Region(MutableMapping[Key, Value]):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Value, int]:
-        """Wait for a change like `wait`, without blocking the event loop. Cancellation is safe."""
+        """Wait for a change like `wait`, without blocking the event loop. Cancellation is safe.
+
+        Args:
+            key: The key.
+            newer_than: The last version that the caller has seen. 0 waits until the key exists. The
+                default waits for the next change.
+            timeout: Seconds to wait. None waits without a limit.
+            consistency: The level for this call.
+
+        Returns:
+            The value and its version, or `(None, 0)` after a deletion.
+
+        Raises:
+            WaitTimeoutError: If the timeout expires.
+            ClosedError: If the cluster stops.
+        """
         from dsm_native.regions.key_wait import wait_for_async
 
         check_level(consistency)

@@ -105,7 +105,8 @@ async def wait_version_async(
         if not known:
             _schedule(name, change)
         shielded = asyncio.shield(asyncio.wrap_future(change.future))
-        # Not wait_for: that of Python 3.11 drops a cancellation that comes with the change.
+        # Avoid `wait_for`, which in Python 3.11 drops a cancellation that coincides with the
+        # change.
         async with asyncio.timeout(None if seconds == math.inf else seconds):
             return await shielded
     except TimeoutError:

@@ -71,6 +71,15 @@ class Barrier(BarrierCore):
         """Wait for all parties without blocking the event loop. See `wait`.
 
         Cancelling the waiting task breaks the barrier.
+
+        Args:
+            timeout: Seconds to wait. Defaults to the barrier's `timeout`.
+
+        Returns:
+            The number of parties that arrived before this one.
+
+        Raises:
+            BrokenBarrierError: If the barrier is broken or reset, or if the timeout expires.
         """
         end = self._end(timeout)
         while True:
@@ -104,7 +113,8 @@ class Barrier(BarrierCore):
         try:
             yield
         except BaseException:
-            self._break_generation(generation)  # nothing, if it is broken or over
+            # Does nothing if the barrier is broken or has been passed.
+            self._break_generation(generation)
             raise
 
     def _given_up(self, index: int, generation: int) -> int:

@@ -31,7 +31,7 @@ from dsm_native.regions.transaction import Transaction, await_commit, transact
 from dsm_native.sync.locks import agree
 
 REGION = OWN_REGIONS + "channels"
-HISTORY, HISTORY_MAX = 1024, 1 << 30  # messages that are kept by default, and at most
+HISTORY, HISTORY_MAX = 1024, 1 << 30  # the default and the maximum number of retained messages
 
 
 class Channel:
@@ -44,7 +44,7 @@ class Channel:
 
     def __init__(self, region: DirectRegion, name: str, history: int, read: int) -> None:
         self._region = region
-        self._read = read  # the number of the latest message that was got or lost
+        self._read = read  # the number of the last message that was read or missed
         self.name, self.history = name, history
 
     def put(self, message: Any) -> int:
@@ -80,7 +80,15 @@ class Channel:
         return found[0]
 
     async def get_async(self, timeout: float | None = None) -> Any:
-        """Return the next message without blocking the event loop. See `get`."""
+        """Return the next message without blocking the event loop. See `get`.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueEmptyError: If no message arrived in time.
+            MessagesLostError: If the reader fell behind by more than the history.
+        """
         end = deadline_of(timeout)
         while not isinstance(found := self._next(), tuple):
             left = time_left(end)
@@ -100,7 +108,8 @@ class Channel:
             try:
                 number, message = self._entry(read + 1)
             except (Exception, SystemExit):
-                # Once more: it may have been a signal's, or the former round's message's.
+                # Check again, because the wakeup may have come from a signal or from the slot's
+                # previous message.
                 await_commit(self._region, (self.name, (read + 1) % self.history))
                 if not self._is_unreadable(read + 1) or self._advance(read, read + 1):
                     raise
@@ -109,7 +118,7 @@ class Channel:
                 if self._advance(read, number):
                     return (message,)
                 continue
-            await_commit(self._region, (self.name,))  # the place was changed first
+            await_commit(self._region, (self.name,))  # the slot was written before the count
             lost = self._region.get((self.name,), 0) - self.history - read
             if self._advance(read, read + lost):
                 break
@@ -125,7 +134,7 @@ class Channel:
         entry = self._region.get(place, (0, None))
         if entry[0] >= number:
             return entry
-        await_commit(self._region, place)  # the count was changed first
+        await_commit(self._region, place)  # the count was written before the slot
         return self._region[place]
 
     def _is_unreadable(self, number: int) -> bool:

@@ -203,6 +203,9 @@ class Queue(QueueCore, Generic[Item]):
             block: Whether to wait while the queue is empty.
             timeout: Seconds to wait. None waits without a limit.
 
+        Returns:
+            The delivery, which holds the item.
+
         Raises:
             QueueEmptyError: If no item arrived in time.
             UsageError: If the queue was opened without `acknowledge=True`.
@@ -262,7 +265,15 @@ class Queue(QueueCore, Generic[Item]):
     # ---- in an event loop -----------------------------------------------------------------------
 
     async def put_async(self, item: Item, timeout: float | None = None) -> None:
-        """Append an item without blocking the event loop. See `put`."""
+        """Append an item without blocking the event loop. See `put`.
+
+        Args:
+            item: The item, which is copied.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueFullError: If the queue stayed full until the timeout.
+        """
 
         def attempt() -> bool:
             try:
@@ -296,17 +307,42 @@ class Queue(QueueCore, Generic[Item]):
         return got
 
     async def get_async(self, timeout: float | None = None) -> Item:
-        """Remove and return the first item without blocking the event loop. See `get`."""
+        """Remove and return the first item without blocking the event loop. See `get`.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Raises:
+            QueueEmptyError: If no item arrived in time.
+        """
         item: Item = await self._get_async(self.get, timeout)
         return item
 
     async def take_async(self, timeout: float | None = None) -> Delivery[Item]:
-        """Take the first item as a `Delivery` without blocking the event loop. See `take`."""
+        """Take the first item as a `Delivery` without blocking the event loop. See `take`.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            The delivery, which the caller must acknowledge.
+
+        Raises:
+            QueueEmptyError: If no item arrived in time.
+            UsageError: If the queue was opened without `acknowledge=True`.
+        """
         delivery: Delivery[Item] = await self._get_async(self.take, timeout)
         return delivery
 
     async def join_async(self, timeout: float | None = None) -> bool:
-        """Wait until every item is done, without blocking the event loop. See `join`."""
+        """Wait until every item is done, without blocking the event loop. See `join`.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if all items are done, False if the timeout expired.
+        """
         return await waiting.until(self, 1, self._is_finished, timeout)
 
     def __repr__(self) -> str:

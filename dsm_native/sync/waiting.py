@@ -22,7 +22,7 @@ os.register_at_fork(after_in_child=_sleeps.clear)
 
 
 def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Future[None]:
-    key = (id(core.handle), core.index, which, prepared)  # a sleep under way keeps its handle
+    key = (id(core.handle), core.index, which, prepared)  # a running sleep keeps its handle alive
     known = _sleeps.get(key)
     if known is None or known.done():
         for old in [old for old, under_way in list(_sleeps.items()) if under_way.done()]:
@@ -35,7 +35,7 @@ async def until(
     core: SyncCore, which: int, attempt: Callable[[], bool], timeout: float | None
 ) -> bool:
     """Repeat `attempt` until it succeeds. Return False if `timeout` seconds pass first."""
-    import asyncio  # here: a node that starts again has no time for what few tasks need
+    import asyncio  # imported on demand, so that nodes restart quickly
 
     deadline = deadline_of(timeout)
     while True:
@@ -47,7 +47,7 @@ async def until(
             return False
         told = asyncio.wrap_future(_sleep(core, which, prepared))
         try:
-            # Others may share the sleep: leaving does not end it.
+            # Other tasks may share the sleep, so cancelling this one must not end it.
             await asyncio.wait({asyncio.shield(told)}, timeout=left)
         except asyncio.CancelledError:
             core._forward_wakeup(which)

@@ -34,9 +34,9 @@ from dsm_native.testing.reads_from import (
 from dsm_native.testing.shrink import reduce_by
 from dsm_native.testing.verdict import UndecidedError, Verdict, Violation
 
-TRIALS_MAX = 2_000  # assignments of deletes to reads of absence before the search gives up
+TRIALS_MAX = 2_000  # the most assignments of deletes to reads of absent keys to try
 _TRIALS_MAX_SHRINKING = 50
-_REPAIRS_MAX = 100  # changes to the likeliest assignment before all are tried in turn
+_REPAIRS_MAX = 100  # adjustments of the likeliest assignment before the full search
 
 
 def check_causal(
@@ -109,7 +109,7 @@ def _leave_out(items: list[Operation], chunk: Sequence[Operation]) -> list[Opera
 @dataclass(slots=True)
 class _Refutation:
     reason: str
-    suspects: set[int]  # indices of operations that are likely to be enough for it
+    suspects: set[int]  # indexes of the operations that probably suffice as proof
 
 
 def _refute(
@@ -118,15 +118,15 @@ def _refute(
     rest: frozenset[Session],
     trials_max: int,
 ) -> _Refutation | None:
-    """Why no choice of a write for each read makes the history causal, or None if one does."""
+    """Return the reason that no choice of sources makes the history causal, or None."""
     candidates = candidates_of_reads(items, initial)
     for number, found in candidates.items():
         if not found:
-            reason = f"{_named(items[number])} returns a value that nobody wrote"
+            reason = f"{_named(items[number])} returns a value that was never written"
             return _Refutation(reason, {number})
     unexplained = _narrow(items, rest, candidates)
     if unexplained is not None:
-        reason = f"{_named(items[unexplained])} finds the key absent, and no delete can be why"
+        reason = f"{_named(items[unexplained])} finds the key absent, but no delete explains that"
         same_key = {n for n, item in enumerate(items) if item.key == items[unexplained].key}
         return _Refutation(reason, same_key)
     certain = certain_sources(candidates)
@@ -211,7 +211,7 @@ def _try_candidates(
     open_reads: list[int],
     trials_max: int,
 ) -> _Refutation | None:
-    """Backtracking over the reads of absence, each of which may return one of several deletes."""
+    """Search by backtracking over the deletes that each read of an absent key may have seen."""
     sources = dict(certain)
     choice = [0] * len(open_reads)
     depth = 0
@@ -254,12 +254,12 @@ def _named(operation: Operation) -> str:
 
 @dataclass(slots=True)
 class _Arbitration:
-    """The order that happens-before and the reads in ``sources`` demand of the writes."""
+    """Check the write order that happens-before and the reads in ``sources`` require."""
 
     items: Sequence[Operation]
     sources: Mapping[int, int]
     past: HappensBefore
-    # CF edge: a read showing it
+    # for each CF edge, a read that causes it
     conflicts: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def refute(self) -> _Refutation | None:

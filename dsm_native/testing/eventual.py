@@ -27,10 +27,10 @@ from dsm_native.testing.reads_from import (
 )
 from dsm_native.testing.verdict import UndecidedError, Verdict, Violation
 
-# Takes the surviving puts and deletes of a key, in any order; returns the value, None for absent.
+# Receives a key's surviving puts and deletes in any order. Returns the value, or None if absent.
 Resolver = Callable[[Plain, Sequence[Operation]], Plain]
 
-_DOUBTFUL_MAX = 12  # writes of one key that may count or not, tried in all combinations
+_DOUBTFUL_MAX = 12  # the most open writes of one key whose combinations are tried
 
 
 def check_eventual(
@@ -106,7 +106,7 @@ def _check_reads(items: list[Operation], initial: Mapping[Plain, Plain]) -> Viol
 
 
 def _ends(items: list[Operation], cycle: list[int]) -> set[int]:
-    """The operations of a cycle where it changes from one session to another, or back in time."""
+    """Return the operations at which a cycle changes session or goes back in time."""
     ends = set()
     for first, second in zip(cycle, cycle[1:] + cycle[:1], strict=True):
         if items[first].session != items[second].session or first > second:
@@ -154,7 +154,7 @@ def _check_rest(
 def _possible_histories(
     key: Plain, items: list[Operation], held: Operation
 ) -> Iterator[list[Operation]]:
-    """The operations of a key with each choice of its open writes; those that were read count."""
+    """Yield a key's operations for each subset of its open writes. Observed writes always count."""
     seen = {id(item) for item in without_unread_open_puts(items) if item.kind == "put"}
     doubtful = [item for item in items if item.is_open and item.may_write and id(item) not in seen]
     certain = [item for item in items if not item.is_open or id(item) in seen]
@@ -163,7 +163,7 @@ def _possible_histories(
 
 
 def _survivors(items: list[Operation], initial: Mapping[Plain, Plain]) -> list[Operation]:
-    """The writes of one key that no other write supersedes."""
+    """Return the writes of one key that no other write supersedes."""
     past = HappensBefore(items, certain_sources(candidates_of_reads(items, initial)))
     latest = [0] * (max(past.lane, default=0) + 1)
     writes = [number for number, item in enumerate(items) if item.may_write]

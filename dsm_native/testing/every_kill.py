@@ -97,7 +97,8 @@ def _run(function: Callable[[], object], step: int) -> tuple[bool, str]:
     """Run one child. Return whether it was killed, and the interrupted call or its error."""
     ours, theirs = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # threads of ours bear it
+        # This package's threads tolerate a fork.
+        warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
         _in_child(function, step, theirs)
@@ -105,7 +106,7 @@ def _run(function: Callable[[], object], step: int) -> tuple[bool, str]:
     with open(ours, "rb") as pipe:
         told = pipe.read().decode()
     _, status = os.waitpid(child, 0)
-    if status and not told:  # each further run would end so, too
+    if status and not told:  # every further run would fail in the same way
         return False, f"its process ended with status {os.waitstatus_to_exitcode(status)}"
     return os.WIFSIGNALED(status), told
 
@@ -147,7 +148,7 @@ def _count_calls(last: int, pipe: int) -> None:
 
 def _classes() -> list[tuple[type, str]]:
     """Return the public classes and their subclasses, each with its public name."""
-    package = sys.modules[_PACKAGE]  # which this module, standing below it, does not import
+    package = sys.modules[_PACKAGE]  # a higher layer, so it is not imported here
     known: dict[type, str] = {}
     for name in package.__all__:
         found = getattr(package, name)  # imports lazily exported classes

@@ -96,7 +96,7 @@ class HappensBefore:
 
 
 class Writes:
-    """The writes among ``items``, given in ascending order, by key and session."""
+    """Group the writes among ``items`` by key and session, in ascending order."""
 
     def __init__(
         self, items: Sequence[Operation], order: HappensBefore, writes: Iterable[int]
@@ -136,7 +136,7 @@ def sort_topologically(before: Sequence[Sequence[int]]) -> tuple[list[int], list
                 order.append(other)
     if len(order) == count:
         return order, []
-    # Every operation left over has another one before it: walk back until one comes again.
+    # Every remaining operation has a predecessor, so walking back must reach a cycle.
     here = next(number for number in range(count) if missing[number])
     seen: dict[int, int] = {}
     walk: list[int] = []

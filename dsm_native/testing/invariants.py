@@ -26,8 +26,11 @@ class Invariant:
 
     name = "invariant"
     part: int | None = None
-    """Which part of `Outputs` it looks at; `stepped` is not called where that part is empty. None:
-    it is shown every step that has outputs."""
+    """The field of `Outputs` to observe.
+
+    `stepped` is skipped if that field is empty. With None, it is called for every step that has
+    outputs.
+    """
 
     def __init__(self) -> None:
         self.checks = 0
@@ -35,10 +38,24 @@ class Invariant:
     def started(
         self, node: int, protocol: Protocol, durable: Mapping[Hashable, Any], now: int
     ) -> None:
-        """Called when a node starts or restarts from its durable state."""
+        """Called when a node starts or restarts from its durable state.
+
+        Args:
+            node: The node's id.
+            protocol: Its new protocol object.
+            durable: The state from which it starts.
+            now: The true time in microseconds.
+        """
 
     def stepped(self, node: int, protocol: Protocol, outputs: Outputs, now: int) -> None:
-        """Called after a node handled one input and returned `outputs`. `now` is true time."""
+        """Called after a node has handled one input.
+
+        Args:
+            node: The node's id.
+            protocol: Its protocol object.
+            outputs: The outputs that the protocol returned.
+            now: The true time in microseconds.
+        """
 
     def crashed(self, node: int) -> None:
         """Called when a node crashes and loses the state that was not durable."""

@@ -43,7 +43,7 @@ from dsm_native.testing.verdict import UndecidedError, Verdict, Violation
 
 EFFORT_MAX = 5_000_000  # configurations visited before the search gives up
 _NAMED_MAX = 6  # values listed in a message
-_EFFORT_MAX_SHRINKING = 200_000  # the same for one attempt to shrink the explanation
+_EFFORT_MAX_SHRINKING = 200_000  # the budget of one attempt to shrink the explanation
 
 
 def check_linearizable(
@@ -95,7 +95,7 @@ def _check_key(items: list[Operation], initial: Plain, effort_max: int) -> Viola
             return False
 
     core = shrink_register(_shortest_prefix(items, is_refuted), initial, is_refuted)
-    # Readers know the operations as they were recorded, which is at least as telling.
+    # Report the operations as they were recorded, which proves at least as much.
     recorded = {(item.session, item.invoked): item for item in items}
     if len(core) <= READABLE_MAX:
         core = [recorded[item.session, item.invoked] for item in core]
@@ -154,7 +154,7 @@ def _counted(count: int) -> str:
 
 @dataclass(slots=True)
 class Obstacle:
-    """The first operation that cannot return, and the values the key can have had by then."""
+    """The first operation that cannot return, and the key's possible values at that point."""
 
     step: Step
     held: list[Plain]
@@ -166,7 +166,7 @@ _Configuration = tuple[int, int, int]
 
 @dataclass(slots=True)
 class _Interchangeable:
-    """Open operations that differ in nothing but the time from which they may happen."""
+    """Open operations that differ only in their invocation time."""
 
     mask: int = 0
     entries: list[tuple[int, Step]] = field(default_factory=list)  # bit, step
@@ -179,12 +179,14 @@ class _Search:
     frontier: set[_Configuration]
     pending: list[tuple[int, int, Step]] = field(default_factory=list)  # returned, bit, step
     opened: dict[int, _Interchangeable] = field(default_factory=dict)  # by symmetry
-    opened_of: dict[int, list[_Interchangeable]] = field(default_factory=dict)  # by token asked
-    opened_blind: list[_Interchangeable] = field(default_factory=list)  # those that ask for none
+    opened_of: dict[int, list[_Interchangeable]] = field(default_factory=dict)  # by required token
+    # Steps that require no token.
+    opened_blind: list[_Interchangeable] = field(default_factory=list)
     opened_count: int = 0
-    waiting: list[tuple[int, Step]] = field(default_factory=list)  # bit, step that only looks
-    last_asked: dict[int, int] = field(default_factory=dict)  # token: event of its last asker
-    last_asked_below: list[tuple[float, int]] = field(default_factory=list)  # the same, counters
+    waiting: list[tuple[int, Step]] = field(default_factory=list)  # bit, read-only step
+    # Token -> the last event that requires it.
+    last_asked: dict[int, int] = field(default_factory=dict)
+    last_asked_below: list[tuple[float, int]] = field(default_factory=list)  # the same for counters
     now: int = 0
     looks_ahead: bool = True
 
@@ -237,7 +239,7 @@ def _accumulate(asked: list[tuple[float, int]]) -> None:
 
 
 def _events(steps: list[Step]) -> list[tuple[int, int, int, Step]]:
-    """Invocations and returns in time; at one instant invocations come first, as they overlap."""
+    """Sort the events by time. At equal times invocations come first, so the calls overlap."""
     events = []
     for step in steps:
         operation = step.operation
@@ -249,7 +251,7 @@ def _events(steps: list[Step]) -> list[tuple[int, int, int, Step]]:
 
 
 def _open(search: _Search, step: Step) -> None:
-    """From now on ``step`` may happen."""
+    """Make ``step`` eligible to take effect."""
     alike = search.opened.get(step.symmetry)
     if alike is None:
         alike = search.opened[step.symmetry] = _Interchangeable()
@@ -292,7 +294,7 @@ def _return(search: _Search, bit: int, step: Step) -> Obstacle | None:
         if search.effort_left < 0:
             raise UndecidedError(
                 f"key {step.operation.key!r} needs too many configurations: {len(seen)} at "
-                f"{step.operation.describe()}, with {len(search.pending)} writes under way and "
+                f"{step.operation.describe()}, with {len(search.pending)} writes in progress and "
                 f"{search.opened_count} open"
             )
         for following in _successors(search, configuration):
@@ -317,7 +319,7 @@ def _return(search: _Search, bit: int, step: Step) -> Obstacle | None:
 
 
 def _keep_minimal(masks: list[int], used: int) -> bool:
-    """Add ``used`` unless a mask already there uses no more; drop those that use more."""
+    """Add the mask ``used`` unless a subset of it is present, and drop its supersets."""
     if any(mask & used == mask for mask in masks):
         return False
     masks[:] = [mask for mask in masks if mask & used != used]
@@ -326,7 +328,7 @@ def _keep_minimal(masks: list[int], used: int) -> bool:
 
 
 def _successors(search: _Search, configuration: _Configuration) -> list[_Configuration]:
-    """The configurations one write later."""
+    """Return the configurations that one more write can reach."""
     token, done, used = configuration
     register = search.register
     if register.is_rising and search.last_asked_below:

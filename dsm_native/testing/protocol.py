@@ -82,25 +82,34 @@ class Outputs(NamedTuple):
 
 
 NOTHING = Outputs()
-"""The outputs of an input that changed nothing outside."""
+"""The outputs of an input that has no external effect."""
 
 
 class Protocol(_Structural):
     """One node's protocol state, which a driver advances with `step` and `tick`."""
 
     def step(self, message: Any, now: int) -> Outputs:
-        """Handle one message from a peer, a client or this node, and return the actions."""
+        """Handle one message from a peer, a client or this node, and return the actions.
+
+        Args:
+            message: The message.
+            now: The node's local time in microseconds.
+        """
         ...
 
     def tick(self, now: int) -> Outputs:
-        """Handle the passage of time and return the actions. No call interval is guaranteed."""
+        """Handle the passage of time and return the actions. No call interval is guaranteed.
+
+        Args:
+            now: The node's local time in microseconds.
+        """
         ...
 
 
 Factory: TypeAlias = Callable[[int, Mapping[Hashable, Any], int, int], Protocol]
 """`factory(node, durable, seed, now)` builds a node at its first start and at each restart.
 
-`durable` holds what earlier incarnations of this node made durable (key -> value, in the order of
-each key's first write; empty at the first start); the factory must not keep or change the mapping
-itself. `seed` differs between incarnations, and is the protocol's only source of randomness.
+`durable` maps the keys that earlier incarnations persisted to their values, in order of first
+write. It is empty at the first start, and the factory must not retain or modify it. `seed` differs
+between incarnations and is the protocol's only source of randomness.
 """

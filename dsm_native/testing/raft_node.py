@@ -77,7 +77,7 @@ class RaftNode:
     def _complete(self, outputs: RaftOutputs, now: int) -> Outputs:
         """Apply committed entries, and add replies and snapshots to the core's outputs."""
         if not outputs.apply and self._unsent is None:
-            # Most inputs: there is nothing to add, and both tuples have the same fields.
+            # The usual case: there is nothing to add, and both tuples have the same fields.
             return cast(Outputs, outputs)
         persist: tuple[Any, ...] = outputs.persist
         after: tuple[Any, ...] = outputs.send_after_persist

@@ -79,12 +79,12 @@ def candidates_of_reads(
 
 
 def certain_sources(candidates: Mapping[int, list[int]]) -> dict[int, int]:
-    """The write of each read that has one candidate only."""
+    """Map each read that has only one candidate to that write."""
     return {number: found[0] for number, found in candidates.items() if len(found) == 1}
 
 
 def _deletes_for(read: int, items: Sequence[Operation], deletes: list[int]) -> list[int]:
-    """Deletes that a read of absence may return: first the latest that had ended, in real time."""
+    """List the deletes that a read of an absent key may have seen, latest completed first."""
     get = items[read]
 
     def unlikelihood(number: int) -> tuple[bool, bool, int]:

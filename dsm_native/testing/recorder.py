@@ -93,6 +93,9 @@ class Recorder:
             key: The key.
             value: The value to write or add.
             expected: The value or version that a conditional write expects.
+
+        Raises:
+            HistoryError: If `kind` is unknown.
         """
         if kind not in KINDS:
             raise HistoryError(f"the kind {kind!r} is none of {KINDS}")
@@ -101,8 +104,8 @@ class Recorder:
         record |= {"value": encode_plain(value), "expected": encode_plain(expected)}
         record["invoked"] = self._tick()
         self._write(record)
-        # The call begins after the write, so the later time is the tighter bound; it is used
-        # when the operation returns, and an operation that never does keeps the earlier one.
+        # The call starts after the write, so this later time is a tighter bound. It is recorded
+        # when the operation returns. An open operation retains the earlier time.
         self._pending = {"kind": kind, "invoked": self._tick()}
 
     def returned(self, value: Plain = None, result: Plain = None) -> None:

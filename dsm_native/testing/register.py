@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 from dsm_native.testing.history import HistoryError, Operation, Plain
 
-ABSENT = 0  # the token of a key that is not there
-UNSEEN = 1  # the token of every value that no operation asks about
+ABSENT = 0  # the token of an absent key
+UNSEEN = 1  # the token of all values that no operation observes
 FIRST_TOKEN = 2
 
 KEEP = -1  # Step.writes: the step leaves the key as it is
@@ -69,7 +69,7 @@ class Register:
     asking_unreported: list[Step] = field(default_factory=list)
 
     def token(self, value: Plain) -> int:
-        """The token of a value; values of different types are different (1, 1.0, True)."""
+        """Return a value's token. Values of different types differ, such as 1, 1.0 and True."""
         if value is None:
             return ABSENT
         key = (type(value), value)
@@ -83,7 +83,7 @@ class Register:
         return self.values[token]
 
     def number(self, token: int) -> float:
-        """The value of a token of a counter, where absence counts as 0."""
+        """Return the number that a counter's token represents. An absent key counts as 0."""
         value = self.values[token]
         return value if isinstance(value, int | float) else 0
 
@@ -95,7 +95,7 @@ class Register:
         return token if token in self.unique else None
 
     def after(self, step: Step, token: int) -> int:
-        """The token that ``step`` leaves when it finds ``token``, or REFUSED."""
+        """Return the token after ``step`` is applied to ``token``, or REFUSED."""
         if token == step.refuses or (step.accepts is not None and token not in step.accepts):
             return REFUSED
         if step.writes >= 0:
@@ -122,7 +122,7 @@ def compile_register(
         VersionConflictFound: If the versions alone are contradictory.
         HistoryError: If a conditional write depends on a value that was written twice.
     """
-    register = Register([], ABSENT, [None, "<a value nobody asks about>"])
+    register = Register([], ABSENT, [None, "<an unobserved value>"])
     register.initial = register.token(initial)
     of_version = _values_by_version(operations, _written_twice(operations, initial))
     for position, operation in enumerate(operations):
@@ -171,8 +171,8 @@ def _compile(
     elif operation.expected in of_version:
         _compile_condition(register, step, register.token(of_version[operation.expected]))
     else:
-        # Nobody reports that version. A conflict is what was to be expected; a success must have
-        # found a write that did not live to report its version, which is assigned at the end.
+        # No operation reports that version, so a conflict is expected. A success must have seen a
+        # write that was killed before it reported its version. That write is assigned at the end.
         _compile_condition(register, step, NOTHING)
         register.asking_unreported.append(step)
     return step
@@ -198,7 +198,7 @@ def _assign_unreported(register: Register, of_version: dict[int, Plain]) -> None
 
 
 def _written_twice(operations: Sequence[Operation], initial: Plain) -> set[tuple[type, Plain]]:
-    """The values that more than one write, or a write and the beginning, may have left."""
+    """Return the values with several possible sources, counting the initial state as one."""
     once = {(type(initial), initial)}
     twice: set[tuple[type, Plain]] = set()
     for operation in operations:
@@ -212,7 +212,7 @@ def _written_twice(operations: Sequence[Operation], initial: Plain) -> set[tuple
 def _values_by_version(
     operations: Sequence[Operation], twice: set[tuple[type, Plain]]
 ) -> dict[int, Plain]:
-    """Which value each version names; raises VersionConflictFound on a contradiction."""
+    """Map each version to its value. Raise VersionConflictFound on a contradiction."""
     named: dict[int, Operation] = {}
     written: dict[int, Operation] = {}
     replaced: dict[int, Operation] = {}
@@ -259,7 +259,7 @@ def _check_versions_usable(register: Register) -> None:
 
 
 def _find_unique(register: Register) -> None:
-    """Find the tokens that one step leaves, or the beginning of the history, and nothing else."""
+    """Find the tokens whose only source is one step or the initial state."""
     sources: dict[int, int] = {register.initial: 1}
     for step in register.steps:
         if step.writes >= 0:

@@ -1,11 +1,11 @@
-"""A replica of a set of keys that agrees with its peers by anti-entropy.
+"""A replica of a set of keys that converges with its peers by anti-entropy.
 
-Now and then it walks its digest tree against that of a random peer (`Exchange`), sends the items
-of each bucket that differs, and the peer works out the smallest repair (`repair_set`): it takes
-what it lacks and sends back what the other lacks. Nothing that both hold the same travels.
+The node periodically compares its digest tree with that of a random peer (`Exchange`), and sends
+the items of each bucket that differs. The peer computes the smallest repair (`repair_set`), stores
+the items that it lacks, and returns those that the sender lacks.
 
-A client's message "put" has body (key_hash, key_check, version) and is answered by "stored" with
-the same body once the version, or a greater one, is durable. `apply` holds each `Item` taken in.
+A client sends "put" with the body (key_hash, key_check, version). The reply "stored" has the same
+body, and is sent once that version or a greater one is durable. `apply` lists each accepted `Item`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Key = tuple[int, int]
 
 
 class ReplicaNode:
-    """One replica; greater versions win. `rounds` counts the exchanges that it began."""
+    """One replica, in which the greater version wins. `rounds` counts the exchanges it started."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class ReplicaNode:
         self._due = now + self._stream.randrange(every_us)
         self._exchange: Exchange | None = None
         self._asked = (0, 0)
-        """The peer of the exchange, and when it was asked last."""
+        """The peer of the current exchange, and the time of the last request."""
         for item in initial:
             self._put(item)
         for key, version in durable.items():
@@ -56,7 +56,7 @@ class ReplicaNode:
             self._put(Item(key_hash, key_check, Version(*version)))
 
     def step(self, message: Message, now: int) -> Outputs:
-        """Takes a put, or a message of a peer's exchange or of its own."""
+        """Handle a client's put or a message of an exchange."""
         if message.kind == "put":
             taken = self._take([message.body])
             return taken._replace(
@@ -72,7 +72,7 @@ class ReplicaNode:
         return self._repair(message)
 
     def tick(self, now: int) -> Outputs:
-        """Begins an exchange when it is due, or asks again."""
+        """Start an exchange if one is due, or repeat the pending request."""
         if self._exchange is not None and now - self._asked[1] >= self._resend_us:
             return self._ask(now)
         if now < self._due or not self._peers:
@@ -103,7 +103,7 @@ class ReplicaNode:
         return Outputs(sends + more.send_now)
 
     def _repair(self, message: Message) -> Outputs:
-        """The other's items of a bucket against our own: what moves, and which way."""
+        """Compare a peer's bucket with the local one, and repair both sides."""
         bucket, theirs = message.body
         moves = repair_set([theirs, self._held(bucket)])
         taken = self._take([move.item for move in moves if 1 in move.targets])
@@ -123,7 +123,7 @@ class ReplicaNode:
         return Outputs(persist=writes, apply=tuple(taken))
 
     def _put(self, item: Item) -> bool:
-        """Holds an item unless it holds a version that is as great."""
+        """Store an item unless an equal or greater version is present."""
         key = (item.key_hash, item.key_check)
         held = self.items.get(key)
         if held is not None:

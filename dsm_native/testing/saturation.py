@@ -55,7 +55,7 @@ def saturate(
 def _sources(
     items: Sequence[Operation], steps: Mapping[int, Step], registers: Mapping[Plain, Register]
 ) -> dict[int, int]:
-    """The one step that can have written what a step asks for, where there is just one."""
+    """Map each step to the writer of the value that it requires, if that writer is unique."""
     writer = {
         (items[number].key, step.writes): number
         for number, step in steps.items()

@@ -1,8 +1,8 @@
-"""Scenario files: commands and, under a line of dashes, what they must print.
+"""Scenario files, which list commands and their expected output.
 
-A file is a list of blocks parted by blank lines. A block is comment lines (`#`), command lines, the
-line `----`, and the expected lines. `rewritten` runs the commands and gives back the file with what
-they printed in fact: equal to the file, or a difference to be read and judged as one.
+Blank lines separate the blocks of a file. A block has comment lines (`#`), command lines, the line
+`----`, and the expected lines. `rewritten` runs the commands and returns the file with their actual
+output, which the caller compares with the original.
 """
 
 from __future__ import annotations
@@ -28,7 +28,15 @@ def _rewritten_block(lines: list[str], execute: Execute) -> list[str]:
 
 
 def rewritten(text: str, execute: Execute) -> str:
-    """The scenario with the lines that its commands print now. `execute` runs one command line."""
+    """Run a scenario and return its text with the actual output of each block.
+
+    Args:
+        text: The contents of a scenario file.
+        execute: Runs one command line and returns the lines that it prints.
+
+    Returns:
+        The new text. It equals `text` if every command printed the expected lines.
+    """
     blocks: list[list[str]] = [[]]
     for line in text.splitlines():
         if line.strip():

@@ -85,7 +85,7 @@ def check_sequential(
 
 
 def _refute(items: list[Operation], initial: Mapping[Plain, Plain], effort_max: int) -> str | None:
-    """Why no order explains the history, or None when one does."""
+    """Return the reason that no order explains the history, or None."""
     registers, steps = _compile(items, initial, merges_unseen=False)
     known = {
         key: {step.writes for step in register.steps} | {register.initial}
@@ -95,7 +95,7 @@ def _refute(items: list[Operation], initial: Mapping[Plain, Plain], effort_max: 
         if step.accepts is not None and not items[number].is_open:
             key = items[number].key
             if not registers[key].has_sums and not step.accepts & known[key]:
-                return f"nobody wrote what {items[number].describe()} found"
+                return f"{items[number].describe()} found a value that was never written"
     order = saturate(items, steps, registers)
     if order.cycle:
         return (
@@ -111,7 +111,7 @@ def _refute(items: list[Operation], initial: Mapping[Plain, Plain], effort_max: 
 def _compile(
     items: Sequence[Operation], initial: Mapping[Plain, Plain], merges_unseen: bool
 ) -> tuple[dict[Plain, Register], dict[int, Step]]:
-    """The registers by key, and the steps by index of their operation."""
+    """Return the registers by key, and the steps by operation index."""
     of_key: dict[Plain, list[int]] = {}
     for number, item in enumerate(items):
         of_key.setdefault(item.key, []).append(number)
@@ -160,7 +160,8 @@ class _Search:
     lanes: list[list[int]] = field(default_factory=list)  # the operations of each session
     at: list[int] = field(default_factory=list)  # the position of each session
     tokens: dict[Plain, int] = field(default_factory=dict)
-    asked: dict[tuple[Plain, int], int] = field(default_factory=dict)  # how many are still to ask
+    # The number of remaining steps that need each token.
+    asked: dict[tuple[Plain, int], int] = field(default_factory=dict)
     sensitive: set[Plain] = field(default_factory=set)  # keys whose token always matters
     trail: list[tuple[int, Plain, int]] = field(default_factory=list)  # lane, key, token before
     completed_left: int = 0
@@ -183,13 +184,13 @@ class _Search:
                 self.sensitive.add(key)
 
     def _asks(self, number: int, step: Step) -> list[tuple[Plain, int]]:
-        """The key and token that can only be left once this step is done, if any."""
+        """Return the key and token that must not be overwritten before this step, if any."""
         key = self.items[number].key
         token = self.registers[key].asked_of_one(step)
         return [] if token is None else [(key, token)]
 
     def finds_order(self) -> bool:
-        """Depth-first over the sessions' positions, with an explicit stack."""
+        """Search the sessions' positions depth first, with an explicit stack."""
         dead: set[tuple[tuple[int, ...], frozenset[tuple[Plain, int]]]] = set()
         self._advance_freely()
         stack = [(self._place(), len(self.trail), self._choices())]
@@ -225,7 +226,7 @@ class _Search:
         return tuple(self.at), frozenset(live)
 
     def _head(self, lane: int) -> int | None:
-        """The next operation of a session, if all that must precede it is done."""
+        """Return a session's next operation, if all its predecessors are done."""
         if self.at[lane] == len(self.lanes[lane]):
             return None
         number = self.lanes[lane][self.at[lane]]
@@ -235,11 +236,11 @@ class _Search:
         return number
 
     def _rank(self, number: int) -> int:
-        """The position of an operation among those of its session that are searched."""
+        """Return an operation's position among the searched operations of its session."""
         return self.order.place[number] if number in self.steps else -1
 
     def _after(self, number: int) -> int:
-        """The token that the operation would leave, or REFUSED."""
+        """Return the token after the operation, or REFUSED."""
         step, key = self.steps[number], self.items[number].key
         token = self.tokens[key]
         after = self.registers[key].after(step, token)
@@ -257,7 +258,7 @@ class _Search:
         return [lane for _, _, lane in sorted(heads)]
 
     def _advance_freely(self) -> None:
-        """Take every step that is right to take at once, whatever comes later."""
+        """Take every step that is safe regardless of later choices."""
         has_advanced = True
         while has_advanced:
             has_advanced = False

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from dsm_native.testing.happens_before import sort_topologically
 
 Key = Hashable
-INITIAL = ""  # the writer of what was there before, which for an absent key is nothing
+INITIAL = ""  # the writer of the initial state, including absent keys
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ Predicate = Callable[[list[Operation]], bool]
 Reduction = Callable[[list[Operation], Sequence[Operation]], list[Operation]]
 
 READABLE_MAX = 12  # operations in an explanation that need no further weakening
-_VISITS_MAX = 250_000  # operations looked at in all attempts of one reduction together
+_VISITS_MAX = 250_000  # the budget of operations for all attempts of one reduction
 _ENDS = (8, 64, 512)  # how many operations at the end of a history are tried for an explanation
 _NEVER = float("inf")
 
@@ -56,9 +56,9 @@ def shrink_register(
 
 
 def _all_but_the_end(items: list[Operation], count: int, initial: Plain) -> list[Operation]:
-    """All but the last ``count`` operations and the writes whose values those ask for.
+    """Select all operations except the last ``count`` and the writes that those observed.
 
-    A history is refuted by its end, and most often by what its end asks for.
+    The end of a history refutes it, usually together with the writes that it observed.
     """
     register = compile_register(items, initial)
     kept = {step.position: step for step in register.steps if step.position >= len(items) - count}
@@ -107,7 +107,7 @@ def reduce_by(
 
 
 def _weaken(items: list[Operation], chunk: Sequence[Operation]) -> list[Operation]:
-    """Make the writes of a stretch open."""
+    """Turn the writes of a chunk into open operations."""
     chosen = set(map(id, chunk))
     return [
         item._replace(returned=None, result=None)
@@ -126,7 +126,7 @@ def leave_out_of_register(
     gone = {number for number, item in enumerate(items) if id(item) in chosen}
     count = -1
     while count != len(gone):
-        # A write that leaves may have been the one that lay in between, so look at all again.
+        # A removed write may have hidden another one, so check all steps again.
         count = len(gone)
         staying = [step for step in register.steps if step.position not in gone]
         observers = _Observers(staying, register.unique)
@@ -137,7 +137,7 @@ def leave_out_of_register(
             if step.writes == KEEP:
                 continue
             if step.writes == SUM and step.operation.is_open:
-                # What an open sum may have changed, an earlier open one may have changed too.
+                # An earlier open add may have affected everything that a later one did.
                 if step.operation.invoked >= sum_from:
                     continue
                 sum_from = step.operation.invoked
@@ -148,7 +148,7 @@ def leave_out_of_register(
 
 
 class _Between:
-    """The unconditional writes that stay: they hide what was written before they were invoked."""
+    """The remaining unconditional writes, which hide values written before their invocation."""
 
     def __init__(self, staying: list[Step]) -> None:
         writes = sorted(
@@ -162,7 +162,7 @@ class _Between:
             self._first_return[number] = min(writes[number][1], self._first_return[number + 1])
 
     def first_return_after(self, step: Step) -> float:
-        """The earliest return of a write that was invoked after ``step`` had returned."""
+        """Return the earliest return time of a write that was invoked after ``step`` returned."""
         returned = step.operation.returned
         if returned is None:
             return _NEVER
@@ -170,7 +170,7 @@ class _Between:
 
 
 class _Observers:
-    """Which of the steps that stay depend on the token that they find."""
+    """The remaining steps that depend on the current token."""
 
     def __init__(self, staying: list[Step], written_once: set[int]) -> None:
         self._between = _Between(staying)

@@ -105,5 +105,7 @@ def shortest_failure(
     smallest = shrink(untraced, plan)
     trace: list[str] = []
     failure = failure_of(traced, smallest)
-    assert failure is not None, "a run that failed does not fail again: it is not deterministic"
+    assert failure is not None, (
+        "cannot shrink the plan: a run that failed does not fail again; make it deterministic"
+    )
     return story(failure, smallest, trace)

@@ -257,7 +257,7 @@ class Simulation:
             heapq.heappush(self._agenda, (arrival, self._order, _DELIVER, message, None))
 
     def _carry_out(self, machine: Machine, outputs: Outputs) -> None:
-        """The part of the outputs that waits for the disk, once the disk is done."""
+        """Carry out the outputs that waited for the disk."""
         machine.write(outputs.persist)
         for message in outputs.send_after_persist:
             self._send(message)
@@ -307,7 +307,7 @@ class Simulation:
             self._trouble(self.machines[fault.nodes[0]], fault, begins)
 
     def _trouble(self, machine: Machine, fault: Fault, begins: bool) -> None:
-        """A fault of one machine."""
+        """Apply a fault that affects one machine."""
         if fault.kind == "skew":
             machine.clock.change_rate(self.now, int(fault.amount) if begins else 0)
         elif fault.kind == "slow_disk":

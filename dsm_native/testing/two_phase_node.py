@@ -1,7 +1,7 @@
-"""A node of two-phase commit: any number of transactions, in either role.
+"""A two-phase commit node, which is coordinator or participant of any number of transactions.
 
-It speaks the interface of `protocol.py`: log records in `persist`, under (role, transaction);
-outcomes in `apply`, as (role, transaction, outcome).
+It implements the interface of `protocol.py`. `persist` holds log records under the key (role,
+transaction), and `apply` holds (role, transaction, outcome).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Outputs
 
 
 class TwoPhaseNode:
-    """One node: coordinator of what clients begin here, participant of what others begin.
+    """Coordinates the transactions that clients start here, and participates in the others.
 
-    A client's message has kind "begin" and body (transaction, participants); it is answered by
-    "committed" or "aborted". `vote(transaction)` is the application's say: "yes", "no", "read-only"
-    or None for "not yet". `words` maps a transaction to its `DecisionWord` and is shared by all
-    nodes; with `options.non_blocking` the coordinator opens one there.
+    A client sends kind "begin" with the body (transaction, participants). The reply is "committed"
+    or "aborted". `vote(transaction)` returns the application's vote: "yes", "no", "read-only", or
+    None if it is undecided. `words` maps each transaction to its `DecisionWord` and is shared by
+    all nodes. With `options.non_blocking`, the coordinator creates that word.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class TwoPhaseNode:
             side.recover(value)
 
     def step(self, message: Any, now: int) -> Outputs:
-        """Takes a message of a peer or a client."""
+        """Handle a message from a peer or a client."""
         kind = message.kind
         if kind == "begin":
             transaction, members = message.body
@@ -80,7 +80,7 @@ class TwoPhaseNode:
         return self._settle(side, side.receive(message, now), now)
 
     def tick(self, now: int) -> Outputs:
-        """Lets every side look at the clock."""
+        """Handle the timeouts of every coordinator and participant."""
         total = NOTHING
         sides: list[Coordinator | Participant] = list(self.coordinators.values())
         sides += self.participants.values()
@@ -106,7 +106,7 @@ class TwoPhaseNode:
         return Outputs(() if answer is None else (answer,), (), (), ())
 
     def _settle(self, side: Coordinator | Participant, asked: Any, now: int) -> Outputs:
-        """Do what the call asked for besides messages: vote, decide, answer the client."""
+        """Carry out a call's other effects: vote, decide, and reply to the client."""
         outputs = Outputs(*asked)
         outcome, once_durable, wanted = side.outcome, side.outcome_once_durable, side.decide
         if isinstance(side, Coordinator) and outcome != "none":

@@ -140,7 +140,7 @@ def test_who_gets_no_standby_is_told(shared, monkeypatch):
         raise OSError(errno.EMFILE, "Too many open files")
 
     local = threading.Lock()
-    with pytest.warns(RuntimeWarning, match="no process saves.*storage that pickles"):
+    with pytest.warns(RuntimeWarning, match="no process saves.*picklable backing store"):
         shared.cache("unpicklable", save=lambda *_: local, write="back")
     monkeypatch.setattr("dsm_native.nodes.lifetimes.pidfd_open", refuse)
     with pytest.warns(RuntimeWarning, match="no process saves.*Too many open files"):

@@ -173,7 +173,7 @@ def test_without_a_cluster_it_says_what_to_do():
 
 @pytest.mark.parametrize("function", [lambda: 1, functools.partial(print, 1)])
 def test_functions_without_a_name_are_refused(function):
-    with pytest.raises(dsm.UsageError, match="define one by `def`"):
+    with pytest.raises(dsm.UsageError, match="define it with `def`"):
         dsm.memoize("results")(function)
 
 

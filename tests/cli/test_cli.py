@@ -189,7 +189,7 @@ def test_the_demo_does_real_work_and_cleans_up():
     result = dsm_command("demo", "--nodes", "3", "--height", "80")
     assert result.returncode == 0, result.stdout + result.stderr
     assert "all matched" in result.stdout
-    assert "One of them is killed on the way" in result.stdout
+    assert "One of them is killed midway" in result.stdout
     assert "@@@@@@@@" in result.stdout  # the picture
 
 

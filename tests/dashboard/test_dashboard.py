@@ -240,7 +240,7 @@ def test_without_descriptors_it_rests_and_then_goes_on(shared, monkeypatch):
 
 
 def test_strangers_take_few_descriptors_and_not_for_long(shared, monkeypatch):
-    monkeypatch.setattr("dsm_native.dashboard.server.HEAD_S", 0.5)
+    monkeypatch.setattr("dsm_native.dashboard.server.REQUEST_TIMEOUT_S", 0.5)
     page, most = shared.dashboard(), 0
 
     def sent_away(client):

@@ -93,7 +93,7 @@ def test_a_value_that_nobody_wrote_is_named():
     verdict = check_sequential([op("P1", "get", "x", 7, 0, 1), op("P1", "get", "y", None, 2, 3)])
     assert not verdict
     assert [item.value for item in verdict.violation.operations] == [7]
-    assert "nobody wrote" in verdict.violation.reason
+    assert "never written" in verdict.violation.reason
 
 
 @pytest.mark.parametrize(
