@@ -1,7 +1,7 @@
-"""Which rows have lost since another run: `python benches/against.py BEFORE.json [AFTER.json]`.
+"""List the regressions since another run: `python benches/against.py BEFORE.json [AFTER.json]`.
 
-A row has lost if its median lies beyond the worse quartile of the run before; one that is a single
-figure has no quartiles, so any loss shows. Both runs should be of one machine, one after the other.
+A row has regressed if its median is beyond the worse quartile of the earlier run. A row with a
+single sample has no quartiles, so any slowdown counts. Use consecutive runs on one machine.
 """
 
 import argparse

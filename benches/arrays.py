@@ -1,8 +1,8 @@
-"""Shared arrays: page diff against memory bandwidth; heat equation and k-means on two workers.
+"""Shared arrays: page diff against memory bandwidth, and heat equation and k-means scaling.
 
-Bandwidth is what the faster of two plain passes over the very same shared memory reads: libc's
-memcmp of equal blocks, and numpy's OR over each. Scaling is formed as in scaling.py: what two
-workers gain over one, against what two processes gain that share nothing and compute the same.
+The bandwidth is that of the faster of two plain passes over the same shared memory: libc's memcmp
+of equal blocks, and numpy's OR over each block. As in scaling.py, the speedup of two workers is
+divided by that of two independent processes that do the same computation.
 """
 
 import contextlib

@@ -1,9 +1,10 @@
-"""Checkpoints: how fast one is written, beside dd, and restored; what writers notice of it.
+"""Checkpoints: write speed compared with dd, restore speed, and the effect on writers.
 
-`dd if=/dev/zero bs=1M conv=fsync` writes as many bytes into the same directory; both take turns,
-and a ratio is formed within each. The file of the turn before is removed outside both clocks.
-Writers are measured one by one, in this process, while another process takes checkpoints without a
-pause, and without it; windows of both take turns too.
+`dd if=/dev/zero bs=1M conv=fsync` writes as many bytes to the same directory. The two alternate,
+and each round yields one ratio. Removing the previous file is not timed.
+
+This process times individual writes in alternating windows, with and without another process that
+takes checkpoints continuously.
 """
 
 import multiprocessing

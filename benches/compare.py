@@ -1,9 +1,9 @@
-"""All figures of the table, side by side in one run: `python benches/compare.py [--quick]`.
+"""Run all benchmarks and their peers in one run: `python benches/compare.py [--quick]`.
 
-Prints the table, writes `latest.json` (with every raw round) and `latest.png` to
-`benches/results/`. The verdicts report, they do not judge the run: the exit status is 0 whenever
-everything that can be measured was measured.
-`--quick` runs every part for a moment; its figures mean nothing, which its heading says.
+The script prints the table, and writes `latest.json` (with every raw round) and `latest.png` to
+`benches/results/`. A missed target does not fail the run. The exit status is 0 if everything that
+can be measured was measured. `--quick` runs each part briefly, and its heading says that the
+results are not meaningful.
 """
 
 import argparse

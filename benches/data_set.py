@@ -1,8 +1,8 @@
-"""A data set of 200,000 records read at random by four loaders, beside LMDB.
+"""Random reads of 200,000 records by four loader processes, compared with LMDB.
 
-Both lie in /dev/shm, so that no disk is compared. Each loader reads as the pages of the two
-libraries tell it to: a record by its number, as a private copy, LMDB's within one transaction that
-is open for the whole epoch. The slowest loader counts.
+Both data sets are in /dev/shm, so no disk is involved. Each loader follows its library's
+documentation and reads a private copy of a record by its number. LMDB uses one transaction per
+epoch. The slowest loader determines the result.
 """
 
 import os

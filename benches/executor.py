@@ -1,8 +1,8 @@
-"""Tasks: round trips, many tiny ones, one with a 1 MiB array; against the rivals, in turns.
+"""Tasks: round trips, many tiny tasks and a 1 MiB argument, in alternating rounds with peers.
 
-The rivals are `ProcessPoolExecutor` (fork), joblib with its automatic batching, and Ray. Each has
-two workers. "Asleep" means that nothing was asked of the pool for two milliseconds before; "spins"
-means that the next task follows the last result at once. Only the call is timed, not the pause.
+The peers are `ProcessPoolExecutor` (fork), joblib with automatic batching, and Ray. Each has two
+workers. "Asleep" means that the pool was idle for two milliseconds before the task. "Spins" means
+that the task immediately follows the previous result. The pause is not timed.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
-"""A DataFrame of 480 MB opened by four workers at once, as each way of sharing it has it.
+"""Four workers open a DataFrame of 480 MB at once, with each way of sharing it.
 
-Ours lies in a region; joblib's and the standard library's in a file in /dev/shm, which joblib maps
-and `pickle` reads. The same four processes open each in turn, and the slowest of them counts.
+dsm_native stores it in a region. The peers use a file in /dev/shm, which joblib maps and `pickle`
+reads. The same four processes open each in turn, and the slowest determines the result.
 """
 
 import importlib.util

@@ -1,9 +1,9 @@
-"""Histories of stores that keep exactly one level each, as material for timing the checkers.
+"""Generates histories of stores that provide exactly one level, for timing the checkers.
 
-A seed gives the same history always. Every store has five sessions by default and keys that all of
-them read and write; half of the operations are puts of values never used twice. The weaker stores
-are weaker in fact: their sessions read replicas that lag, so a checker has something to explain.
-`with_one_stale_read` turns a history into one that its level forbids.
+A seed determines the history. By default five sessions read and write the same keys, and half of
+the operations are puts of unique values. The sessions of the weaker stores read lagging replicas,
+so their histories contain real anomalies. `with_one_stale_read` changes a history so that its level
+forbids it.
 """
 
 import random

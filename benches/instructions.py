@@ -1,11 +1,10 @@
-"""How many instructions one get and one put take: `python benches/instructions.py`.
+"""Count the instructions of one get and one put: `python benches/instructions.py`.
 
-Callgrind counts; the count does not depend on the machine's mood, so it shows a change of a few
-per cent that no timing on a shared machine would. A child attaches to a cluster that lives outside
-the counter and runs the same loop in two lengths; the difference, divided by the difference of the
-lengths, is one operation as its caller sees it: the loop's own step, the call and all beneath it.
-"loop" and "dict" are the same loops with nothing and with a dict inside, for comparison.
-Written to `benches/results/instructions.json`, with the functions that they are spent in.
+Callgrind's counts do not depend on load, so they show changes of a few percent that timing on a
+shared machine would miss. A child attaches to a cluster that runs outside Callgrind, and runs the
+same loop at two lengths. The difference per iteration is the cost of one operation, including the
+loop and the call. The rows "loop" and "dict" are an empty loop and a dict, for comparison. The
+counts and their breakdown by function go to `benches/results/instructions.json`.
 """
 
 import argparse

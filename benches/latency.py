@@ -1,7 +1,7 @@
-"""How long single operations take: p50, p99, p99.9 and the slowest, for every store in turn.
+"""The latency of single operations for each store: p50, p99, p99.9 and the maximum.
 
-One store at a time is open, since some (Ray) keep the machine busy by merely existing. The cost of
-reading the clock once is part of every figure and is itself reported as the store "clock alone".
+Only one store is open at a time, because some (Ray) use CPU while idle. Every measurement includes
+one clock read, whose cost is reported as the store "clock alone".
 """
 
 import time

@@ -1,7 +1,7 @@
-"""How long it takes to open a cluster of four nodes and to close it again.
+"""The time to open and close a cluster of four nodes.
 
-One figure is from before `Cluster(...)` to after `close()`: segments are created, four interpreters
-started, attached and ended, and everything is removed.
+It runs from `Cluster(...)` to the return of `close()`. That covers creating the segments, starting,
+attaching and stopping four interpreters, and removing everything.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""Where and when a run took place, and how quiet the machine was meanwhile."""
+"""Records the machine, the time and the background load of a run."""
 
 import datetime
 import os

@@ -1,10 +1,9 @@
-"""Deaths and silence of nodes: how soon everybody knows, who waits meanwhile, and what rest costs.
+"""Dead and unresponsive nodes: detection time, stalls of other processes, and the idle cost.
 
-Four nodes, of which the last one dies: it overwrites the keys that the others use, without pause,
-so that most kills find it inside a put. The survivors' knowledge is the call of a subscriber in
-each of their processes; all clocks are the machine's one monotonic clock, read before the kill and
-in the callback. Stalls are the longest time between two finished operations of a process that does
-nothing else, in windows with a death and, in turns, in windows without one.
+The last of four nodes is killed. It continuously overwrites the keys that the others use, so most
+kills occur inside a put. Detection is timed on the monotonic clock, from before the kill to a
+subscriber's callback in each survivor. A stall is the longest gap between two completed operations
+of a busy process. Windows with and without a death alternate.
 """
 
 import multiprocessing

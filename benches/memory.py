@@ -1,8 +1,7 @@
-"""What an object costs beyond its key and its value, at a million objects.
+"""The memory overhead per object beyond its key and value, at a million objects.
 
-Asked of the store itself (`cluster.stats()`), as the growth of the bytes in use while the objects
-go in, one copy each. What the kernel has backed of `/dev/shm` is recorded beside it: it contains
-space that is reserved but free, and whatever else happens on the machine.
+The result is the growth of the bytes in use in `cluster.stats()`, with one replica. The usage of
+`/dev/shm` is recorded too. That includes reserved free space and other programs' files.
 """
 
 import os

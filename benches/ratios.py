@@ -1,7 +1,7 @@
-"""The ratios of one process: get, put, batches, large values and views, each against its rivals.
+"""Single-process ratios against peers: get, put, batches, large values and views.
 
-Each function opens nothing and closes nothing: it gets opened stores, lets them take turns, and
-returns findings. Where a rival is absent, the rows that need it say so.
+Each function receives open stores, measures them in alternating rounds and returns the results.
+Rows that need an absent peer say so.
 """
 
 import itertools

@@ -1,11 +1,11 @@
-"""Nodes that come and go: how much is moved, what writers notice of it, and how long it takes.
+"""Adding and removing nodes: the data that moves, the effect on writers, and the duration.
 
-How much: objects are counted in a cluster at rest. The ideal share of a node that comes is its
-weight's part of all copies; of a node that goes, the copies that it has.
-Writers are measured one by one, in this process, while stripes move to a node that was added at the
-default pace, and before it; the rebalance is held back until the node's process has started, and
-only batches of puts that ended before the rebalance did are counted. Both windows take turns, and a
-ratio is formed within each.
+Objects are counted in an idle cluster. Ideally, a new node receives its weight's share of all
+replicas, and a departing node moves only its own replicas.
+
+This process times individual writes before and during a rebalance to a new node at the default
+pace. The rebalance is held until the node has started, and only batches of puts that finish before
+it ends are counted. The two windows alternate, and each round yields one ratio.
 """
 
 import contextlib

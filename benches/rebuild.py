@@ -1,10 +1,11 @@
-"""Recovery: how fast a lost segment's copies are made again, and what writers notice of scrubbing.
+"""Recovery: the speed of rebuilding a lost segment, and the effect of scrubbing on writers.
 
-A node's segment is unlinked; from then to the record that it is rebuilt, its stripes are copied to
-other nodes. Pages there were touched before, since the same values were put and deleted. Beside it
-stands a copy of as many bytes by numpy, in this process, of memory that is warm likewise.
-Writers are measured one by one while the nodes scrub at the default pace without a pause between
-rounds that they can fill, and without scrubbing; windows of both take turns.
+The time runs from unlinking a node's segment to the event that it is rebuilt, while its stripes are
+copied to other nodes. The target pages are warm, because the same values were put and deleted
+before. The peer is a numpy copy of as many warm bytes in this process.
+
+Individual writes are timed in alternating windows, without scrubbing and with continuous scrubbing
+at the default pace.
 """
 
 import os

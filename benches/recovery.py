@@ -1,12 +1,12 @@
-"""SIGKILL of a process that holds a stripe lock: how long until the next writer is done.
+"""The time from SIGKILL of a stripe lock's holder until the next writer has finished.
 
-A *holder* is a process of its own that spends nearly all of its time inside a put, so that most
-kills find it with the lock taken; `PutLoopHolder` does so by public means, overwriting one large
-value. Anything with `start`, `pid` and `reap` can take its place, one that stops at a planned point
-inside the critical section for instance.
-Two figures are taken: from before the call of kill to the end of our own put of the same key, which
-includes the kernel's taking the process apart, and from the instant at which the kernel reports
-the death (pidfd). The first is the honest one and the one that is judged.
+A holder is a process that spends nearly all its time inside a put, so most kills occur while it
+holds the lock. `PutLoopHolder` overwrites one large value through the public API. Any object with
+`start`, `pid` and `reap` can replace it, such as one that stops inside the critical section.
+
+Two times are measured, both ending when this process has put the same key. The first starts before
+the kill and includes the kernel's teardown of the process. The second starts when the pidfd reports
+the death. The target applies to the first.
 """
 
 import multiprocessing

@@ -1,15 +1,16 @@
-"""Interleaved rounds and the numbers drawn from them.
+"""Interleaved rounds and their statistics.
 
-A shared machine speeds up and slows down by tens of percent within seconds. So nothing is measured
-alone: the contenders take turns in many short rounds, a ratio is formed within each turn, where
-both sides met the same weather, and the median of the ratios is what is reported. The order of a
-turn is reversed every other time, so that coming second helps nobody.
-A round in which the kernel took the processor away is measured anew a few times: it would tell of
-other programs' work, not of ours.
-A turn is two passes over the same operations with new key objects. The first meets caches that the
-other contenders have just filled with their own; the second meets a loop that is warm. The
-second is the figure; the first is kept beside it, and reported for information.
-Latencies are different: one clock reading before and after each single operation, none dropped.
+The speed of a shared machine changes by tens of percent within seconds. Contenders therefore
+alternate in many short rounds. Each round yields a ratio under equal conditions, and the median
+ratio is reported. The order is reversed in every other round, so that it favors no contender. A
+round in which the process was preempted is repeated a few times.
+
+A round has two passes over the same operations with new key objects. The first runs on CPU caches
+that other contenders have filled, and is reported for information. The second is warm and is the
+result.
+
+Latencies are measured differently: the clock is read around each operation, and no sample is
+dropped.
 """
 
 import gc

@@ -1,7 +1,7 @@
-"""Several machines: regions in etcd beside the bare gateway, tasks on two hosts beside Dask alone.
+"""Multiple machines: etcd regions against the bare gateway, and two-host tasks against Dask.
 
-All is on this machine: three members of etcd on loopback, without a disk, and two clusters that
-take the part of two hosts.
+Everything runs on this machine. Three etcd members use loopback and no disk, and two clusters
+represent the hosts.
 """
 
 import functools

@@ -1,10 +1,11 @@
-"""Two processes at once: how much more they get done than one, against two independent dict loops.
+"""The speedup of two processes over one, relative to that of two independent dict loops.
 
-Scaling is the throughput of both divided by that of one alone. What is reported is our scaling
-divided by that of the same loops over a private dict, measured in the same turn, so that a machine
-on which a second process merely halves the first is not held against us, nor counted in our favour.
-The workers live as long as the measurement. Both start at one instant of the system's clock and
-stop after a window of fixed length, looking at the clock once per chunk: they overlap throughout.
+The speedup is the throughput of both processes divided by that of one. It is divided by the speedup
+of the same loops over private dicts in the same round, which cancels the machine's own ability to
+run two processes.
+
+The workers live for the entire measurement. Both start at the same instant and run for a fixed
+time, reading the clock once per chunk, so they overlap throughout.
 """
 
 import contextlib

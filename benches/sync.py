@@ -1,9 +1,10 @@
-"""Locks and queues by name against those of multiprocessing, in turns of one run.
+"""Named locks and queues against those of multiprocessing, in alternating rounds.
 
-Alone: one process takes and gives back a lock that nobody else wants. Contended: two processes do
-so with the same lock for the same window. Queue: one process puts items of 64 bytes, another gets
-them, from the first put to the last get. Echo: an item goes there and another one comes back; each
-single round trip is timed.
+- Alone: one process acquires and releases an uncontended lock.
+- Contended: two processes do so with the same lock for the same time.
+- Queue: one process puts items of 64 bytes and another gets them, timed from the first put to the
+  last get.
+- Echo: an item is sent and another is returned. Each round trip is timed.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""The report as text: one row per target, one row per store, and what is missing and why."""
+"""Formats the report as text: a row per target, a row per store, and the missing measurements."""
 
 from collections.abc import Sequence
 

@@ -1,11 +1,10 @@
-"""A task that gets a 1 MiB array, against `ProcessPoolExecutor`: each time in a program of its own.
+"""A task with a 1 MiB array, against `ProcessPoolExecutor`. Each case runs in a new process.
 
-What the rival costs depends on what the program did before. It copies the array into blocks of the
-C library's allocator, which gives blocks of that size back to the kernel after each call, page by
-page, until the program has once freed a block that is much larger (glibc's dynamic threshold of
-`mmap`); from then on it keeps them. So both are measured: "fresh", a program that has done nothing
-else, and "seasoned", one that has freed 31 MiB before. Ours has no such memory: the same run of
-shared memory takes one argument after the other. The bare copy beside it is what nobody can save.
+The peer's cost depends on the program's history. It copies the array into blocks from malloc, which
+returns blocks of that size to the kernel after each call. Once the program has freed a much larger
+block, glibc raises its `mmap` threshold and retains them. Both states are measured: "fresh" has
+done nothing else, and "seasoned" has freed 31 MiB. dsm_native reuses the same shared memory in
+both. A bare copy is shown as the lower bound.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""`view` of 1 MiB, as a memoryview and as an array, each dropped before the next is asked for."""
+"""`view` of 1 MiB, as a memoryview and as an array. Each is released before the next."""
 
 import numpy as np
 import pytest

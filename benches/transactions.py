@@ -1,7 +1,7 @@
-"""Transactions over four keys against four puts, and what waits and locks of keys cost.
+"""Transactions over four keys against four puts, and the cost of key waits and key locks.
 
-A transaction is measured with its whole life: made, four keys written, committed. The same keys are
-put one by one in turn, so that both meet the same misses.
+A transaction is timed from its creation through four writes to its commit. The puts use the same
+keys in alternating rounds, so both have the same cache misses.
 """
 
 import statistics

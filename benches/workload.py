@@ -1,14 +1,13 @@
-"""What the stores are asked to hold: the keys, the values and the order of the questions.
+"""The keys, the values and the order of requests for the benchmarks.
 
-Every round asks with *new* key objects, equal but not identical to those stored, so that no store
-can answer by comparing addresses and no `str` arrives with its hash already computed. The order is
-shuffled before the objects are made, so consecutive questions are neighbours in the asker's memory
-(as keys just parsed or received would be) and strangers in the store's.
-Everything follows from a seed; nothing here measures time.
+Every round uses new key objects that equal the stored keys. No store can therefore compare
+addresses, and no `str` has a cached hash. The order is shuffled before the objects are created, so
+consecutive keys are adjacent in the caller's memory, like freshly parsed ones, and scattered in the
+store. A seed determines everything.
 
-What luck decides for a whole run (where a large value begins within a page, which node and which
-run of its arena a key gets) is drawn anew for every turn: copies can be many times slower for some
-distances between source and target, and a run that always has the same one shows nothing of it.
+Placement is chosen again for every round: the offset of a large value within a page, and a key's
+node and arena run. Copies can be many times slower at some distances between source and target,
+which a fixed placement would hide.
 """
 
 import bisect

@@ -1,7 +1,7 @@
-"""Forked children that tests talk with, stop and kill.
+"""Forked children that a test can listen to, stop and kill.
 
-The child runs a function of one argument, by which it says things to the test; the test hears them
-in order. A child that fails says so with its traceback.
+The child runs a function whose one argument sends messages to the test, which receives them in
+order. A child that fails sends its traceback.
 """
 
 from __future__ import annotations

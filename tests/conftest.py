@@ -1,4 +1,4 @@
-"""Fixtures of all tests, and the watch over what they leave behind."""
+"""Shared fixtures, and the check for leaked processes and segments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A part of a shared cluster for one test: names of its own for whatever has a name."""
+"""Gives one test its own namespace in a shared cluster."""
 
 from __future__ import annotations
 

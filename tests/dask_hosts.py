@@ -1,4 +1,4 @@
-"""Two "hosts" on this machine under a real Dask: each worker has a cluster of its own."""
+"""Two simulated hosts under a real Dask scheduler. Each worker has its own cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster of real etcd members on loopback, whose members tests kill, stop and start again."""
+"""Real etcd members on loopback, which tests kill, stop and restart."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Clients that die: random operations, recorded, by processes that are killed and replaced.
+"""Clients that perform recorded random operations and are killed.
 
     python kill_clients.py CLUSTER FOLDER KEYS SECONDS SEED
 
-Forks three clients, kills one at a random instant, replaces it, and so on; prints the number of
-kills. Every second client works with the handle it inherited, the others attach anew.
+The script forks three clients, repeatedly kills and replaces one at a random time, and prints the
+number of kills. Every second client uses its inherited handle, and the others attach again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Forked clients that are killed at random instants and replaced, until the time is over."""
+"""Kills and replaces forked clients at random times until a deadline."""
 
 from __future__ import annotations
 

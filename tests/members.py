@@ -1,4 +1,4 @@
-"""What tests of membership ask of a cluster: who lives, what was recorded of whom."""
+"""Helpers that query a cluster's live nodes and recorded events."""
 
 from __future__ import annotations
 

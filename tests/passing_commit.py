@@ -1,4 +1,4 @@
-"""A commit that has changed only some of its keys yet, as readers without a transaction find it."""
+"""Simulates a partly applied commit, as readers outside a transaction see it."""
 
 from __future__ import annotations
 

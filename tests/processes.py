@@ -1,7 +1,7 @@
-"""Processes that tests start: scripts, waiting for what they do, what they leave behind.
+"""Helpers that start scripts, wait for them and find their leftovers.
 
-Clusters of tests bear names with this session's prefix, so that what other programs keep in
-/dev/shm is neither counted nor touched.
+The names of test clusters have a prefix for each run, so the files of other programs in /dev/shm
+are neither counted nor touched.
 """
 
 from __future__ import annotations

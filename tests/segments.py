@@ -1,4 +1,4 @@
-"""A cluster's segments as files, and values that are found in them, for tests that do damage."""
+"""Locates a cluster's segment files and the values in them, for corruption tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes that SIGSTOP has met while they held a lock."""
+"""Processes that are stopped with SIGSTOP while they hold a lock."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The benches: a quick run gives the whole table, and the arithmetic behind it is right.
+"""A quick benchmark run produces the complete table, and its statistics are correct.
 
-Nothing here asserts a speed. What a missing package leaves unmeasured must be named with it.
+No test asserts a speed. A row that needs a missing package must name it.
 """
 
 import importlib.util

@@ -1,4 +1,4 @@
-"""The examples run and print their proof; the README's first screen is one of them, verbatim."""
+"""The examples run and print the expected results. The README's example is one of them."""
 
 from __future__ import annotations
 

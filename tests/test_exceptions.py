@@ -1,4 +1,4 @@
-"""The one list of outcomes against the table of exceptions, and what each class is good for."""
+"""Each status of the core maps to an exception with the right base classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where `threading` makes greenlets, nothing of this package may stop the others."""
+"""Under gevent, no call of this package blocks other greenlets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real notebook kernel: cells run again, the interrupt button, and the kernel's sudden end."""
+"""A real notebook kernel: rerun cells, interrupts and a killed kernel."""
 
 from __future__ import annotations
 

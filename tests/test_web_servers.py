@@ -1,4 +1,4 @@
-"""Real web servers: workers are killed and restarted under load, and the count goes on."""
+"""Counts stay correct while the workers of real web servers are killed and restarted."""
 
 from __future__ import annotations
 

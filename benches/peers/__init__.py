@@ -1,7 +1,7 @@
-"""The stores we are compared with, opened by name through one small adapter each.
+"""The peer stores, each opened by name through a small adapter.
 
-A peer that cannot be opened is not an error of the run and not a silent gap either: opening it
-raises PeerAbsentError with the reason, which the report prints. Our own store is never absent.
+A peer that cannot be opened raises PeerAbsentError. The run continues, and the report prints the
+reason. dsm_native itself is never absent.
 """
 
 import importlib

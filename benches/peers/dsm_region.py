@@ -1,4 +1,4 @@
-"""Our own region, by its public face alone: a cluster of 4 nodes, bound methods of a region."""
+"""A dsm_native region on a cluster of 4 nodes, used only through its public methods."""
 
 from collections.abc import Callable, Iterable
 

@@ -1,8 +1,8 @@
-"""py-lmdb on `/dev/shm`, without syncing and with a writable map: its fastest safe set-up.
+"""py-lmdb in its fastest safe setup: on `/dev/shm`, without syncing, with a writable map.
 
-`with env.begin()` is the idiom of its documentation. Reads are measured in two ways: a transaction
-per read, which sees the newest value each time as ours does, and one long transaction, which does
-not, and is the faster for it.
+The adapter uses `with env.begin()`, as LMDB's documentation does. Reads are measured in two ways. A
+transaction per read sees the latest value, as dsm_native does. One long transaction is faster, but
+does not.
 """
 
 import shutil

@@ -1,7 +1,7 @@
-"""Stores that behave as a dict: the plain one, the standard library's, UltraDict and diskcache.
+"""Stores with a dict interface: dict, the standard library's, UltraDict and diskcache.
 
-Each is opened as its own documentation advises for several processes; what needs a package imports
-it only when it is opened.
+Each is opened as its documentation advises for several processes, and imports its package only
+then.
 """
 
 import multiprocessing

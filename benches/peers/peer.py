@@ -1,10 +1,9 @@
-"""What a store must offer to be measured.
+"""The interface that a store implements to be measured.
 
-An adapter hands out *loops*, not calls: `get_each` and `put_each` contain the `for` statement with
-the store's own bound method in a local variable, written as a user of that store would write it, so
-that no adapter adds a Python call per operation to its store's time. `single_get` and `single_put`
-are for the clock around each operation, where a wrapper is unavoidable for some.
-Adapters copy nothing, cache nothing and are used by one thread.
+An adapter provides loops. `get_each` and `put_each` contain the `for` statement and hold the
+store's bound method in a local variable, so the adapter adds no Python call per operation.
+`single_get` and `single_put` serve for timing individual operations, where some stores need a
+wrapper. Adapters copy nothing, cache nothing and are used by one thread.
 """
 
 from abc import ABC, abstractmethod

@@ -1,7 +1,7 @@
-"""Ray's object store. It has no keys: objects are immutable and found by reference.
+"""Ray's object store, whose objects are immutable and have references instead of keys.
 
-So a put is `refs[key] = ray.put(value)` and a get is `ray.get(refs[key])`; the dict of references
-belongs to this process alone and would have to be shared by other means.
+A put is `refs[key] = ray.put(value)`, and a get is `ray.get(refs[key])`. The dict of references is
+private to this process, and a real program would have to share it by other means.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Redis over a unix socket, started here without persistence and stopped again by its own pid."""
+"""Redis over a Unix socket. The adapter starts it without persistence and stops it by its pid."""
 
 import shutil
 import subprocess

@@ -1,12 +1,11 @@
-"""Clients that die while they write to an array; what they did and what they saw is kept outside.
+"""Clients that are killed while they write to an array, with a log that survives them.
 
     python array_clients.py CLUSTER FOLDER SECONDS SEED
 
-Forks three clients, kills one at a random instant, replaces it, and so on; prints the number of
-kills. Every row of the array holds one number, and a block adds 1 to all rows that it touches: so a
-torn block shows as a row of two numbers, a lost or half-published one as a wrong sum.
-
-The diary of a client is an int64 file of two columns: blocks begun and blocks done, by first row.
+The script forks three clients, repeatedly kills and replaces one at a random time, and prints the
+number of kills. Each row of the array repeats one number, and a block adds 1 to its rows. A torn
+block therefore leaves a row with two numbers, and a lost or partly committed one a wrong sum. A
+client's log is an int64 file with two columns: the blocks started and finished, by first row.
 """
 
 from __future__ import annotations

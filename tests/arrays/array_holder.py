@@ -1,4 +1,4 @@
-"""Who holds a block of the array "grid" in tests: another process, or another thread."""
+"""Holds a block of the array "grid" in another process or thread."""
 
 from __future__ import annotations
 

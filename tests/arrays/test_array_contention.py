@@ -1,4 +1,4 @@
-"""Arrays beside others who never rest: nobody is stopped or killed, and so no call may fail."""
+"""Arrays under constant contention. No process is stopped or killed, so no call may fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Zeroed copies of arrays, and what `check(repair=True)` makes of them."""
+"""`check(repair=True)` on arrays with zeroed replicas."""
 
 from __future__ import annotations
 

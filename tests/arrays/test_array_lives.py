@@ -1,4 +1,4 @@
-"""Arrays as a whole: resized, deleted, passed to other libraries, swept, checked and repaired."""
+"""The lifecycle of arrays: resize, delete, export, cleanup, check and repair."""
 
 from __future__ import annotations
 

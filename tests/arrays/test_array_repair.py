@@ -1,4 +1,4 @@
-"""Lost files of arrays: unlinked, cut, zeroed, with and without somebody who has them open."""
+"""Array files that are unlinked, truncated or zeroed, while open and while closed."""
 
 from __future__ import annotations
 

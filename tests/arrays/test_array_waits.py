@@ -1,4 +1,4 @@
-"""Blocks of an array that wait for others: for holders that are stopped, killed, forked, ended."""
+"""Array blocks that wait for a holder that is stopped, is killed, forks or exits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shared arrays: what they hold, who sees it, and blocks against a plain array."""
+"""Shared arrays: contents, visibility across processes, and blocks compared with numpy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Comparing and copying pages, against the naive way."""
+"""The page comparison and copy, against a naive implementation."""
 
 from __future__ import annotations
 

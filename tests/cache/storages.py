@@ -1,4 +1,4 @@
-"""Storages for tests: seen by all processes, and slow or failing on demand."""
+"""Backing stores for tests. All processes share them, and they can be made slow or failing."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The adapters for Django, cachelib and dogpile.cache: what their own suites do not ask.
+"""The Django, cachelib and dogpile.cache adapters with several processes.
 
-Those suites are in tests/others: here several processes meet.
+The test suites of those projects are in tests/others.
 """
 
 from __future__ import annotations

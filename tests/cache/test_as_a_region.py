@@ -1,4 +1,4 @@
-"""Whatever a region can be asked, a cache answers by its values, never by how it keeps them."""
+"""A cache supports the region methods, and never exposes its internal entries through them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Caches: one load for all, and nothing stale is kept, whoever is killed or overtaken."""
+"""A cache loads each key once and retains no stale value, despite kills and races."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Caches as others see them: in checkpoints, and from the command line."""
+"""Caches in checkpoints and on the command line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Storages that take many keys at once, those that are coroutines, and Redis."""
+"""Backing stores with batch functions, with coroutines, and in Redis."""
 
 from __future__ import annotations
 

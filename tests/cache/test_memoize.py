@@ -1,4 +1,4 @@
-"""memoize: one call for all processes, for functions that were there before the cluster."""
+"""`memoize` computes once for all processes, also if it is applied before a cluster exists."""
 
 from __future__ import annotations
 

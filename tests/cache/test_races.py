@@ -1,4 +1,4 @@
-"""Reads, changes of the storage, and kills at random: nothing stale is ever kept."""
+"""Random reads, backing store changes and kills never leave a stale value in a cache."""
 
 from __future__ import annotations
 

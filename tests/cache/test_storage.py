@@ -1,4 +1,4 @@
-"""Caches in front of a storage: what it has, when, and whoever is killed meanwhile."""
+"""Write-through and write-back: when the backing store gets each value, also after kills."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""gunicorn's workers with one cache, killed under load: one computation per expiry, and a limit on
-visits that counts for all of them."""
+"""gunicorn workers that share a cache are killed under load.
+
+A value is still computed once per expiry, and a rate limit applies to all workers together.
+"""
 
 from __future__ import annotations
 

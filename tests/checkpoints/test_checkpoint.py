@@ -1,4 +1,4 @@
-"""Checkpoints and restoring: what goes in comes out, with versions, onto any number of nodes."""
+"""A restore returns the saved data and versions, on any number of nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How checkpoints are asked for: several at once, odd arguments, failing files, forks."""
+"""Checkpoint calls: concurrency, unusual arguments, failing files and forks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Incremental chains: whatever was done between, the newest checkpoint holds all of it."""
+"""The newest incremental checkpoint holds every change since the earlier ones."""
 
 from __future__ import annotations
 

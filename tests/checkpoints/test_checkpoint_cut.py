@@ -1,4 +1,4 @@
-"""The instant: sums that transactions keep, writes that returned, causes before effects."""
+"""A checkpoint is a consistent snapshot of transactions, completed writes and causality."""
 
 from __future__ import annotations
 

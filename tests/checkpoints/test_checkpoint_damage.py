@@ -1,4 +1,4 @@
-"""Damaged checkpoints: every byte flipped, every length cut, files exchanged: never other data."""
+"""Flipped bytes, truncation and swapped files in a checkpoint never yield wrong data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file of a checkpoint is the frames end to end, whatever the file system refuses or cuts."""
+"""A checkpoint file holds exactly its frames, despite refused and short writes."""
 
 from __future__ import annotations
 

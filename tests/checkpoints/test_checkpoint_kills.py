@@ -1,4 +1,4 @@
-"""SIGKILL while a checkpoint is taken and written: the one before stays, the next one succeeds."""
+"""After SIGKILL during a checkpoint, the previous one is intact and the next one succeeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replicated regions in checkpoints: one copy is saved, all are made from it."""
+"""A checkpoint saves one replica of a replicated region, and restores all from it."""
 
 from __future__ import annotations
 

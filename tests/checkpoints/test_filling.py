@@ -1,4 +1,4 @@
-"""Lost objects that come back, as older copies, from a checkpoint."""
+"""Lost objects are refilled with older values from a checkpoint."""
 
 from __future__ import annotations
 

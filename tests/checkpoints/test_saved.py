@@ -1,4 +1,4 @@
-"""Single objects out of a checkpoint."""
+"""Reading single objects from a checkpoint."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""`dsm chaos`: faults of every kind under load, and that a broken promise would be noticed.
+"""`dsm chaos` injects every kind of fault under load, and detects violations.
 
-DSM_CHAOS_SECONDS lengthens the runs (default 14 s in all), DSM_CHAOS_ROUNDS ends them after so many
-faults, DSM_CHAOS_SEED repeats one.
+DSM_CHAOS_SECONDS lengthens the runs (default 14 s in total), DSM_CHAOS_ROUNDS limits the number of
+faults, and DSM_CHAOS_SEED repeats a run.
 """
 
 from __future__ import annotations

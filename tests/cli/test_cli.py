@@ -1,4 +1,4 @@
-"""The command `dsm`: what it prints, its exit status, what it leaves."""
+"""The `dsm` command: its output, exit statuses and side effects."""
 
 from __future__ import annotations
 

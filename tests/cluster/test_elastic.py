@@ -1,6 +1,4 @@
-"""Nodes that are added and removed: what is there stays there, who was attached goes on, and what
-cannot be is refused.
-"""
+"""Adding and removing nodes preserves data and attachments. Impossible changes are refused."""
 
 from __future__ import annotations
 

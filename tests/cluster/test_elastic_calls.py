@@ -1,4 +1,4 @@
-"""How soon changes of the nodes are followed, what is refused, and what errors say."""
+"""Node changes: how soon they take effect, which are refused, and their error messages."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Nodes that come and go while clients are killed and who moves is killed: histories stay
-linearizable, and every survivor brings the rebalance to the same end.
+"""Histories stay linearizable and rebalances finish when clients and coordinators are killed.
 
 DSM_KILL_SECONDS lengthens the load; DSM_KILL_SEED repeats a run.
 """

@@ -1,7 +1,7 @@
-"""A cluster whose nodes come and go against a plain dict: random operations by hypothesis.
+"""Hypothesis compares a cluster with a dict while nodes are added and removed.
 
-Keys lie in a region with two copies and in one with a single copy; a change of the nodes is waited
-for or not, so that operations meet stripes in all states of a move.
+One region has two replicas and another has one. Some node changes are not awaited, so operations
+meet stripes in every state of a move.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A handle knows its process (I-13): what a forked child may do with what it inherited."""
+"""The operations that a forked child may perform with inherited handles."""
 
 from __future__ import annotations
 

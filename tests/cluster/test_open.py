@@ -1,4 +1,4 @@
-"""`open`: one cluster however many come at once and whoever is killed, until the last leaves."""
+"""Concurrent calls of `open` share one cluster, despite kills, until the last process leaves."""
 
 from __future__ import annotations
 

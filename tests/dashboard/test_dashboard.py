@@ -1,4 +1,4 @@
-"""The live page: who is let in, what it says, and that a browser shows it."""
+"""The dashboard: access control, contents, and rendering in a browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real etcd for these tests, and regions in it under the names of the fixtures elsewhere."""
+"""Starts a real etcd, and overrides the region fixtures with regions in it."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A client on record that reads and writes a region in etcd at all levels in turn.
+"""A recorded client that reads and writes an etcd region at each level in turn.
 
     python etcd_client.py URL HOST FOLDER SEED
 
-Says "ready", then works until the file "go on" is gone from the folder, or it is killed. There are
-new keys some times a second, so that there are many short histories.
+It prints "ready", and runs until the file "go on" is removed from the folder or it is killed. The
+keys change several times a second, which produces many short histories.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What is other than on one host: sizes, pickles, leases, locks by time, copies that follow."""
+"""How etcd regions differ from local ones: sizes, pickles, leases, locks and replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host's copy follows the right etcd, forwards only, whatever others have put there."""
+"""A host's replica follows the right etcd and never goes back, despite foreign data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host gets its copy however much there is to tell, whichever process follows, and can stop."""
+"""A host's replica catches up on any backlog, through any process, and can be stopped."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What processes on two hosts see of etcd is what each level allows, while its leader is killed.
+"""Processes on two hosts see only what each level allows while etcd's leader is killed.
 
-DSM_LEVEL_CALLS lengthens the load before and after that.
+DSM_LEVEL_CALLS lengthens the load before and after the kill.
 """
 
 from __future__ import annotations

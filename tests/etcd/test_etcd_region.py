@@ -1,4 +1,4 @@
-"""Regions in etcd behave as those of a host: the same tests, read from etcd and from the copy."""
+"""etcd regions pass the tests of local regions, with reads from etcd and from the replica."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases end when they should, and calls when they said; what etcd refuses is told by its kind."""
+"""Leases and calls expire on time, and etcd's refusals raise the matching errors."""
 
 from __future__ import annotations
 

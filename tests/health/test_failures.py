@@ -1,4 +1,4 @@
-"""Deaths and silence of nodes: found, told, recorded, replaced; with real SIGKILL and SIGSTOP."""
+"""Killed and stopped nodes are detected, reported, recorded and replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults on purpose, and the settings of detection: what they do, and what they refuse."""
+"""Fault injection and the detection settings: their effects and their invalid arguments."""
 
 from __future__ import annotations
 

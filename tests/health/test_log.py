@@ -1,4 +1,4 @@
-"""Deaths, replacements and losses in the log of whichever program is there to tell them."""
+"""One attached program logs each death, replacement and loss."""
 
 from __future__ import annotations
 

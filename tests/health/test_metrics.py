@@ -1,4 +1,4 @@
-"""Metrics in Prometheus' format, judged by the parser of prometheus_client; programs' own ones."""
+"""Cluster and user metrics in the Prometheus format, checked by prometheus_client's parser."""
 
 from __future__ import annotations
 

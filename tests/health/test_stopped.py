@@ -1,4 +1,4 @@
-"""A stopped (SIGSTOP) process that holds a lock: it is named, and everything else goes on."""
+"""A stopped process that holds a lock is named in errors, and other work continues."""
 
 from __future__ import annotations
 

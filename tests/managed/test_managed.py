@@ -1,4 +1,4 @@
-"""What managers make, beside plain lists and dicts, and under writers that are killed."""
+"""Managed objects compared with plain lists and dicts, also while writers are killed."""
 
 from __future__ import annotations
 

@@ -1,15 +1,17 @@
-"""The rules by which copies of a replicated region follow their logs, and every way they can mix.
+"""An exhaustive model of how the replicas of a region apply their logs.
 
-A world is a tuple: logs, copies, locks of copies, processes, kills that are left. A process is a
-writer, who carries out a program at its home, or an applier, who brings records to one copy. Each
-step does what one store of `csrc/replica` does, and before any step its process may be killed. All
-orders of all steps are tried; worlds that were met before are not tried again.
+A world is a tuple of logs, replicas, replica locks, processes and remaining kills. A writer process
+runs a program at its home, and an applier process applies records to one replica. Each step
+corresponds to one store in `csrc/replica`, and a process may be killed before any step. The search
+tries all interleavings and skips worlds that it has already visited.
 
-    take     the copy's lock                     append   the record is true by this step
-    merge    the record's effect on the copy     mark     the copy has applied it; the lock goes
+    take    acquire the replica's lock
+    append  add the record, which commits it
+    merge   apply the record to the replica
+    mark    record it as applied, and release the lock
 
-What must hold whatever happens: `judge`. The rules can be broken one at a time (RULES), which the
-tests do to see that this model would notice.
+`judge` checks the invariants. The tests break one of the RULES at a time to show that the model
+detects it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Every interleaving of small programs, with a kill anywhere; and that broken rules are noticed."""
+"""Checks all interleavings and kill points of small programs, and that broken rules fail."""
 
 from __future__ import annotations
 

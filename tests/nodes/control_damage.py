@@ -1,10 +1,11 @@
-"""Damages one area of a control segment, and looks at what processes make of it.
+"""Corrupts one area of a control segment and observes how processes react.
 
-usage: python control_damage.py [AREA ...] sweeps all areas of docs/segment-format.md (or these,
-"file" being the file as a whole), with an owner and with one that was killed, and prints what was
-not as it must be: no process ends, none hangs, no value is wrong. What a process is refused by a
-typed error is shown. A truncated file ends who touches it (docs/guarantees.md): there it is the
-newcomer that counts.
+    python control_damage.py [AREA ...]
+
+The script covers the given areas, or all in docs/segment-format.md, with a live and a killed owner.
+The area "file" is the entire file. It prints typed errors and violations: a process that exits or
+hangs, or a wrong value. A truncated file kills the processes that access it (docs/guarantees.md),
+so only a newly attaching process counts in that case.
 """
 
 from __future__ import annotations

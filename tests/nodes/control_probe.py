@@ -1,9 +1,11 @@
-"""What a process does with a cluster whose control segment is damaged, step by step, told as JSON.
+"""Uses a cluster whose control segment is corrupt, and reports each step as JSON.
 
-usage: python control_probe.py NAME ROLE, a role being "owner" (makes the cluster, which outlives
-it), "client" (attached before the damage) or "opener" (attaches after it). Each but the opener says
-"ready" and waits for a line. Then one line of JSON: step to outcome, which is "ok", the
-name and text of one of the package's errors, or "WRONG ..." for anything that must not be.
+    python control_probe.py NAME ROLE
+
+The "owner" creates a cluster that outlives it, a "client" attaches before the corruption, and an
+"opener" attaches after it. The first two print "ready" and wait for a line. Each then prints one
+JSON line that maps steps to outcomes: "ok", the name and text of a dsm_native error, or "WRONG
+...".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A control segment is damaged area by area, for an owner, an attached process and a newcomer.
+"""An owner, a client and a new process survive corruption of each control segment area.
 
-`make crash` sweeps all areas (docs/segment-format.md) by `control_damage.py`; here are those that
-were once not survived, and some others, another one each time.
+`make crash` covers all areas (docs/segment-format.md) with `control_damage.py`. These tests cover
+the areas that have caused failures, and a varying sample of the others.
 """
 
 from __future__ import annotations

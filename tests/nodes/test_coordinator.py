@@ -1,4 +1,4 @@
-"""Clusters whose owner is gone, or stopped: a node is the coordinator, and is killed, too."""
+"""A node becomes the coordinator when the owner is dead or stopped, and may be killed too."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Modules that make a cluster, or have tasks run, at their top level: nobody starts without end."""
+"""Modules that create a cluster or run tasks on import do not start processes endlessly."""
 
 from __future__ import annotations
 

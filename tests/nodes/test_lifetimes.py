@@ -1,4 +1,4 @@
-"""Clusters that nobody owns: their nodes are started by whoever needs one, and are nobody's."""
+"""In an ownerless cluster, any process starts the nodes on demand and none owns them."""
 
 from __future__ import annotations
 

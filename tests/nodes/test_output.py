@@ -1,4 +1,4 @@
-"""What tasks print is seen by who has asked for them, line by line."""
+"""The submitter sees the output of its tasks, line by line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Detached clusters whose owner is gone: what is told of their nodes, and by whom."""
+"""The nodes of a detached cluster are still monitored after its owner has exited."""
 
 from __future__ import annotations
 

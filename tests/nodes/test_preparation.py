@@ -1,4 +1,4 @@
-"""What children of `multiprocessing` get from their parent, nodes do too."""
+"""Nodes inherit the same state from their parent as children of `multiprocessing` do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lost segments: unlinked, zeroed, or given up after a death; another takes the place of each."""
+"""A segment is rebuilt after it is unlinked, zeroed, or discarded with its dead node."""
 
 from __future__ import annotations
 

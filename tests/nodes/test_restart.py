@@ -1,4 +1,4 @@
-"""Nodes that get new processes because somebody asks for it."""
+"""Restarting node processes on request."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""A segment that a node's next process takes over is verified before that one serves.
+"""A node's new process verifies the segment that it takes over before it serves.
 
-Nothing here is read before the successor serves, nor scrubbed: what is repaired was found
-by the taking over.
+These tests neither read nor scrub before that, so every repair is due to the takeover.
 """
 
 from __future__ import annotations

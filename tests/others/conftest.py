@@ -1,4 +1,4 @@
-"""One cluster for all suites, and what is left out of them."""
+"""Provides one cluster for all third-party suites, and applies their exclusions."""
 
 from __future__ import annotations
 

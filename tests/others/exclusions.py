@@ -1,7 +1,7 @@
-"""Tests of others' suites that ours cannot pass, and why a user need not mind.
+"""The third-party tests that dsm_native cannot pass, each with the reason that it is acceptable.
 
-The key is a pattern of file (without "suite_"), class and test. Each is run all the same: one that
-passes by now fails the run, and is to be taken out here.
+A key is a pattern of the file (without "suite_"), class and test. Excluded tests still run. One
+that passes fails the run, and must be removed from this list.
 """
 
 PRIVATE = "it looks into private fields of theirs"

@@ -1,7 +1,7 @@
-"""The cluster's objects with the constructors of `threading`, `queue` and `concurrent.futures`.
+"""Wraps cluster objects in the constructors of `threading`, `queue` and `concurrent.futures`.
 
-Theirs have no names and ours do: each call here makes one of a fresh name, in the one cluster of
-the run.
+The standard objects have no names, so each call creates an object with a new name in the run's
+cluster.
 """
 
 from __future__ import annotations

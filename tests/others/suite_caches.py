@@ -1,4 +1,4 @@
-"""What cachelib, cachetools, dogpile.cache and zict ask of a cache; some from their sources."""
+"""The cache tests of cachelib, cachetools, dogpile.cache and zict, partly from their sources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""joblib's tests of `Parallel`, with "dsm_native" where they say "loky", its own processes."""
+"""joblib's tests of `Parallel`, with the backend "dsm_native" in place of "loky"."""
 
 import re
 from importlib.util import find_spec

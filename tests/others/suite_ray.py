@@ -1,6 +1,6 @@
-"""The tests of HostsExecutor over Ray with two nodes, which each take the part of a host.
+"""The tests of HostsExecutor on Ray, with two Ray nodes as hosts.
 
-They are here, and not in tests/scale, since Ray takes 364 MiB and a quarter of a minute to start.
+They are not in tests/scale because Ray takes 364 MiB and about 15 seconds to start.
 """
 
 from __future__ import annotations

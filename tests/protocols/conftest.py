@@ -1,4 +1,4 @@
-"""What tests of the protocol cores may be asked for."""
+"""Options and fixtures for the tests of the protocol cores."""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 DetectorScript: one observer, one peer, times in milliseconds.
 
   watch missed|phi [setting=value ...]   start to watch the peer
-  beat [INCARNATION]                     the peer is heard of
-  wait MS                                time passes, the observer looks at the end of it
+  beat [INCARNATION]                     a heartbeat arrives
+  wait MS                                time passes, then the observer checks the peer
   health DELTA                           the observer's own health gets better or worse
   asleep MS                              the observer itself is stopped for so long
 
@@ -13,7 +13,7 @@ MembershipScript: the commands of `NodeScript`, and
   nodes COUNT      every node knows node 0 first
   leave N          node N says that it leaves
   meet ROUNDS      so many intervals in which every message arrives; prints what changed
-  state            how everybody sees everybody
+  state            each node's view of all nodes
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A seeded trial of failure detection: nodes send each other beats and watch, under faults.
+"""A seeded trial of failure detection, in which nodes exchange heartbeats under faults.
 
-A death is final for one life of the watched process, so a node that was silent for too long
-stays dead until it restarts; everybody else must be seen alive once the faults are over.
+A node that was declared dead stays dead until it restarts. All other nodes must be seen as alive
+after the faults have ended.
 """
 
 from __future__ import annotations

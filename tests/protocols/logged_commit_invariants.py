@@ -1,4 +1,4 @@
-"""What must hold of two-phase commit after every step, and a client that begins transactions."""
+"""The invariants of logged two-phase commit, and a client that starts transactions."""
 
 from __future__ import annotations
 

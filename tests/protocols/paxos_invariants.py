@@ -1,8 +1,8 @@
-"""What must hold of CASPaxos registers after every step, and a client for them.
+"""The invariants of CASPaxos registers, and a client for them.
 
-The registers under test hold lists of unique one-byte marks: an "append" adds one, a "read" adds
-none. That makes linearizability a matter of prefixes, which can be checked at each answer: whatever
-an operation returns must extend what was returned before it began.
+Each register holds a list of unique one-byte marks. An "append" adds one, and a "read" adds none.
+Linearizability is then a prefix check at each reply: the result must extend every result that was
+returned before the operation started.
 """
 
 from __future__ import annotations

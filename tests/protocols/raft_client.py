@@ -1,11 +1,9 @@
-"""Clients of `RaftNode`s: sessions that put and get, retry, and record what they saw.
+"""Clients of `RaftNode` whose sessions put, get, retry and record their results.
 
-Each session does one operation at a time: it puts with rising sequence numbers and gets, asking
-another node after each time-out. The record is a list of `Operation`s; one that was never answered
-has `returned` None.
-
-Two relations are checked on the spot, since they need no search: a get contains every put that was
-answered before it was asked for, and a session's puts are answered at rising indexes.
+A session runs one operation at a time, numbers its puts, and asks another node after each timeout.
+The history is a list of `Operation` objects, with `returned` None for unanswered ones. Two
+properties need no search and are checked immediately. A get reflects every put that was answered
+before it, and a session's puts get increasing indexes.
 """
 
 from __future__ import annotations

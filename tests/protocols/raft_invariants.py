@@ -1,4 +1,4 @@
-"""The safety properties of Raft (figure 3 of the paper), looked at after every step.
+"""The safety properties of Raft (figure 3 of the paper), checked after every step.
 
 They are checked from outside, from what nodes write and apply. Log matching and state-machine
 safety are kept inductively: every entry is compared with the first one seen at its place, so the

@@ -1,7 +1,7 @@
-"""One Raft core moved by hand: what it sends is kept, what it says to itself is answered at once.
+"""Steps one Raft core manually. It records outgoing messages and delivers those to itself.
 
-Times are plain numbers: an election time-out of 10 and a heartbeat of 1, as in the paper's terms of
-ticks, so `run(10)` lets an election time-out pass.
+Times are in ticks. The election timeout is 10 and the heartbeat interval 1, so `run(10)` advances
+by one election timeout.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""One seeded trial of Raft: a cluster, clients, faults, and what must hold during and after.
+"""One seeded trial of Raft with clients, faults and invariants.
 
-The seed chooses everything, also the shape of the cluster, so that a few hundred seeds meet small
-and large clusters, leadership handed over, slow disks and bare Raft without its extensions.
+The seed also chooses the cluster's shape. A few hundred seeds therefore cover small and large
+clusters, leadership transfers, slow disks and Raft without its extensions.
 """
 
 from __future__ import annotations

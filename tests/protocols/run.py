@@ -1,9 +1,9 @@
-"""Trials of every protocol over many seeds, for minutes: `tests/protocols/run.py [--minutes 3]`.
+"""Run every protocol's trial over many seeds: `tests/protocols/run.py [--minutes 3]`.
 
-Prints per protocol how many seeds and steps ran, which faults were met, and how often each
-invariant was looked at. A seed that fails is shrunk to the faults it needs and told as a short
-story; exit status 1 then. `--protocol NAME` (again and again) chooses protocols, `--seed N` runs
-one seed of one protocol, `--trace` prints all of its trace, `--json FILE` keeps the totals.
+For each protocol, the script prints the number of seeds and steps, the faults, and the number of
+checks of each invariant. A failing seed is shrunk to the faults that it needs and printed with its
+trace, and the exit status is 1. `--protocol NAME` selects a protocol and may be repeated. `--seed
+N` runs one seed, `--trace` prints its complete trace, and `--json FILE` saves the totals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a user may hand to Raft, Paxos and two-phase commit by mistake: typed errors, no crash."""
+"""Invalid arguments to Raft, Paxos and two-phase commit raise typed errors and never crash."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Membership: merging against a naive twin, and what clusters do (test_trials.py has the seeds)."""
+"""Membership: merging against a naive twin, and cluster behavior. test_trials.py has the seeds."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""What a user may hand to the protocol cores by mistake: a typed error each time, never a crash."""
+"""Invalid arguments to the protocol cores raise typed errors and never crash."""
 
 from __future__ import annotations
 

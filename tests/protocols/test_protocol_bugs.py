@@ -1,4 +1,4 @@
-"""The lists of bugs to plant stay true to the core: each text to change occurs exactly once."""
+"""The text that each mutation replaces occurs exactly once in the core."""
 
 import runpy
 import sys

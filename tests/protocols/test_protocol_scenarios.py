@@ -1,4 +1,4 @@
-"""Scenarios of the protocols as text (`--rewrite-scenarios` writes the expected trace anew)."""
+"""Protocol scenario files. `--rewrite-scenarios` updates their expected traces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flow control, snapshots and durability, moved by hand; the log against a list."""
+"""Raft's flow control, snapshots and durability, stepped manually, and its log against a list."""
 
 from __future__ import annotations
 

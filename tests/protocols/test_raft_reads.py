@@ -1,4 +1,4 @@
-"""Reads, promises and handing over leadership, moved by hand (dissertation 3.10, 6.4)."""
+"""Raft's reads, promises and leadership transfer, stepped manually (dissertation 3.10, 6.4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raft under faults, over some hundred seeds; the same seed twice; a failing seed made short."""
+"""Raft under faults over hundreds of seeds, with checks of determinism and shrinking."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scenarios as text: commands and expected trace (`--rewrite-scenarios` writes the latter anew)."""
+"""Raft scenario files. `--rewrite-scenarios` updates their expected traces."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Every protocol but Raft under faults, over 200 seeds each; the same seed gives the same run;
-every invariant is looked at and every fault met; a planted failure becomes a short story.
+"""Every protocol except Raft under faults, over 200 seeds each.
 
-Raft's own seeds are in test_raft_seeds.py. `make sim` runs the same trials for minutes.
+Runs are deterministic, check every invariant and meet every fault, and a planted failure shrinks to
+a short trace. test_raft_seeds.py covers Raft. `make sim` runs the same trials for minutes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a seeded trial is: one run of a protocol under faults, with what must hold during and after.
+"""The interface of a seeded trial: one run of a protocol under faults, with its invariants.
 
-A trial's seed chooses everything: the shape of the cluster, what clients do, and the plan of
-faults, which a failing trial may be given back smaller (`shrink_plan.py`). `run` raises what went
-wrong and else tells how much happened. All trials are listed in `trials.py`.
+The seed chooses the cluster's shape, the clients' operations and the fault plan. A failing trial
+can be rerun with a smaller plan (`shrink_plan.py`). `run` raises on a violation, and otherwise
+returns its event counts. `trials.py` lists all trials.
 """
 
 from __future__ import annotations

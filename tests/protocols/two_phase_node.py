@@ -1,7 +1,7 @@
-"""A node of two-phase commit: any number of transactions, in either role.
+"""A two-phase commit node, which is coordinator or participant of any number of transactions.
 
-It speaks the interface of `protocol.py`, with nothing durable: what is decided stands in `words`,
-which all nodes share beside their network. `apply` holds (role, transaction, outcome).
+It implements the interface of `protocol.py` without durable state. Decisions are stored in `words`,
+which all nodes share. `apply` holds (role, transaction, outcome).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A seeded trial of two-phase commit: a dozen transactions among four nodes, under faults.
+"""A seeded trial of two-phase commit: a dozen transactions on four nodes, under faults.
 
-Every transaction must be decided once the faults are over, and nobody may stay prepared for longer
-than a bound, whoever else is dead.
+Every transaction must be decided after the faults have ended. A participant stays prepared only for
+a bounded time, whichever nodes are dead.
 """
 
 from __future__ import annotations

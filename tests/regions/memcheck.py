@@ -1,7 +1,7 @@
-"""Calls of every kind of region under Valgrind's memcheck: `make memcheck`.
+"""Calls every kind of region under Valgrind's memcheck: `make memcheck`.
 
-The sanitizers see the core as the tests in C call it. This sees what the skins hand to it: a field
-that they leave unset holds what was on the stack, and mostly that does no harm.
+The sanitizers cover the core only as the C tests call it. This script covers the arguments that the
+bindings pass, where an uninitialized field usually goes unnoticed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""A client that reads and writes a replicated region on record (dsm_native.chaos.levels).
+"""A recorded client that reads and writes a replicated region (dsm_native.chaos.levels).
 
     python replica_clients.py CLUSTER FOLDER LEVEL SEED
 
-Says its pid, then works until the file "go on" is gone from the folder. If it is killed, a
-successor is forked: new interpreters would take longer to begin than the next kill to come.
+It prints its pid, and runs until the file "go on" is removed from the folder. A killed client is
+replaced by a fork, because a new interpreter would not start before the next kill.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Agreed regions between processes: the interface, majorities, deaths, what is kept, traces."""
+"""Consensus regions across processes: the interface, majorities, deaths, durability, traces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls of agreed regions that fail half-way, are cancelled, or meet slow links."""
+"""Calls on consensus regions that fail midway, are cancelled, or use slow links."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions over agreed regions: all or nothing, in one order, whoever is killed at any step."""
+"""Transactions over consensus regions are atomic and ordered, despite a kill at any step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys and values of every type, as they come back: equal, of the same type, nothing shared."""
+"""Keys and values of every type are read back as equal, private copies of the same type."""
 
 from __future__ import annotations
 

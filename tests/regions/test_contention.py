@@ -1,4 +1,4 @@
-"""Regions beside others who are merely busy: a call takes longer, and that is all."""
+"""Contention makes calls on regions slower, but never makes them fail."""
 
 from __future__ import annotations
 

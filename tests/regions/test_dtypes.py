@@ -1,4 +1,4 @@
-"""Every dtype comes back as it went, by whatever way: regions, views, queues, tasks, arrays."""
+"""Every dtype survives a round trip through regions, views, queues, tasks and arrays."""
 
 from __future__ import annotations
 

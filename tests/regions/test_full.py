@@ -1,6 +1,6 @@
-"""A full /dev/shm: a clear error, nothing lost, and the store works on after deletes.
+"""A full /dev/shm raises a clear error and loses nothing, and deletes free space again.
 
-Each scenario is a script in a mount namespace of its own, with 64 MiB on /dev/shm.
+Each scenario is a script in its own mount namespace, with 64 MiB on /dev/shm.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hand-overs carry causality: who goes on by one sees what the giver saw."""
+"""Handovers preserve causality: the receiver sees everything that the sender saw."""
 
 from __future__ import annotations
 

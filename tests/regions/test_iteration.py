@@ -1,4 +1,4 @@
-"""Iteration beside writers: who is present throughout appears exactly once."""
+"""Iteration during writes yields each key that is present throughout exactly once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lock of one address: side by side with threading.Lock, across processes, under kills."""
+"""Key locks: compared with threading.Lock, across processes, and under kills."""
 
 from __future__ import annotations
 

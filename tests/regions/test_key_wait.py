@@ -1,4 +1,4 @@
-"""Waiting for a key: woken by any change of any process, never by nothing, always ended."""
+"""A wait for a key ends on any process's change, never spuriously, and never hangs."""
 
 from __future__ import annotations
 

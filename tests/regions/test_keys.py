@@ -1,4 +1,4 @@
-"""Which keys are one, and what they come back as: the rules of a dict, in every kind of region."""
+"""Key equality and the types of returned keys follow a dict's rules in every kind of region."""
 
 from __future__ import annotations
 

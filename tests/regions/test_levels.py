@@ -1,8 +1,10 @@
-"""Each level and protocol is what it says: recorded runs of real processes, while nodes and clients
-are killed, nodes stopped, added and removed, and links cut, slow, lossy and repeating.
+"""Recorded runs of real processes satisfy each level and protocol under faults.
 
-DSM_LEVEL_ROUNDS: so many faults for each (default 20). DSM_LEVEL_OPERATIONS: runs are repeated
-until so many operations were judged. DSM_KILL_SEED repeats the faults of a run.
+Nodes and clients are killed. Nodes are stopped, added and removed. Links are cut, slow, lossy and
+duplicating.
+
+DSM_LEVEL_ROUNDS sets the faults per level (default 20). DSM_LEVEL_OPERATIONS repeats runs until
+that many operations were checked. DSM_KILL_SEED repeats the faults of a run.
 """
 
 from __future__ import annotations

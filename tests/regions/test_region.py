@@ -1,4 +1,4 @@
-"""Regions as mappings: every operation of the public face, and what its errors say."""
+"""Regions as mappings: every public operation and its error messages."""
 
 from __future__ import annotations
 

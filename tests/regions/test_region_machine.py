@@ -1,8 +1,7 @@
-"""Regions against a plain dict: random operations by hypothesis, through two attachments at once.
+"""Hypothesis compares a region with a dict, through two attachments at once.
 
-Every rule does the same to a region and to a dict and compares what came back. The cluster has few
-stripes, so that keys share tables, which grow, shrink and fill with tombstones. Versions must grow
-for a key for ever; at the end the structure check must be clean.
+The cluster has few stripes, so keys share tables that grow, shrink and fill with tombstones. A
+key's version must always increase, and the final structure check must find no problem.
 """
 
 from __future__ import annotations

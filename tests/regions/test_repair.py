@@ -1,4 +1,4 @@
-"""Damage at random: what `check(repair=True)` leaves behind, and what may be read meanwhile."""
+"""Random corruption: the result of `check(repair=True)`, and the reads that are allowed before."""
 
 from __future__ import annotations
 

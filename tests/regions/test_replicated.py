@@ -1,4 +1,4 @@
-"""Replicated regions: what each method means at each level, and the runs that tell levels apart."""
+"""Replicated regions: each method at each level, and runs that distinguish the levels."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The table of calls by level in docs/guarantees.md, row by row.
+"""Checks each row of the table of calls by level in docs/guarantees.md.
 
-Links are cut, not slow: what a copy lacks it lacks until the test heals them.
+The tests cut links instead of slowing them, so a replica stays behind until they are healed.
 """
 
 from __future__ import annotations

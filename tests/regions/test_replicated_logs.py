@@ -1,4 +1,4 @@
-"""What befalls a change between its log and the copies: its value is lost, its writer is away."""
+"""A logged change whose value is lost, or whose writer is gone, before replicas apply it."""
 
 from __future__ import annotations
 

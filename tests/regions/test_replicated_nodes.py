@@ -1,4 +1,4 @@
-"""Replicated regions while nodes die, come and go, and while their cluster has no owner."""
+"""Replicated regions while nodes die, join and leave, and in ownerless clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions over sequential regions, also with an agreed one, keep what agreed ones do."""
+"""Transactions over sequential and mixed regions have the guarantees of consensus regions."""
 
 from __future__ import annotations
 

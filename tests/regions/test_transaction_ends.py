@@ -1,4 +1,4 @@
-"""Transactions where something ends: clusters, parents of forks, stopped processes, memory."""
+"""Transactions with a closed cluster, an exited parent, a stopped process or a full store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions: what they see, what they change, how they end, who may use them."""
+"""Transactions: visibility, writes, commits and aborts, and use from other threads."""
 
 from __future__ import annotations
 

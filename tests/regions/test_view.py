@@ -1,4 +1,4 @@
-"""Views: where the value lies, unchanged whatever happens to the object, the handle or the node."""
+"""A view shows the value in place, and outlives changes to the object, handle and node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Views of data frames, tables and whatever else pickles with buffers: in place, whole, let go."""
+"""Views of data frames and other objects with pickle buffers are zero-copy and are released."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What the simulator holds the protocols to, held against the messages of real members.
+"""Checks the simulator's protocol invariants against the traced messages of real members.
 
-A listener may miss messages, so each rule is broken by two that it has seen, never by one that it
-has not. Raft's are those of figure 3 of its paper; state machine safety is log matching and leader
-completeness together.
+A trace may miss messages, so only a pair of observed messages can violate a rule. The Raft rules
+are from figure 3 of its paper. State machine safety follows from log matching and leader
+completeness.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Clients that transfer money in transactions and are killed: what they did is recorded.
+"""Recorded clients that transfer money in transactions and are killed.
 
     python transaction_clients.py CLUSTER FOLDER ACCOUNTS SECONDS SEED
 
-Forks three clients, kills one at a random instant, replaces it, and so on; prints the number of
-kills. A value is "<amount>:<name of the transaction that wrote it>". Each client appends to a file
-of its own: what it is about to do, by one write, and, once it is done, what it read and wrote.
+The script forks three clients, repeatedly kills and replaces one at a random time, and prints the
+number of kills. A value is "<amount>:<name of the transaction that wrote it>". Each client appends
+to its own file: one write before a transaction, and its reads and writes afterward.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Dask is the engine here."""
+"""Runs these tests with Dask as the engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls on the nodes of two hosts: as an executor of one cluster, whatever is killed."""
+"""Calls on two hosts behave like those of one cluster's executor, despite kills."""
 
 from __future__ import annotations
 

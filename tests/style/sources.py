@@ -1,4 +1,4 @@
-"""The source files that the rules of style are about, read once."""
+"""Loads the source files that the style tests check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No two files of the core need each other: what one calls stands below it."""
+"""The call graph between the files of the core has no cycle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data flows one way: who may include or import what."""
+"""Includes and imports point only to lower layers."""
 
 from __future__ import annotations
 

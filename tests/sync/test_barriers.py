@@ -1,4 +1,4 @@
-"""Barriers: the same bodies over threading's and ours, and what only processes can do to them."""
+"""Barriers: the same tests on `threading.Barrier` and ours, and cases that need processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Broadcasts: every reader gets every message, in one order, whoever is slow or killed."""
+"""Every reader of a channel gets every message in order, despite slow or killed processes."""
 
 from __future__ import annotations
 

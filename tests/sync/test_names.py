@@ -1,4 +1,4 @@
-"""Names of locks, queues and their like: how many there can be, and when they come back."""
+"""The limits on the names of synchronization primitives, and when a name becomes free."""
 
 from __future__ import annotations
 

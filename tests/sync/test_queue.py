@@ -1,4 +1,4 @@
-"""Queues held against a deque: random operations through two attachments; items of every kind."""
+"""Queues compared with a deque, through two attachments and with items of every kind."""
 
 from __future__ import annotations
 

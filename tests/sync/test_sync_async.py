@@ -1,4 +1,4 @@
-"""Synchronisation objects in event loops: the await forms, cancelling, threads."""
+"""Synchronization primitives in event loops: the await forms, cancellation and threads."""
 
 from __future__ import annotations
 

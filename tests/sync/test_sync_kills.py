@@ -1,4 +1,4 @@
-"""Synchronisation objects whose users are really killed, at random and in the middle of a wait."""
+"""Synchronization primitives whose users are killed, at random and during waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locks, barriers and the like between processes: sharing, pickling, forking, waiting."""
+"""Synchronization primitives across processes: sharing, pickling, forking and waiting."""
 
 from __future__ import annotations
 

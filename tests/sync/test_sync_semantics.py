@@ -1,4 +1,4 @@
-"""The same bodies over threading's objects and over ours: one interface, one behaviour."""
+"""The same tests pass on the primitives of `threading` and on ours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that nobody waits for any more end at once, and those of others go on."""
+"""Abandoned tasks end promptly, and other tasks continue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The executor beside the standard library's: one body of expectations, run on both."""
+"""The same tests pass on our executor and on the standard library's."""
 
 from __future__ import annotations
 

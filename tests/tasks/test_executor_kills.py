@@ -1,6 +1,6 @@
-"""Workers that die: where they are told to, at random, by time-out, on their way up, all at once.
+"""Workers that die at chosen points, at random, by timeout, during startup, or all at once.
 
-`DSM_KILL_SECONDS` makes the soak as long as `make crash` wants it.
+`make crash` lengthens the soak test with `DSM_KILL_SECONDS`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ctrl-C at any instant, of an executor's use or within locks: nothing is lost or stays taken."""
+"""Ctrl-C at any point of an executor or lock call loses nothing and leaves no lock held."""
 
 from __future__ import annotations
 

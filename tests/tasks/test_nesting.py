@@ -1,6 +1,4 @@
-"""Tasks of tasks, however their submitter waits for them: each way of waiting that the standard
-library has, in any thread of the task, deep, wide, and beside tasks that wait for nobody.
-"""
+"""Nested tasks: every standard way of waiting, from any thread, in deep and wide trees."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a task gets, and what it gives back, is the receiver's to change, whatever its size."""
+"""The receiver of an argument or a result may modify it, whatever its size."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Errors of a process itself, as without descriptors: they say nothing about what others hold.
+"""A process's own errors, such as a lack of descriptors, never mark other processes as dead.
 
-Each call of the kernel's that can fail is failed once in tests/c/test_sim_own_errors.c.
+tests/c/test_sim_own_errors.c makes each fallible system call fail once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Classes and functions of the script or notebook itself: stored, sent, found on nodes."""
+"""Nodes find the classes and functions of a script or notebook, whether stored or sent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs that a task has started end with its worker, and what tasks have printed arrives."""
+"""Programs that a task starts exit with its worker, and the output of tasks is delivered."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the task layer keeps and for how long: weak references, live objects, bytes stored."""
+"""The task layer releases its references, objects and stored bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What our executor does beyond the standard library's: values, places, nesting, endings."""
+"""Executor features beyond the standard library's: values, placement, nesting and shutdown."""
 
 from __future__ import annotations
 

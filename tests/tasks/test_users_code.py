@@ -1,4 +1,4 @@
-"""Code of users that waits, raises or exits in an odd place: it concerns that call alone."""
+"""User code that waits, raises or exits in an unusual place affects only its own call."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The definitions of DESIGN section 6 tried out in all orders: twins for the real checkers.
+"""Brute-force twins of the checkers, which apply each definition to every order.
 
-Nothing here is clever or shared with dsm_native.testing but the Operation tuple: a key is a pair
-(value, version), an order is built one operation after the other, and every order is tried.
+They share only the Operation tuple with dsm_native.testing. A key is a (value, version) pair, and
+an order is built one operation at a time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs of a store that is correct by construction, as material for the checkers' tests.
+"""Generates histories of a store that is correct by construction, for testing the checkers.
 
 Every operation takes effect at one instant between its invocation and its return, in one process,
 so the recorded history is linearizable, and therefore correct at every weaker level too. Kills

@@ -1,4 +1,4 @@
-"""A program that is whole between its calls, and one that is not."""
+"""`every_kill` accepts a program that is consistent between calls, and rejects one that is not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The histories that the checkers are measured with are what they say."""
+"""The benchmark histories have the consistency levels that they claim."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulator keeps the law of Outputs for any class with `step` and `tick`, under all faults."""
+"""The simulator follows the contract of `Outputs` for any protocol class, under all faults."""
 
 from __future__ import annotations
 

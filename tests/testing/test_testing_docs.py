@@ -1,4 +1,4 @@
-"""docs/testing.md runs and names what exists; every public name of dsm_native.testing is told."""
+"""docs/testing.md runs, names only existing objects, and covers all of dsm_native.testing."""
 
 from __future__ import annotations
 
