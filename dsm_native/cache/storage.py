@@ -69,11 +69,11 @@ class Storage:
     def save(self, changes: Mapping[Any, Any]) -> None:
         """Store values and delete keys with NO_VALUE. After an error, any part may be done."""
         gone = [key for key, value in changes.items() if value is NO_VALUE]
-        kept = {key: value for key, value in changes.items() if value is not NO_VALUE}
-        if kept and "save_many" in self._given:
-            _called(self._given["save_many"], kept)
+        values = {key: value for key, value in changes.items() if value is not NO_VALUE}
+        if values and "save_many" in self._given:
+            _called(self._given["save_many"], values)
         else:
-            for key, value in kept.items():
+            for key, value in values.items():
                 _called(self._given["save"], key, value)
         if gone and "delete_many" in self._given:
             _called(self._given["delete_many"], gone)

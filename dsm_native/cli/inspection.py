@@ -35,8 +35,8 @@ def ls(arguments: argparse.Namespace) -> int:
             entry["detached"] = stale_segments.detached(name)
             state = f"nodes {entry['alive']}/{entry['nodes']} alive"
             state += " (a task starts them)" * all(node.pid is None for node in nodes)
-            kept = "  detached" * entry["detached"]
-            lines.append(f"{name}  {state}  {size(entry['bytes'])}{kept}")
+            detached = "  detached" * entry["detached"]
+            lines.append(f"{name}  {state}  {size(entry['bytes'])}{detached}")
         except LayoutError as error:
             entry |= {"error": str(error), "layout": stale_segments.other_layout(name)}
             entry["alive"] = len(other_releases.node_processes(name))
@@ -53,14 +53,14 @@ def ls(arguments: argparse.Namespace) -> int:
     left = stale_segments.left()
     for name in left:
         layout = stale_segments.other_layout(name)
-        kept = (
+        detached = (
             f"another release (segment layout {layout}); `dsm stat {name}` shows the upgrade steps"
             if layout
             else "kept for the next `open`"
         )
         lines.append(
             f"{name}  no process attached  {size(stale_segments.taken_bytes(name))}  "
-            f"{kept}; `dsm clean` would delete it"
+            f"{detached}; `dsm clean` would delete it"
         )
     dead = [
         segment

@@ -72,9 +72,9 @@ class Lane:
 
     def forget(self, before: float) -> None:
         """Drop the samples that are too old to be shown."""
-        for kept in (self.bars, self.loads):
-            while kept and kept[0].end < before:
-                kept.popleft()
+        for samples in (self.bars, self.loads):
+            while samples and samples[0].end < before:
+                samples.popleft()
         while self.states and self.states[0][0] < before:
             self.states.popleft()
 

@@ -69,12 +69,12 @@ class Machine:
     def lose(self, fraction: float) -> int:
         """Crash after the first `fraction` of the pending writes, and return the number lost."""
         under_way = [write for outputs in self.queue for write in outputs.persist]
-        kept = int(fraction * (len(under_way) + 1))
-        self.write(tuple(under_way[:kept]))
+        durable_count = int(fraction * (len(under_way) + 1))
+        self.write(tuple(under_way[:durable_count]))
         self.queue.clear()
         self.protocol = None
         self.boundary = None
-        return len(under_way) - min(kept, len(under_way))
+        return len(under_way) - min(durable_count, len(under_way))
 
 
 def first_actions(outputs: Outputs, fraction: float) -> Outputs:

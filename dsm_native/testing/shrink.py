@@ -39,8 +39,8 @@ def shrink_register(
     for. No single operation of the result can be removed soundly.
     """
 
-    def leave_out(kept: list[Operation], chunk: Sequence[Operation]) -> list[Operation]:
-        return leave_out_of_register(kept, chunk, initial)
+    def leave_out(operations: list[Operation], chunk: Sequence[Operation]) -> list[Operation]:
+        return leave_out_of_register(operations, chunk, initial)
 
     for count in _ENDS:
         if count < len(items):
@@ -61,8 +61,10 @@ def _all_but_the_end(items: list[Operation], count: int, initial: Plain) -> list
     The end of a history refutes it, usually together with the writes that it observed.
     """
     register = compile_register(items, initial)
-    kept = {step.position: step for step in register.steps if step.position >= len(items) - count}
-    todo = list(kept.values())
+    retained = {
+        step.position: step for step in register.steps if step.position >= len(items) - count
+    }
+    todo = list(retained.values())
     sources: dict[int, list[Step]] = {}
     for step in register.steps:
         if step.writes in register.unique:
@@ -70,10 +72,10 @@ def _all_but_the_end(items: list[Operation], count: int, initial: Plain) -> list
     while todo:
         for token in todo.pop().accepts or ():
             for source in sources.get(token, ()):
-                if source.position not in kept:
-                    kept[source.position] = source
+                if source.position not in retained:
+                    retained[source.position] = source
                     todo.append(source)
-    return [item for position, item in enumerate(items) if position not in kept]
+    return [item for position, item in enumerate(items) if position not in retained]
 
 
 def reduce_by(
