@@ -37,7 +37,7 @@ def text_of(dtype: np.dtype[Any]) -> str | None:
 def dtype_of(text: str) -> np.dtype[Any]:
     """Decode a dtype. Raise ValueError for invalid text, or ImportError for a missing module."""
     try:
-        found = _made(import_module("ast").literal_eval(text))
+        found = _build_dtype(import_module("ast").literal_eval(text))
         if found.hasobject:  # its elements would be addresses
             raise ValueError(f"dtype {text!r} contains Python objects, which cannot be shared")
         return found
@@ -86,12 +86,12 @@ def _as_layout(dtype: np.dtype[Any]) -> Any:
     }
 
 
-def _made(description: Any) -> np.dtype[Any]:
+def _build_dtype(description: Any) -> np.dtype[Any]:
     import numpy as np
 
     found: np.dtype[Any]
     if isinstance(description, dict):
-        formats = [(_made(base), shape) for base, shape in description["formats"]]
+        formats = [(_build_dtype(base), shape) for base, shape in description["formats"]]
         layout: Any = {**description, "formats": formats}
         found = np.dtype(layout, align=bool(layout.pop("align", False)))
     elif isinstance(description, str) and description.startswith(f"{REGISTERED}."):

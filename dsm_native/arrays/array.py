@@ -471,13 +471,13 @@ class Array(ArrayCore):
             rows = self.tile_rows if mapping.tile_bytes <= old.nbytes else None
             asked = geometry_of(sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo)
 
-            def fill(made: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
+            def fill(replacement: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
                 shared = tuple(slice(min(pair)) for pair in zip(sizes, old.shape, strict=True))
-                _elements_of(made)[shared] = old[shared]
+                _elements_of(replacement)[shared] = old[shared]
 
-            made = replace_array(mapping, asked, fill, timeout)
-            if made is not False:
-                self._remember(made)
+            replacement = replace_array(mapping, asked, fill, timeout)
+            if replacement is not False:
+                self._remember(replacement)
                 return
 
     def delete(self, *, timeout: float | None = None) -> None:

@@ -53,9 +53,9 @@ def open_array(
         element = checked_dtype("f8") if dtype is None else dtype
         copies = replicas or handle.replicas
         asked = geometry_of(sizes, element, order or "C", tile_rows, copies, undo is not False)
-        made = create_array(handle, name, asked)
-        if made is not None:
-            array._remember(made)
+        created = create_array(handle, name, asked)
+        if created is not None:
+            array._remember(created)
             return array
 
 

@@ -61,11 +61,11 @@ def open_atomic(
         elements *= check_count("each length of shape", length, 1, ELEMENTS_MAX)
     check_count("the number of elements", elements, 1, ELEMENTS_MAX)
     number = DTYPES.index(described.name)
-    made = AtomicArray(handle, check_object_name(name), number, lengths)
+    array = AtomicArray(handle, check_object_name(name), number, lengths)
     agree(
         "atomic",
         name,
-        dtype=(None if dtype is None else described.name, made.dtype),
-        shape=(None if shape is None else lengths, made.shape),
+        dtype=(None if dtype is None else described.name, array.dtype),
+        shape=(None if shape is None else lengths, array.shape),
     )
-    return made
+    return array
