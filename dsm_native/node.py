@@ -59,7 +59,7 @@ GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
 EXIT_S = 4.0  # for the exit handlers of libraries that tasks have used
 FLUSH_S = 1.0  # for the reader of the tasks' output to consume it
 IDLE_SLICES = 20
-ROOM_WAIT_S = 0.01  # between attempts to send answers to a sender that was stopped
+SEND_RETRY_S = 0.01  # between attempts to send answers to a sender that was stopped
 
 
 Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
@@ -206,7 +206,7 @@ class TaskRunner:
         with contextlib.suppress(ClosedError):
             while True:
                 with contextlib.suppress(queue.Empty):
-                    waiting.append(self._late.get(timeout=ROOM_WAIT_S if waiting else None))
+                    waiting.append(self._late.get(timeout=SEND_RETRY_S if waiting else None))
                 waiting = [answer for answer in waiting if not self._posted(*answer)]
 
     def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:

@@ -55,8 +55,8 @@ def lock_lines(stats: dict[str, Any]) -> list[str]:
     """Describe queues, locks, their holders and waiters, and the open blocks of arrays."""
     lines = []
     for name, queue in stats["queues"].items():
-        room = "" if not queue["maxsize"] else f" of at most {queue['maxsize']:,}"
-        lines.append(f"queue {name!r}: {queue['length']} items{room}{_awaited(queue)}")
+        capacity = "" if not queue["maxsize"] else f" of at most {queue['maxsize']:,}"
+        lines.append(f"queue {name!r}: {queue['length']} items{capacity}{_awaited(queue)}")
     for lock in stats["locks"]:
         where = "" if lock["region"] is None else f" of region {lock['region']!r}"
         name = lock["name"] if lock["kind"] == "key" else repr(lock["name"])

@@ -179,7 +179,7 @@ class ResultIterator:
 
     def _wait_for_capacity(self) -> None:
         if len(self._begun) >= self._ahead:
-            self._changed.wait_for(self._has_room)
+            self._changed.wait_for(self._has_capacity)
         while self._feeding:
             unread = 0 if self._ahead == math.inf else len(self._begun)
             if self._bytes.is_full(unread):
@@ -190,7 +190,7 @@ class ResultIterator:
             else:
                 break
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return len(self._begun) <= self._ahead / 2 or not self._feeding
 
     def _offer(self, future: Future[Any]) -> None:
@@ -236,7 +236,7 @@ class ResultIterator:
                 self._begun.remove(future)
                 self._due.popleft()
                 self._bytes.settle(future)
-                if self._has_room():
+                if self._has_capacity():
                     self._changed.notify_all()
             self._ready = iter(future.result())
 

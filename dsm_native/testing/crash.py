@@ -79,9 +79,9 @@ class Machine:
 
 def first_actions(outputs: Outputs, fraction: float) -> Outputs:
     """Return the first `fraction` of the outputs' messages, writes and applications."""
-    room = int(fraction * (sum(map(len, outputs)) + 1))
+    remaining = int(fraction * (sum(map(len, outputs)) + 1))
     parts: list[tuple[Any, ...]] = []
     for part in outputs:
-        parts.append(part[:room])
-        room -= len(parts[-1])
+        parts.append(part[:remaining])
+        remaining -= len(parts[-1])
     return Outputs(*parts)
