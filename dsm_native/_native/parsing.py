@@ -185,8 +185,8 @@ def _parse_size_text(name: str, text: str) -> int:
     found = re.fullmatch(_SIZE, re.sub("bytes?$", "b", words[0])) if len(words) == 1 else None
     if found is None or not (found[1] or found[2]):
         raise UsageError(f"{failure}; the units are B, K, M, G and T")
-    whole, decimals, exponent, unit = found.groups("")
-    scaled = int(whole + decimals) * 10 ** int(exponent or 0) << 10 * " kmgt".index(unit or " ")
+    integer, decimals, exponent, unit = found.groups("")
+    scaled = int(integer + decimals) * 10 ** int(exponent or 0) << 10 * " kmgt".index(unit or " ")
     size, fraction = divmod(scaled, 10 ** len(decimals))
     if not unit and (fraction or (len(decimals) == 3 and not exponent)):  # "1.000" may mean 1000
         raise UsageError(f"{failure}: bytes cannot have decimals; add a unit or drop the point")

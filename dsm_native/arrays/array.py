@@ -343,8 +343,8 @@ class Array(ArrayCore):
             return np.empty(view.shape, view.dtype)
         start = view.__array_interface__["data"][0] - base.__array_interface__["data"][0] - low
         shown = np.ndarray(view.shape, view.dtype, copy, start, view.strides)
-        whole = shown.flags.c_contiguous or shown.flags.f_contiguous
-        return shown if whole else shown.copy()
+        contiguous = shown.flags.c_contiguous or shown.flags.f_contiguous
+        return shown if contiguous else shown.copy()
 
     def __getitem__(self, index: Any, *_: Any) -> Any:
         raise TypeError(

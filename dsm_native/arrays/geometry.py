@@ -105,9 +105,9 @@ def rows_of(shape: tuple[int, ...], order: str) -> int:
 def rows_of_tile(row_bytes: int) -> int:
     """Return the row count for a tile of about TILE_BYTES, in whole pages if possible."""
     count = max(1, round(TILE_BYTES / row_bytes)) if row_bytes else 1
-    whole = PAGE_BYTES // math.gcd(PAGE_BYTES, row_bytes or PAGE_BYTES)
-    if whole * row_bytes <= TILE_BYTES_MAX:
-        count = max(1, round(count / whole)) * whole
+    page_multiple = PAGE_BYTES // math.gcd(PAGE_BYTES, row_bytes or PAGE_BYTES)
+    if page_multiple * row_bytes <= TILE_BYTES_MAX:
+        count = max(1, round(count / page_multiple)) * page_multiple
     return count
 
 

@@ -165,7 +165,7 @@ class _Trial:
                 self.report.injuries[kind] += 1
                 self.tell(f"{time.monotonic() - began:8.3f} s  {done}")
             self._wait(victim, min(self.draw.expovariate(1 / self.plan.gap), 4 * self.plan.gap))
-            if victim.is_damaged and self._is_whole(victim):
+            if victim.is_damaged and self._has_recovered(victim):
                 self._repair(victim)
 
     def _wait(self, victim: Victim, seconds: float) -> None:
@@ -190,7 +190,7 @@ class _Trial:
                     self.cluster.faults.resume(info.id)
                 del victim.paused[info.id]
 
-    def _is_whole(self, victim: Victim) -> bool:
+    def _has_recovered(self, victim: Victim) -> bool:
         return len(victim.alive()) == len(self.cluster.nodes) and not victim.paused
 
     def _repair(self, victim: Victim) -> None:
@@ -204,7 +204,7 @@ class _Trial:
     def _heal(self, victim: Victim) -> None:
         began = time.monotonic()
         self.cluster.links.heal()
-        while not self._is_whole(victim):
+        while not self._has_recovered(victim):
             if time.monotonic() - began > HEAL_S_MAX:
                 states = ", ".join(f"{info.id} {info.state}" for info in self.cluster.nodes)
                 self.report.violations.append(f"not recovered after {HEAL_S_MAX:.0f} s: {states}")

@@ -104,9 +104,9 @@ def format_number(number: float) -> str:
     text = repr(number)
     if not 1e6 <= number < 1e16:
         return text
-    whole, _, fraction = text.partition(".")
-    rest = (whole[1:] + fraction).rstrip("0")
-    return f"{whole[0]}{'.' if rest else ''}{rest}e+{len(whole) - 1:02d}"
+    integer, _, fraction = text.partition(".")
+    rest = (integer[1:] + fraction).rstrip("0")
+    return f"{integer[0]}{'.' if rest else ''}{rest}e+{len(integer) - 1:02d}"
 
 
 def _escape_text(text: str) -> str:
