@@ -83,12 +83,12 @@ class TaskRunner:
 
     def serve(self, sender: int) -> None:
         """Adopt the settings of the sender whose tasks run next."""
-        told = self.endpoint.settings[sender]
-        if told != self._surroundings:  # processes of one program usually have equal settings
+        settings = self.endpoint.settings[sender]
+        if settings != self._surroundings:  # processes of one program usually have equal settings
             _flush()  # an unfinished line belongs to the previous sender
             self._surroundings = None  # the next step may be interrupted
-            take_over(self.payloads.decode(*told))
-            self._surroundings = told
+            take_over(self.payloads.decode(*settings))
+            self._surroundings = settings
 
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
         """Run a task whose function is new or whose arguments are not one small value."""
@@ -211,12 +211,12 @@ class TaskRunner:
 
     def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
         try:
-            told = self.endpoint.post(origin, kind, codec, payload)
+            status = self.endpoint.post(origin, kind, codec, payload)
         except CorruptError:  # the reader detects it too, and has this process replaced
             return True
-        if told is False:
+        if status is False:
             self.payloads.drop(Payloads.keys_of(codec, payload))
-        return told is not None
+        return status is not None
 
     def look_around(self) -> None:
         """Start deleting the task data that killed processes have left."""

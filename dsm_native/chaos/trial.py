@@ -38,7 +38,7 @@ class Load:
         sizes = "small" if "corrupt" in plan.kinds else "large"
         self._arguments = [cluster, str(folder), str(plan.keys), sizes]
         self._next_seed = 1
-        self._told: list[str] = []  # for each client that has exited: its error, or ""
+        self._errors: list[str] = []  # for each client that has exited: its error, or ""
         self._running: list[subprocess.Popen[str]] = []
         for _ in range(plan.clients):
             self._running.append(self._start())
@@ -66,25 +66,25 @@ class Load:
         """Kill a client and start its replacement."""
         client = self._running.pop(draw.randrange(len(self._running)))
         client.kill()
-        self._told.append(self._close(client))  # it may already have exited
+        self._errors.append(self._close(client))  # it may already have exited
         self._running.append(self._start())
         return client.pid
 
     @staticmethod
     def _close(client: subprocess.Popen[str]) -> str:
         try:
-            told, _ = client.communicate(timeout=CLIENT_END_S)
+            output, _ = client.communicate(timeout=CLIENT_END_S)
         except subprocess.TimeoutExpired:
             client.kill()
             client.communicate()
             return f"client {client.pid} hung and was killed"
-        return "" if client.returncode in (0, -9) else f"client {client.pid} ended: {told}"
+        return "" if client.returncode in (0, -9) else f"client {client.pid} ended: {output}"
 
     def end(self) -> list[str]:
         """Stop all clients and return descriptions of their failures."""
-        self._told += [self._close(client) for client in self._running]
+        self._errors += [self._close(client) for client in self._running]
         self._running = []
-        return [text for text in self._told if text]
+        return [text for text in self._errors if text]
 
 
 def run(plan: Plan, tell: Callable[[str], None] = print) -> Report:

@@ -24,7 +24,7 @@ SCALE = (WIDTH - LEFT) / SPAN_S
 COLUMN = 4.0  # pixels; narrower bars are summed up
 COLOURS = 8
 STRIPE = 11
-TOLD_SHARE = 0.05  # less waiting than this is not drawn
+WAIT_SHARE_MIN = 0.05  # less waiting than this is not drawn
 
 
 class Stream:
@@ -75,7 +75,7 @@ class Stream:
         for column, share in short.items():
             x = LEFT + column * COLUMN
             yield _column("short", x, top, min(share, 1.0))
-            if waited[column] > TOLD_SHARE:
+            if waited[column] > WAIT_SHARE_MIN:
                 yield _column("waits", x, top, min(waited[column], 1.0))
         for bar in [*lane.bars, *lane.running]:
             if (bar.end - bar.start) * SCALE >= COLUMN:
@@ -89,7 +89,7 @@ class Stream:
         kind = f"c{self.colour(bar.name)}" if bar.name else "running"
         title = f"{bar.name or 'still running'}: {bar.end - bar.start:.3g} s"
         marks = ""
-        if bar.waited > TOLD_SHARE:
+        if bar.waited > WAIT_SHARE_MIN:
             title += f", {bar.waited:.0%} of it waiting"
             high = (HEIGHT - STRIPE) * bar.waited  # the function's color stays visible above it
             y = top + HEIGHT - high
@@ -113,17 +113,19 @@ def outages_of(failures: Iterable[Failure], offset: float, now: float) -> Iterab
             start = failure.when - offset
             lasted = now - start if failure.recovery_ms is None else failure.recovery_ms / 1000
             if start + lasted > now - SPAN_S:
-                told = f"process {failure.pid} died and was replaced after {lasted * 1000:.0f} ms"
+                description = (
+                    f"process {failure.pid} died and was replaced after {lasted * 1000:.0f} ms"
+                )
                 if failure.recovery_ms is None:
-                    told = f"process {failure.pid} died and has not been replaced"
-                yield failure.node, start, start + lasted, told
+                    description = f"process {failure.pid} died and has not been replaced"
+                yield failure.node, start, start + lasted, description
 
 
 def _gone(outage: Outage, now: float, top: int) -> str:
-    _, start, end, told = outage
+    _, start, end, description = outage
     x, width = _place(start, end, now)
     return (
-        f'<g><title>{escape_markup(told)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
+        f'<g><title>{escape_markup(description)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
         f"{_size(max(width, 3), HEIGHT + 4)}/></g>"
     )
 

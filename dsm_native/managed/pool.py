@@ -35,7 +35,7 @@ STRIPES = 64  # a pool's cluster keeps little
 
 Call = Callable[..., Any]
 Kwds = Mapping[str, Any] | None
-Told = Callable[[Any], object] | None
+Callback = Callable[[Any], object] | None
 Result = TypeVar("Result", AsyncResult, ResultIterator)
 
 
@@ -123,8 +123,8 @@ class Pool:
         func: Call,
         args: Iterable[Any] = (),
         kwds: Kwds = None,
-        callback: Told = None,
-        error_callback: Told = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
     ) -> AsyncResult:
         """Start ``func(*args, **kwds)`` on a worker.
 
@@ -165,8 +165,8 @@ class Pool:
         func: Call,
         iterable: Iterable[Any],
         chunksize: int | None = None,
-        callback: Told = None,
-        error_callback: Told = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
     ) -> AsyncResult:
         """Start `map` and return its pending result. Callbacks work as in `apply_async`."""
         return self._map(func, _rows(iterable), chunksize, callback, error_callback)
@@ -183,8 +183,8 @@ class Pool:
         func: Call,
         iterable: Iterable[Iterable[Any]],
         chunksize: int | None = None,
-        callback: Told = None,
-        error_callback: Told = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
     ) -> AsyncResult:
         """Start `starmap` and return its pending result. Callbacks work as in `apply_async`."""
         return self._map(func, iterable, chunksize, callback, error_callback)
@@ -210,8 +210,8 @@ class Pool:
         func: Call,
         rows: Iterable[Iterable[Any]],
         chunksize: int | None,
-        callback: Told = None,
-        error_callback: Told = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
         blocking: bool = False,
     ) -> AsyncResult:
         chunksize = None if chunksize is None else parse_count("chunksize", chunksize)

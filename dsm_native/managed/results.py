@@ -63,15 +63,15 @@ class AsyncResult:
     ) -> None:
         self._parts, self._join = parts, join
         self._callbacks = callback, error_callback
-        self._told = threading.Event()
+        self._callbacks_done = threading.Event()
         if not parts or self._callbacks == (None, None):
-            self._told.set()
+            self._callbacks_done.set()
             return
         self._left = itertools.count(1 - len(parts))  # 0 for the last one
         for part in parts:
-            part.add_done_callback(self._tell)
+            part.add_done_callback(self._run_callbacks)
 
-    def _tell(self, _: Future[Any]) -> None:
+    def _run_callbacks(self, _: Future[Any]) -> None:
         if next(self._left):
             return
         callback, error_callback = self._callbacks
@@ -85,7 +85,7 @@ class AsyncResult:
                 if callback is not None:
                     callback(value)
         finally:
-            self._told.set()
+            self._callbacks_done.set()
 
     def _value(self) -> Any:
         return self._join([part.result() for part in self._parts])
@@ -96,7 +96,7 @@ class AsyncResult:
 
     def ready(self) -> bool:
         """Return whether the call and its callbacks have finished."""
-        return self._told.is_set() and all(part.done() for part in self._parts)
+        return self._callbacks_done.is_set() and all(part.done() for part in self._parts)
 
     def successful(self) -> bool:
         """Return whether the call raised no exception.
@@ -115,7 +115,7 @@ class AsyncResult:
             for part in self._parts:
                 with contextlib.suppress(CancelledError):
                     part.exception(time_left(end))
-            self._told.wait(time_left(end))
+            self._callbacks_done.wait(time_left(end))
 
     def get(self, timeout: float | None = None) -> Any:
         """Return the call's result or raise its exception.

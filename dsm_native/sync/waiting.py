@@ -45,12 +45,12 @@ async def until(
         left = time_left(deadline)
         if left == 0:
             return False
-        told = asyncio.wrap_future(_sleep(core, which, prepared))
+        wakeup = asyncio.wrap_future(_sleep(core, which, prepared))
         try:
             # Other tasks may share the sleep, so cancelling this one must not end it.
-            await asyncio.wait({asyncio.shield(told)}, timeout=left)
+            await asyncio.wait({asyncio.shield(wakeup)}, timeout=left)
         except asyncio.CancelledError:
             core._forward_wakeup(which)
             raise
-        if told.done() and not told.cancelled():
-            told.result()
+        if wakeup.done() and not wakeup.cancelled():
+            wakeup.result()

@@ -300,18 +300,18 @@ class _Arbitration:
 
     def _explain(self, cycle: list[int]) -> _Refutation:
         suspects = set(cycle)
-        told = []
+        reasons = []
         for first, second in zip(cycle, cycle[1:] + cycle[:1], strict=True):
             read = self.conflicts.get((first, second))
             if read is None or first in self.past.before[second]:
                 continue
             suspects |= {read} | self.past.path(first, read) | self.past.path(second, read)
-            told.append(
+            reasons.append(
                 f"{_named(self.items[first])} before {_named(self.items[second])}, "
                 f"as {_named(self.items[read])} knew both"
             )
         reason = (
             "no order of the writes contains happens-before and explains every read: it would "
-            f"have to put {'; and '.join(told)}"
+            f"have to put {'; and '.join(reasons)}"
         )
         return _Refutation(reason, suspects)

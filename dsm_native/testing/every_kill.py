@@ -37,7 +37,7 @@ _OPERATORS = {
     "__next__",
 }
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE: methods cannot be replaced
-_TOLD_MAX = 60  # characters of a call's arguments
+_ARGUMENTS_TEXT_MAX = 60  # characters of a call's arguments
 
 
 def every_kill(
@@ -74,10 +74,10 @@ def every_kill(
         step += 1
         if setup is not None:
             setup()
-        killed, told = _run(function, step)
-        where = f"killed before call {step} of {name}(), {told}" if killed else f"after {name}()"
-        if told and not killed:
-            raise InvariantError(f"{name}() raised in run {step} before it was killed:\n{told}")
+        killed, report = _run(function, step)
+        where = f"killed before call {step} of {name}(), {report}" if killed else f"after {name}()"
+        if report and not killed:
+            raise InvariantError(f"{name}() raised in run {step} before it was killed:\n{report}")
         if step == 1 and not killed:
             raise UsageError(
                 f"{name}() made no call of the engine, so nothing was tried; calls by other "
@@ -104,11 +104,11 @@ def _run(function: Callable[[], object], step: int) -> tuple[bool, str]:
         _in_child(function, step, theirs)
     os.close(theirs)
     with open(ours, "rb") as pipe:
-        told = pipe.read().decode()
+        report = pipe.read().decode()
     _, status = os.waitpid(child, 0)
-    if status and not told:  # every further run would fail in the same way
+    if status and not report:  # every further run would fail in the same way
         return False, f"its process ended with status {os.waitstatus_to_exitcode(status)}"
-    return os.WIFSIGNALED(status), told
+    return os.WIFSIGNALED(status), report
 
 
 def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
@@ -135,7 +135,9 @@ def _count_calls(last: int, pipe: int) -> None:
             nonlocal count
             count += 1
             if count == last and os.getpid() == pid:
-                os.write(pipe, f"{label}{_told(arguments[1:], named)}{_line()}".encode())
+                os.write(
+                    pipe, f"{label}{_format_arguments(arguments[1:], named)}{_line()}".encode()
+                )
                 os.kill(os.getpid(), signal.SIGKILL)
             return method(*arguments, **named)
 
@@ -176,10 +178,10 @@ def _methods(kind: type) -> list[tuple[str, Any]]:
     ]
 
 
-def _told(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
+def _format_arguments(arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
     parts = [repr(value) for value in arguments]
     text = ", ".join([*parts, *(f"{name}={value!r}" for name, value in named.items())])
-    return f"({text if len(text) <= _TOLD_MAX else text[:_TOLD_MAX] + '…'})"
+    return f"({text if len(text) <= _ARGUMENTS_TEXT_MAX else text[:_ARGUMENTS_TEXT_MAX] + '…'})"
 
 
 def _line() -> str:
