@@ -469,13 +469,15 @@ class Array(ArrayCore):
                     "pass a shape with as many"
                 )
             rows = self.tile_rows if mapping.tile_bytes <= old.nbytes else None
-            asked = geometry_of(sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo)
+            requested = geometry_of(
+                sizes, old.dtype, self.order, rows, mapping.replicas, mapping.undo
+            )
 
             def fill(replacement: ArrayMap, old: np.ndarray[Any, Any] = old) -> None:
                 shared = tuple(slice(min(pair)) for pair in zip(sizes, old.shape, strict=True))
                 _elements_of(replacement)[shared] = old[shared]
 
-            replacement = replace_array(mapping, asked, fill, timeout)
+            replacement = replace_array(mapping, requested, fill, timeout)
             if replacement is not False:
                 self._remember(replacement)
                 return

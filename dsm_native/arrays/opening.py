@@ -52,8 +52,8 @@ def open_array(
             raise KeyNotFoundError(f"no array {name!r} exists; pass a shape to create it")
         element = checked_dtype("f8") if dtype is None else dtype
         copies = replicas or handle.replicas
-        asked = geometry_of(sizes, element, order or "C", tile_rows, copies, undo is not False)
-        created = create_array(handle, name, asked)
+        requested = geometry_of(sizes, element, order or "C", tile_rows, copies, undo is not False)
+        created = create_array(handle, name, requested)
         if created is not None:
             array._remember(created)
             return array

@@ -138,14 +138,14 @@ def _bench(arguments: argparse.Namespace) -> int:
 def _chaos(arguments: argparse.Namespace) -> int:
     from dsm_native import chaos
 
-    asked = [kind for kind in chaos.INJURIES if getattr(arguments, kind)]
+    requested = [kind for kind in chaos.INJURIES if getattr(arguments, kind)]
     settings = {
         name: value
         for name in ("seconds", "nodes", "replication_factor", "rounds", "gap", "seed")
         if (value := getattr(arguments, name)) is not None
     }
-    if asked:
-        settings["kinds"] = tuple(asked)
+    if requested:
+        settings["kinds"] = tuple(requested)
     plan = chaos.Plan(name=arguments.name, **settings)
     report = chaos.run(plan, lambda line: emit(arguments, {"fault": line}, [line]))
     emit(arguments, report, report.lines())

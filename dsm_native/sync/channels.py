@@ -179,9 +179,9 @@ class Channel:
 
 def open_channel(handle: Handle, name: str, history: int | None, read: int | None) -> Channel:
     """Open or create a channel. Raises UsageError if it exists with another history."""
-    asked = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
+    requested = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
     name = check_object_name(name)
     region = DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
-    has: int = region.setdefault((name, "history"), asked)
-    agree("channel", name, history=(None if history is None else asked, has))
+    has: int = region.setdefault((name, "history"), requested)
+    agree("channel", name, history=(None if history is None else requested, has))
     return Channel(region, name, has, region.get((name,), 0) if read is None else read)

@@ -185,8 +185,10 @@ class _Search:
     opened_count: int = 0
     waiting: list[tuple[int, Step]] = field(default_factory=list)  # bit, read-only step
     # Token -> the last event that requires it.
-    last_asked: dict[int, int] = field(default_factory=dict)
-    last_asked_below: list[tuple[float, int]] = field(default_factory=list)  # the same for counters
+    last_required: dict[int, int] = field(default_factory=dict)
+    last_required_below: list[tuple[float, int]] = field(
+        default_factory=list
+    )  # the same for counters
     now: int = 0
     looks_ahead: bool = True
 
@@ -204,11 +206,11 @@ def find_obstacle(
     for number, (_, is_return, _, step) in enumerate(events):
         if looks_ahead and not is_return and step.accepts and not step.operation.is_open:
             if register.is_rising:
-                asked = min(register.number(token) for token in step.accepts)
-                search.last_asked_below.append((asked, number))
+                required = min(register.number(token) for token in step.accepts)
+                search.last_required_below.append((required, number))
             elif len(step.accepts) == 1 and step.accepts <= register.unique:
-                search.last_asked[next(iter(step.accepts))] = number
-    _accumulate(search.last_asked_below)
+                search.last_required[next(iter(step.accepts))] = number
+    _accumulate(search.last_required_below)
     bits: dict[int, int] = {}
     free: list[int] = []
     for number, (_, is_return, _, step) in enumerate(events):
@@ -229,13 +231,13 @@ def find_obstacle(
     return None
 
 
-def _accumulate(asked: list[tuple[float, int]]) -> None:
+def _accumulate(required: list[tuple[float, int]]) -> None:
     """Convert (number, event that needs it) to (number, last event that needs it or less)."""
-    asked.sort()
+    required.sort()
     last = -1
-    for position, (number, event) in enumerate(asked):
+    for position, (number, event) in enumerate(required):
         last = max(last, event)
-        asked[position] = (number, last)
+        required[position] = (number, last)
 
 
 def _events(steps: list[Step]) -> list[tuple[int, int, int, Step]]:
@@ -331,12 +333,12 @@ def _successors(search: _Search, configuration: _Configuration) -> list[_Configu
     """Return the configurations that one more write can reach."""
     token, done, used = configuration
     register = search.register
-    if register.is_rising and search.last_asked_below:
-        asked = search.last_asked_below
-        position = bisect_right(asked, register.number(token), key=lambda entry: entry[0])
-        if position and asked[position - 1][1] > search.now:
+    if register.is_rising and search.last_required_below:
+        required = search.last_required_below
+        position = bisect_right(required, register.number(token), key=lambda entry: entry[0])
+        if position and required[position - 1][1] > search.now:
             return []
-    elif search.last_asked.get(token, -1) > search.now:
+    elif search.last_required.get(token, -1) > search.now:
         return []
     tried = set()
     found = []
@@ -375,12 +377,12 @@ def _hide(search: _Search, done: int, used: int) -> tuple[int, int]:
     hidden = set()
     for _, bit, step in search.pending:
         token = step.writes
-        if not done & bit and search.last_asked.get(token, -1) <= search.now:
+        if not done & bit and search.last_required.get(token, -1) <= search.now:
             done |= bit
             hidden.add(token)
     for alike in search.opened.values():
         bit, step = alike.entries[0]
-        if not used & bit and search.last_asked.get(step.writes, search.now + 1) <= search.now:
+        if not used & bit and search.last_required.get(step.writes, search.now + 1) <= search.now:
             asking = any(not done & b and other.takes(step.writes) for b, other in search.waiting)
             if asking:
                 used |= bit

@@ -178,11 +178,11 @@ def _compile(
     return step
 
 
-def _compile_condition(register: Register, step: Step, asked: int) -> None:
+def _compile_condition(register: Register, step: Step, required: int) -> None:
     if step.operation.is_failed_condition:
-        step.refuses = asked
+        step.refuses = required
     else:
-        step.accepts = frozenset((asked,))
+        step.accepts = frozenset((required,))
         step.writes = register.token(step.operation.value)
 
 
@@ -274,9 +274,9 @@ def _find_unique(register: Register) -> None:
 
 
 def _merge_unseen(register: Register) -> None:
-    asked = {step.refuses for step in register.steps}
+    required = {step.refuses for step in register.steps}
     for step in register.steps:
-        asked |= step.accepts or frozenset()
+        required |= step.accepts or frozenset()
     for step in register.steps:
-        if step.writes >= FIRST_TOKEN and step.writes not in asked:
+        if step.writes >= FIRST_TOKEN and step.writes not in required:
             step.writes = UNSEEN

@@ -47,7 +47,7 @@ class ReplicaNode:
         self._every_us, self._resend_us = every_us, resend_us
         self._due = now + self._stream.randrange(every_us)
         self._exchange: Exchange | None = None
-        self._asked = (0, 0)
+        self._last_request = (0, 0)
         """The peer of the current exchange, and the time of the last request."""
         for item in initial:
             self._put(item)
@@ -73,14 +73,14 @@ class ReplicaNode:
 
     def tick(self, now: int) -> Outputs:
         """Start an exchange if one is due, or repeat the pending request."""
-        if self._exchange is not None and now - self._asked[1] >= self._resend_us:
+        if self._exchange is not None and now - self._last_request[1] >= self._resend_us:
             return self._ask(now)
         if now < self._due or not self._peers:
             return NOTHING
         self._due = now + self._every_us
         self.rounds += 1
         self._exchange = Exchange(self.tree, self._stream.getrandbits(62))
-        self._asked = (self._stream.choice(self._peers), now)
+        self._last_request = (self._stream.choice(self._peers), now)
         return self._ask(now)
 
     def _ask(self, now: int) -> Outputs:
@@ -88,11 +88,11 @@ class ReplicaNode:
         if query is None:
             self._exchange = None
             return NOTHING
-        self._asked = (self._asked[0], now)
-        return Outputs((Message(self.node, self._asked[0], "query", query),))
+        self._last_request = (self._last_request[0], now)
+        return Outputs((Message(self.node, self._last_request[0], "query", query),))
 
     def _answered(self, message: Message, now: int) -> Outputs:
-        if self._exchange is None or message.source != self._asked[0]:
+        if self._exchange is None or message.source != self._last_request[0]:
             return NOTHING
         buckets = self._exchange.receive(message.body)
         sends = tuple(

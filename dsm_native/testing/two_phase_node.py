@@ -105,9 +105,9 @@ class TwoPhaseNode:
         answer = presume(message, held)
         return Outputs(() if answer is None else (answer,), (), (), ())
 
-    def _settle(self, side: Coordinator | Participant, asked: Any, now: int) -> Outputs:
+    def _settle(self, side: Coordinator | Participant, effects: Any, now: int) -> Outputs:
         """Carry out a call's other effects: vote, decide, and reply to the client."""
-        outputs = Outputs(*asked)
+        outputs = Outputs(*effects)
         outcome, once_durable, wanted = side.outcome, side.outcome_once_durable, side.decide
         if isinstance(side, Coordinator) and outcome != "none":
             answer = (TwoPhaseMessage(self.node, CLIENT, outcome, side.transaction),)
