@@ -35,7 +35,7 @@ ACCOUNT_COUNT = 16
 BALANCE = 1000
 GRID = (16, 512)
 STALL_NS = 1_000_000
-PATIENCE_S = 0.3
+CUT_OFF_TIMEOUT_S = 0.3
 LINKS = "links"  # a marker file: links are cut, so clients use replicated regions
 
 
@@ -100,7 +100,7 @@ class Client:
         ]
         if (folder / LINKS).exists():
             # So that a client that is cut off continues soon.
-            hasty = attach(cluster.name, lock_timeout=PATIENCE_S)
+            hasty = attach(cluster.name, lock_timeout=CUT_OFF_TIMEOUT_S)
             self._steps += [(LevelSession(hasty, folder, level, seed).step, 20) for level in LEVELS]
 
     def step(self) -> bool:
