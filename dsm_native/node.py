@@ -75,7 +75,7 @@ class TaskRunner:
         self._events = Reader(handle)
         self.endpoint = WorkerEndpoint(handle, node, self)
         self.subtasks = Subtasks(self.endpoint)
-        self._surroundings: tuple[int, bytes] | None = None  # the settings in effect
+        self._environment: tuple[int, bytes] | None = None  # the settings in effect
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._postman: Thread | None = None
@@ -84,11 +84,11 @@ class TaskRunner:
     def serve(self, sender: int) -> None:
         """Adopt the settings of the sender whose tasks run next."""
         settings = self.endpoint.settings[sender]
-        if settings != self._surroundings:  # processes of one program usually have equal settings
+        if settings != self._environment:  # processes of one program usually have equal settings
             _flush()  # an unfinished line belongs to the previous sender
-            self._surroundings = None  # the next step may be interrupted
+            self._environment = None  # the next step may be interrupted
             take_over(self.payloads.decode(*settings))
-            self._surroundings = settings
+            self._environment = settings
 
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
         """Run a task whose function is new or whose arguments are not one small value."""
