@@ -132,7 +132,7 @@ class _Trial:
         try:
             began = time.monotonic()
             time.sleep(QUIET_S)
-            hurt_at = time.monotonic_ns()
+            first_fault_at = time.monotonic_ns()
             victim = Victim(self.cluster, self.draw, clients.kill, len(self.cluster.nodes))
             try:
                 self._injure(victim, began + QUIET_S + self.plan.seconds)
@@ -144,7 +144,7 @@ class _Trial:
         finally:
             self.report.violations += clients.end()
         self.report.failures = len(self.cluster.failures()) - failures
-        self._judge(hurt_at)
+        self._check_results(first_fault_at)
         load.clear_up(self.cluster)
         return self.report
 
@@ -214,9 +214,9 @@ class _Trial:
         if victim.is_damaged:  # it had to wait while nodes were missing
             self._repair(victim)
 
-    def _judge(self, hurt_at: int) -> None:
+    def _check_results(self, first_fault_at: int) -> None:
         for line in load.journal_lines(self.folder, "stalls"):
-            stalls = self.report.quiet if line["at_ns"] < hurt_at else self.report.stalls
+            stalls = self.report.quiet if line["at_ns"] < first_fault_at else self.report.stalls
             stalls.note(line["call"], line["took_ns"])
         for line in load.journal_lines(self.folder, "faults"):
             self.report.violations.append(f"{line['call']}: {line['kind']}: {line['text']}")

@@ -17,7 +17,7 @@ from dsm_native.testing.history import HistoryError, Operation, Plain, Session
 
 INITIAL = -1  # the candidate that stands for the state before the history
 
-KINDS_JUDGED = ("get", "put", "delete")
+SUPPORTED_KINDS = ("get", "put", "delete")
 Resting: TypeAlias = Mapping[Plain, Mapping[Plain, Plain]]  # replica: {key: value}
 
 
@@ -30,10 +30,10 @@ def writers_of(items: Sequence[Operation]) -> dict[tuple[Plain, type, Plain], in
     """Map each key and value to the index of its put. A duplicate put raises HistoryError."""
     writers: dict[tuple[Plain, type, Plain], int] = {}
     for number, item in enumerate(items):
-        if item.kind not in KINDS_JUDGED:
+        if item.kind not in SUPPORTED_KINDS:
             raise HistoryError(
                 f"{item.describe()} of session {item.session!r}: this level is defined for "
-                f"{', '.join(KINDS_JUDGED)} alone"
+                f"{', '.join(SUPPORTED_KINDS)} alone"
             )
         if item.kind == "put":
             other = writers.setdefault(form_of(item), number)
