@@ -148,7 +148,7 @@ class ResultIterator:
         self._ordered = ordered
         self._changed = threading.Condition()
         self._submitting = threading.RLock()
-        self._begun: set[Future[Any]] = set()  # and not taken
+        self._submitted: set[Future[Any]] = set()  # and not taken
         self._due: deque[Future[Any]] = deque()  # of those, as they are to be taken
         self._ahead: float = AHEAD
         self._feeding = True
@@ -164,7 +164,7 @@ class ResultIterator:
                         return
                     future = submit(chunk)
                     with self._changed:
-                        self._begun.add(future)
+                        self._submitted.add(future)
                         self._bytes.add(future)
                     if self._ordered:
                         self._offer(future)
@@ -178,10 +178,10 @@ class ResultIterator:
             self._end(None)
 
     def _wait_for_capacity(self) -> None:
-        if len(self._begun) >= self._ahead:
+        if len(self._submitted) >= self._ahead:
             self._changed.wait_for(self._has_capacity)
         while self._feeding:
-            unread = 0 if self._ahead == math.inf else len(self._begun)
+            unread = 0 if self._ahead == math.inf else len(self._submitted)
             if self._bytes.is_full(unread):
                 self._changed.wait(POLL_S)  # a task that finishes in order notifies no thread
             elif self._bytes.result_bytes is None and unread >= self._unmeasured:
@@ -191,7 +191,7 @@ class ResultIterator:
                 break
 
     def _has_capacity(self) -> bool:
-        return len(self._begun) <= self._ahead / 2 or not self._feeding
+        return len(self._submitted) <= self._ahead / 2 or not self._feeding
 
     def _offer(self, future: Future[Any]) -> None:
         with self._changed:
@@ -215,7 +215,7 @@ class ResultIterator:
             self._ahead = math.inf
             self._changed.notify_all()
             self._changed.wait_for(lambda: not self._feeding)
-        for future in list(self._begun):
+        for future in list(self._submitted):
             with contextlib.suppress(CancelledError):
                 future.exception()
 
@@ -231,9 +231,9 @@ class ResultIterator:
                 return value
             future = self._next_done(end)
             with self._changed:
-                if future not in self._begun:  # another thread was faster
+                if future not in self._submitted:  # another thread was faster
                     continue
-                self._begun.remove(future)
+                self._submitted.remove(future)
                 self._due.popleft()
                 self._bytes.settle(future)
                 if self._has_capacity():
@@ -243,7 +243,7 @@ class ResultIterator:
     def _next_done(self, end: float | None) -> Future[Any]:
         with self._changed:
             while not self._due:
-                if not self._feeding and not self._begun:
+                if not self._feeding and not self._submitted:
                     failure, self._failure = self._failure, None
                     raise failure or StopIteration
                 if end is not None and time.monotonic() >= end:

@@ -115,8 +115,8 @@ def _in_child(function: Callable[[], object], step: int, pipe: int) -> None:
     status = 1
     try:
         _count_calls(step, pipe)
-        if inspect.iscoroutine(begun := function()):
-            asyncio.run(begun)
+        if inspect.iscoroutine(result := function()):
+            asyncio.run(result)
         status = 0
     except BaseException:
         os.write(pipe, traceback.format_exc().encode()[-4096:])
