@@ -81,7 +81,7 @@ class TwoPhaseCommit:
         self.state, self.error = "aborted", error
         raise error
 
-    def look_again(self) -> None:
+    def revalidate(self) -> None:
         """Abort the transaction if its reads no longer form one consistent state."""
         for view in self.views.values():
             if (end := view.target._log_progress()[0]) != view.seen:
@@ -188,7 +188,7 @@ class ConsensusView(TransactionSteps):
                 break
         if self.known.setdefault(name, _Read(key, local, version)).local != local:
             self._changed(key, self.known[name].version)
-        self.core.look_again()
+        self.core.revalidate()
         return value
 
     def get(self, key: Any, default: Any = None) -> Any:
