@@ -121,12 +121,12 @@ class History:
         states = {entry["pid"]: entry["process_state"] for entry in self.stats["participants"]}
         for node in [node for node in self.lanes if node not in nodes]:
             del self.lanes[node]
-        for node, figures in nodes.items():
+        for node, metrics in nodes.items():
             lane = self.lanes.setdefault(node, Lane())
-            lane.states.append((self.now, states.get(figures["pid"], "S") in ASLEEP))
+            lane.states.append((self.now, states.get(metrics["pid"], "S") in ASLEEP))
             self._follow(lane, Mailbox(cluster._handle, node), before)
             lane.forget(self.now - SPAN_S)
-        done = sum(figures["tasks_done"] for figures in nodes.values())
+        done = sum(metrics["tasks_done"] for metrics in nodes.values())
         if self._done >= 0:
             rate = max(done - self._done, 0) / max(self.now - before, 1e-6)
             self.rates.append((self.now, rate))
