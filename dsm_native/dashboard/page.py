@@ -254,9 +254,9 @@ def _locks(stats: dict[str, Any]) -> str:
         name = f"{lock['kind']} {lock['name']}"
         if lock["region"] is not None:
             name += f" of region {lock['region']}"
-        holder = "–" if lock["holder"] is None else _who(stats, [lock["holder"]])
+        holder = "–" if lock["holder"] is None else _process_names(stats, [lock["holder"]])
         stopped = " (stopped)" if lock["state"] in ("T", "t") else ""
-        rows.append((name, holder + stopped, _who(stats, lock["waiting"])))
+        rows.append((name, holder + stopped, _process_names(stats, lock["waiting"])))
     return _table(("name", "held by", "waiting"), rows, "No lock is held or awaited.")
 
 
@@ -266,14 +266,14 @@ def _queues(stats: dict[str, Any]) -> str:
             name,
             _number(entry["length"]),
             _number(entry["unfinished"]),
-            _who(stats, entry["waiting"]),
+            _process_names(stats, entry["waiting"]),
         )
         for name, entry in stats["queues"].items()
     ]
     return _table(("queue", "items", "unfinished", "waiting"), rows, "There are no queues.")
 
 
-def _who(stats: dict[str, Any], pids: list[int]) -> str:
+def _process_names(stats: dict[str, Any], pids: list[int]) -> str:
     """Name processes, and call nodes what the task stream calls them."""
     return pids_text(pids, {entry["pid"]: f"node {at}" for at, entry in stats["nodes"].items()})
 
@@ -312,11 +312,11 @@ def _pins(stats: dict[str, Any]) -> str:
 def _failures(history: History) -> str:
     rows = []
     for failure in reversed(history.failures[-ROWS_MAX:]):
-        who = failure.member if failure.node is None else f"node {failure.node}"
+        process = failure.member if failure.node is None else f"node {failure.node}"
         how = failure.signal or f"detected by {failure.detected_by}"
         after = "–" if failure.recovery_ms is None else f"{failure.recovery_ms:,.0f} ms"
         at = time.strftime("%H:%M:%S", time.localtime(failure.when))
-        rows.append((at, f"{who}, pid {failure.pid}" if failure.pid else who, how, after))
+        rows.append((at, f"{process}, pid {failure.pid}" if failure.pid else process, how, after))
     return _table(("time", "process", "cause", "recovery time"), rows, "No failures.")
 
 

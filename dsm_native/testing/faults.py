@@ -34,9 +34,9 @@ class Fault:
     amount: float = 0.0
 
     def __str__(self) -> str:
-        who = "".join(f" {node}" for node in self.nodes)
+        nodes = "".join(f" {node}" for node in self.nodes)
         amount = f" {self.amount:g}" if self.amount else ""
-        return f"{self.kind}{who}{amount} from {self.begin_us} to {self.end_us} us"
+        return f"{self.kind}{nodes}{amount} from {self.begin_us} to {self.end_us} us"
 
 
 def _draw(stream: Random, kind: str, nodes: Sequence[int], begin: int, end: int) -> Fault:
