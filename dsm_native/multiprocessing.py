@@ -17,7 +17,7 @@ from dsm_native.managed.pool import Pool as Pool
 
 __all__ = list(multiprocessing.__all__)
 
-# Those of this start method have semaphores with names, and serve children of every other one too.
+# Objects of this start method have named semaphores, and work with all start methods.
 _SPAWN = multiprocessing.get_context("spawn")
 _WITH_SEMAPHORES = {
     "Lock",

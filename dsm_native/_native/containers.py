@@ -156,9 +156,9 @@ def _map_privately(view: memoryview) -> Any:
 
     mapping = _mappings.get(id(pinned))
     if mapping is None:
-        whole = private(memoryview(pinned), 0)
-        mapping = numpy.frombuffer(whole, "u1")
-        if type(whole.obj) is not bytearray:  # a mapping keeps `pinned`, and so its identity
+        private_view = private(memoryview(pinned), 0)
+        mapping = numpy.frombuffer(private_view, "u1")
+        if type(private_view.obj) is not bytearray:  # a mapping keeps `pinned`, and so its identity
             _mappings[id(pinned)] = mapping
     start = offset_of(view)
     return mapping[start : start + view.nbytes]

@@ -122,10 +122,10 @@ def outages_of(failures: Iterable[Failure], offset: float, now: float) -> Iterab
 
 
 def _gone(outage: Outage, now: float, top: int) -> str:
-    _, start, end, description = outage
+    _, start, end, title = outage
     x, width = _place(start, end, now)
     return (
-        f'<g><title>{escape_markup(description)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
+        f'<g><title>{escape_markup(title)}</title><rect class="dead" x="{x:.1f}" y="{top - 2}" '
         f"{_size(max(width, 3), HEIGHT + 4)}/></g>"
     )
 

@@ -30,8 +30,8 @@ from dsm_native.tasks.maps import Chunk, chunks_of
 from dsm_native.tasks.read_ahead import ReadAhead
 from dsm_native.tasks.script_globals import WithGlobals
 
-CHUNKS_PER_WORKER = 4  # as `multiprocessing` cuts what it maps
-STRIPES = 64  # a pool's cluster keeps little
+CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
+STRIPES = 64  # a pool's cluster stores little
 
 Call = Callable[..., Any]
 Kwds = Mapping[str, Any] | None
@@ -101,8 +101,9 @@ class Pool:
         if self._own is not None:
             parts = os.getpid(), self._results, self._executor, self._own
             weakref.finalize(self._own, self._logs.close).atexit = False
-            weakref.finalize(self, _forsake, *parts).atexit = False  # it is closed then anyway
-            if initializer is not None:  # it may be all that they are to do
+            # The cluster is closed at exit anyway.
+            weakref.finalize(self, _finalize_unreferenced, *parts).atexit = False
+            if initializer is not None:  # the initializer may be the workers' only job
                 nothing = self._executor._prepare(int, counted=False)
                 for node in range(count):
                     self._executor._submit_to(node, nothing, (), {})
@@ -143,7 +144,7 @@ class Pool:
         """
         self._check()
         part = _try_submit(lambda: self._executor.submit(func, *args, **(kwds or {})))
-        return self._noted(AsyncResult([part], _only, callback, error_callback))
+        return self._track(AsyncResult([part], _only, callback, error_callback))
 
     # ---- many calls ------------------------------------------------------------------------------
 
@@ -168,13 +169,33 @@ class Pool:
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
-        """Start `map` and return its pending result. Callbacks work as in `apply_async`."""
+        """Start ``func(item)`` for each item, and return the pending list of results.
+
+        Args:
+            func: The function.
+            iterable: The items.
+            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            callback: Called with the list of results, in another thread.
+            error_callback: Called with the exception, in another thread.
+
+        Raises:
+            ValueError: If the pool is closed.
+        """
         return self._map(func, _rows(iterable), chunksize, callback, error_callback)
 
     def starmap(
         self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: int | None = None
     ) -> list[Any]:
-        """Return ``[func(*item) for item in iterable]``. `chunksize` works as in `map`."""
+        """Return ``[func(*item) for item in iterable]``, computed by the workers.
+
+        Args:
+            func: The function.
+            iterable: The arguments of each call.
+            chunksize: The number of items per task. Defaults to about four tasks per worker.
+
+        Raises:
+            ValueError: If the pool is closed.
+        """
         results: list[Any] = self._map(func, iterable, chunksize, blocking=True).get()
         return results
 
@@ -186,13 +207,29 @@ class Pool:
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
-        """Start `starmap` and return its pending result. Callbacks work as in `apply_async`."""
+        """Start ``func(*item)`` for each item, and return the pending list of results.
+
+        Args:
+            func: The function.
+            iterable: The arguments of each call.
+            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            callback: Called with the list of results, in another thread.
+            error_callback: Called with the exception, in another thread.
+
+        Raises:
+            ValueError: If the pool is closed.
+        """
         return self._map(func, iterable, chunksize, callback, error_callback)
 
     def imap(self, func: Call, iterable: Iterable[Any], chunksize: int = 1) -> ResultIterator:
         """Return an iterator over ``func(item)`` for each item, in order.
 
         The input is read at most 1,024 tasks or about 32 MiB ahead of the results that were taken.
+
+        Args:
+            func: The function.
+            iterable: The items. It may be infinite.
+            chunksize: The number of items per task.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is less than 1.
@@ -202,7 +239,16 @@ class Pool:
     def imap_unordered(
         self, func: Call, iterable: Iterable[Any], chunksize: int = 1
     ) -> ResultIterator:
-        """Return an iterator like that of `imap`, with results in the order of completion."""
+        """Return an iterator like that of `imap`, with results in the order of completion.
+
+        Args:
+            func: The function.
+            iterable: The items. It may be infinite.
+            chunksize: The number of items per task.
+
+        Raises:
+            ValueError: If the pool is closed or `chunksize` is less than 1.
+        """
         return self._imap(func, iterable, chunksize, False)
 
     def _map(
@@ -231,7 +277,7 @@ class Pool:
                 ahead.add(parts[-1])
                 while ahead.is_full(0):
                     self._executor._scheduler.wait_until(ahead.has_finished, None)
-        return self._noted(AsyncResult(parts, _all, callback, error_callback))
+        return self._track(AsyncResult(parts, _all, callback, error_callback))
 
     def _imap(
         self, func: Call, iterable: Iterable[Any], chunksize: int, ordered: bool
@@ -241,15 +287,15 @@ class Pool:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         submit = partial(_try_submit, self._submitter(func))
         chunks = chunks_of(_rows(iterable), chunksize)
-        return self._noted(ResultIterator(submit, chunks, ordered, self._processes))
+        return self._track(ResultIterator(submit, chunks, ordered, self._processes))
 
-    # ---- its end ---------------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------------
 
     def _check(self) -> None:
         if not self._running:
             raise ValueError("Pool not running")
 
-    def _noted(self, result: Result) -> Result:
+    def _track(self, result: Result) -> Result:
         self._results.add(result)
         return result
 
@@ -329,7 +375,7 @@ def _end(results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Clus
         cluster.close()
 
 
-def _forsake(
+def _finalize_unreferenced(
     pid: int, results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster
 ) -> None:
     """Finalize an unreferenced pool. Its calls continue, as in `multiprocessing`."""

@@ -29,8 +29,11 @@ Parts = list["Future[Any]"]
 
 @contextlib.contextmanager
 def _over(end: float | None) -> Iterator[None]:
-    """Leaves the block when its time is over. A TimeoutError that comes before is of a signal's
-    handler: those of tasks are returned, not raised."""
+    """Leave the block when its timeout expires.
+
+    An earlier TimeoutError comes from a signal handler and propagates. The errors of tasks are
+    returned, not raised.
+    """
     try:
         yield
     except TimeoutError:
@@ -148,12 +151,12 @@ class ResultIterator:
         self._ordered = ordered
         self._changed = threading.Condition()
         self._submitting = threading.RLock()
-        self._submitted: set[Future[Any]] = set()  # and not taken
-        self._due: deque[Future[Any]] = deque()  # of those, as they are to be taken
+        self._submitted: set[Future[Any]] = set()  # submitted tasks whose results were not taken
+        self._due: deque[Future[Any]] = deque()  # those tasks, in the order of delivery
         self._ahead: float = AHEAD
         self._feeding = True
         self._ready: Iterator[Any] = iter(())
-        self._failure: BaseException | None = None  # of the arguments
+        self._failure: BaseException | None = None  # raised by the input iterable
         threading.Thread(target=self._feed, args=(submit, chunks), daemon=True).start()
 
     def _feed(self, submit: Callable[[list[Any]], Future[Any]], chunks: Iterator[Any]) -> None:
