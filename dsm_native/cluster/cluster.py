@@ -100,6 +100,9 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         threads_per_node: Threads of BLAS, OpenMP, NumExpr and Numba in each node. Defaults to their
             environment variables, or else to CPUs divided by nodes.
 
+    Attributes:
+        default: The region named "default". Item access on the cluster uses it.
+
     Raises:
         ClusterExistsError: If the name is in use.
         StoreFullError: If /dev/shm has no space for the cluster.

@@ -27,6 +27,10 @@ class Barrier(BarrierCore):
 
     The barrier also breaks when a process dies that is waiting, or that passed it the last time. A
     process that dies before its first wait is not known as a party, so use a timeout for that case.
+
+    Attributes:
+        action: The function that this handle calls if it arrives last, or None.
+        timeout: The default timeout of `wait` in seconds, or None.
     """
 
     __slots__ = ("action", "timeout")

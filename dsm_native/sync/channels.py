@@ -40,6 +40,10 @@ class Channel:
     Each call of `Cluster.channel` creates a reader, which gets the messages that are put from then
     on. Unpickling or forking creates a separate reader at the same position. Threads that share a
     reader divide its messages among themselves. `for message in channel` never ends.
+
+    Attributes:
+        name: The name of the channel.
+        history: The number of messages that the channel retains.
     """
 
     def __init__(self, region: DirectRegion, name: str, history: int, read: int) -> None:
