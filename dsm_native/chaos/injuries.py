@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dsm_native.cluster import Cluster
-from dsm_native.exceptions import NodeLostError
+from dsm_native.exceptions import NodeLostError, UsageError
 from dsm_native.health.reports import NodeInfo
 
 PAUSE_S = (0.02, 0.4)  # a short pause must be tolerated, and a long one detected
@@ -94,7 +94,11 @@ def corrupt(victim: Victim) -> str | None:
     node = victim.draw.choice(nodes)
     count = victim.draw.randint(*BYTES_FLIPPED)
     victim.is_damaged = True
-    victim.cluster.faults.corrupt(node.id, flips=count, seed=victim.draw.randrange(1 << 31))
+    try:
+        victim.cluster.faults.corrupt(node.id, flips=count, seed=victim.draw.randrange(1 << 31))
+    except (UsageError, NodeLostError):  # a new node has no data yet, or its segment is unlinked
+        victim.is_damaged = False
+        return None
     return f"flipped {count} bits in the segment of node {node.id}"
 
 

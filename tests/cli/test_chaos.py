@@ -38,6 +38,13 @@ RUNS = [
 ]
 
 
+def test_a_node_without_data_is_not_corrupted(name):
+    with dsm.Cluster(nodes=1, name=name, stripes=64, faults=True) as cluster:
+        victim = injuries.Victim(cluster, random.Random(1), None, 1)
+        assert injuries.corrupt(victim) is None
+        assert not victim.is_damaged
+
+
 @pytest.mark.timeout(int(SECONDS / len(RUNS)) + 240)
 @pytest.mark.parametrize(("kinds", "copies"), RUNS, ids=lambda value: str(value))
 @pytest.mark.long
