@@ -27,6 +27,20 @@ PREFIX = f"t{os.getpid()}."
 PATIENCE_S = 20.0
 _serial = itertools.count(1)
 
+# The start of a script that waits for Ctrl-C. Python drops an interrupt that arrives in a finalizer
+# or a weakref callback, so the script sends it again, as a user would.
+REPEAT_DROPPED_INTERRUPTS = """
+import os, signal, sys, threading
+
+def repeat_interrupt(dropped):
+    if dropped.exc_type is KeyboardInterrupt:
+        threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
+    else:
+        sys.__unraisablehook__(dropped)
+
+sys.unraisablehook = repeat_interrupt
+"""
+
 
 def fresh_name() -> str:
     """A cluster name that this session never used before."""

@@ -147,7 +147,12 @@ def test_stop_ends_a_detached_cluster(name):
 
 def test_stop_ends_a_cluster_under_its_owner(name):
     cluster = dsm.Cluster(nodes=2, name=name, stripes=64)
-    reaper = threading.Timer(1, cluster.close)  # nodes are the owner's children until it waits
+
+    def reap():  # the nodes are the owner's children until it waits for them
+        eventually(lambda: cluster.closed, "the command stops the cluster", 60)
+        cluster.close()
+
+    reaper = threading.Thread(target=reap)
     reaper.start()
     result = dsm_command("stop", name)
     assert result.returncode in (0, 1)

@@ -16,6 +16,7 @@ import pytest
 from campaigns import length
 from kill_clients import judge
 from processes import (
+    REPEAT_DROPPED_INTERRUPTS,
     TESTS,
     environment,
     eventually,
@@ -195,7 +196,7 @@ def on_terminal(*arguments: str) -> tuple[subprocess.Popen[bytes], int]:
     """Starts a script in the foreground of a terminal of its own: (process, our end)."""
     ours, theirs = os.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-c", CTRL_C, *arguments],
+        [sys.executable, "-c", REPEAT_DROPPED_INTERRUPTS + CTRL_C, *arguments],
         env=environment(),
         stdin=theirs,
         stdout=theirs,

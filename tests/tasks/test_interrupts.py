@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from processes import run
+from processes import REPEAT_DROPPED_INTERRUPTS, run
 
 SCRIPT = """
 import dsm_native as dsm, os, random, signal, sys, threading, time
@@ -77,7 +77,7 @@ os._exit(0) if problems else None
 
 @pytest.mark.parametrize("seed", range(3))
 def test_interrupts_lose_nothing_and_lock_nothing(name, seed):
-    result = run(SCRIPT, name, str(seed))
+    result = run(REPEAT_DROPPED_INTERRUPTS + SCRIPT, name, str(seed))
     assert (result.stdout, result.stderr, result.returncode) == ("[]\n", "", 0)
 
 
@@ -141,5 +141,5 @@ print(problems)
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="there `with` loses any lock, theirs too")
 @pytest.mark.parametrize("seed", range(2))
 def test_interrupts_leave_nothing_taken(name, seed):
-    result = run(HOLDERS, name, str(seed))
+    result = run(REPEAT_DROPPED_INTERRUPTS + HOLDERS, name, str(seed))
     assert (result.stdout, result.stderr, result.returncode) == ("[]\n", "", 0)

@@ -291,7 +291,8 @@ os.wait()
 
 def test_what_was_done_in_time_is_not_late_because_its_sender_is(shared):
     before = {entry["pid"] for entry in shared.stats()["participants"]}
-    answered = shared.submit(double, 4, task_timeout=0.3)
+    assert shared.submit(double, 1, node=0).result(20) == 2  # imports this module
+    answered = shared.submit(double, 4, node=0, task_timeout=0.3)
     ctypes.PyDLL(None).usleep(900_000)  # with the interpreter's lock
     assert answered.result(20) == 8
     assert shared.map(double, range(100)) == [*range(0, 200, 2)]
