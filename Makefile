@@ -158,11 +158,11 @@ kill:
 crash: build $(VENV)/test
 	$(MAKE) -C tests/c crash
 	$(MAKE) -C tests/kill crash
-	DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/regions/test_kills.py \
+	DSM_KILL_SEED=$$$$ DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/regions/test_kills.py \
 	  tests/tasks/test_executor_kills.py --timeout 900
 	PYTHONPATH=tests $(BIN)/python tests/nodes/control_damage.py
-	DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q tests/cli/test_chaos.py \
-	  -k every_promise --timeout 900
+	DSM_CHAOS_SEED=$$$$ DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q \
+	  tests/cli/test_chaos.py -k every_promise --timeout 900
 
 # A million operations at each weaker level, under faults, judged by its checker.
 levels: build $(VENV)/test

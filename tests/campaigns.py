@@ -1,8 +1,9 @@
-"""The length of long campaigns: brief by default, and full under `make test-long` (DSM_LONG=1)."""
+"""The length and seed of campaigns: brief by default, full under `make test-long` (DSM_LONG=1)."""
 
 from __future__ import annotations
 
 import os
+import random
 
 LONG = bool(os.environ.get("DSM_LONG"))
 
@@ -12,3 +13,8 @@ def length(brief, full, variable=None):
     if variable is not None and variable in os.environ:
         return type(brief)(os.environ[variable])
     return full if LONG else brief
+
+
+def choose_seed(variable="DSM_KILL_SEED"):
+    """Return the variable's seed. Without it, brief runs repeat one seed and long runs explore."""
+    return length(1, random.randrange(1, 10_000), variable)

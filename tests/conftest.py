@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from campaigns import LONG
 from hypothesis import HealthCheck, settings
 from members import PATIENT
 from processes import PATIENCE_S, PREFIX, fresh_name, gone
@@ -17,9 +18,9 @@ from processes import PATIENCE_S, PREFIX, fresh_name, gone
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER
 
-# No example fails for the time that it took.
+# No example fails for the time that it took. Only long runs draw new examples.
 settings.register_profile(
-    "loaded", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "loaded", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not LONG
 )
 settings.load_profile("loaded")
 

@@ -13,12 +13,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from campaigns import choose_seed
 from processes import environment, eventually, segments_of
 
 import dsm_native as dsm
 
 SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "6"))
-SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+SEED = choose_seed()
 CLIENTS = Path(__file__).with_name("array_clients.py")
 ROWS, COLUMNS = 32, 1500
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import os
 import random
 import threading
 import time
 from collections import OrderedDict, deque
 
 import pytest
+from campaigns import choose_seed
 from children import Child
 from killer import kill_in_turn
 from processes import eventually
@@ -17,7 +17,7 @@ from storages import Slow
 
 import dsm_native as dsm
 
-SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
+SEED = choose_seed()
 ROOM = 50
 ENTRY_BYTES = 256
 

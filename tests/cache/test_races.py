@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import signal
 import time
 
 import pytest
+from campaigns import choose_seed
 from children import Child
 from killer import kill_in_turn
 from storages import Slow
 
-SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
+SEED = choose_seed()
 KEYS = 100  # few changes of each, so that no later one hides what went wrong
 
 

@@ -9,6 +9,7 @@ import threading
 import time
 
 import pytest
+from campaigns import choose_seed
 from children import Child
 from killer import kill_in_turn
 from processes import eventually, run
@@ -18,7 +19,7 @@ import dsm_native as dsm
 from dsm_native import stores
 from dsm_native.cache import write_back
 
-SEED = int(os.environ.get("DSM_KILL_SEED", "1"))
+SEED = choose_seed()
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import sys
 import time
 
 import pytest
-from campaigns import length
+from campaigns import choose_seed, length
 from processes import environment, run, segments_of
 
 import dsm_native as dsm
@@ -26,7 +26,7 @@ from dsm_native.testing import Recorder
 
 SECONDS = length(14.0, 210.0, "DSM_CHAOS_SECONDS")
 ROUNDS = os.environ.get("DSM_CHAOS_ROUNDS")
-SEED = int(os.environ.get("DSM_CHAOS_SEED", str(random.randrange(1 << 30))))
+SEED = choose_seed("DSM_CHAOS_SEED")
 RUNS = [
     (("kill",), 1),
     (("kill", "stop"), 2),

@@ -13,14 +13,14 @@ import sys
 import time
 
 import pytest
-from campaigns import length
+from campaigns import choose_seed, length
 from kill_clients import judge
 from processes import TESTS, environment, eventually, said, started
 
 import dsm_native as dsm
 
 SECONDS = length(4.0, 30.0, "DSM_KILL_SECONDS")
-SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+SEED = choose_seed()
 CLIENTS = TESTS / "kill_clients.py"
 
 

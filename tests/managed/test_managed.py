@@ -14,6 +14,7 @@ import subprocess
 import sys
 
 import pytest
+from campaigns import choose_seed
 from children import Child
 from passing_commit import ABSENT, PassingRegion, await_commit
 from processes import ROOT, environment
@@ -70,7 +71,7 @@ LIST_CALLS = [
 def test_a_list_is_a_list(manager, monkeypatch):
     monkeypatch.setattr(tree, "LEAF_MAX", 4)  # so that the tree has several levels
     monkeypatch.setattr(tree, "CHILDREN_MAX", 4)
-    seed = random.randrange(1 << 32)
+    seed = choose_seed()
     chance = random.Random(seed)
     before = len(manager._region)
     ours, plain = manager.list([1, 2, LARGE]), [1, 2, LARGE]
@@ -185,7 +186,7 @@ DICT_CALLS = [
 
 def test_a_dict_is_a_dict_in_its_order(manager, monkeypatch):
     monkeypatch.setattr(dicts, "CHUNK_MAX", 2)
-    seed = random.randrange(1 << 32)
+    seed = choose_seed()
     chance = random.Random(seed)
     before = len(manager._region)
     ours, plain = manager.dict({0: 1}, a=2), {0: 1, "a": 2}

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from campaigns import choose_seed
 from consensus_damage import corrupt_control
 from processes import PATIENCE_S, ROOT, eventually, stop
 
@@ -57,7 +58,7 @@ def fill_store(cluster):
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_a_stopped_member_never_halts_the_others(protocol):
     """The stopped member is never replaced, so a lock that it held would block the put for good."""
-    seed = random.randrange(1 << 32)
+    seed = choose_seed()
     print("seed", seed)
     chance, waits = random.Random(seed), []
     with dsm.Cluster(nodes=3, faults=True, detection=NEVER) as cluster:

@@ -13,7 +13,7 @@ import sys
 import time
 
 import pytest
-from campaigns import length
+from campaigns import choose_seed, length
 from kill_clients import judge
 from processes import (
     REPEAT_DROPPED_INTERRUPTS,
@@ -32,7 +32,7 @@ from processes import (
 import dsm_native as dsm
 
 SECONDS = length(6.0, 60.0, "DSM_KILL_SECONDS")
-SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+SEED = choose_seed()
 CLIENTS = TESTS / "kill_clients.py"
 SHARES = 6  # tests that divide the seconds among themselves
 

@@ -21,7 +21,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from campaigns import length
+from campaigns import choose_seed, length
 from processes import environment
 from trace_invariants import INVARIANTS, check_trace
 
@@ -31,7 +31,7 @@ from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level, own_regio
 
 ROUNDS = length(20, 200, "DSM_LEVEL_ROUNDS")
 OPERATIONS = int(os.environ.get("DSM_LEVEL_OPERATIONS", "100"))
-SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+SEED = choose_seed()
 CLIENTS = Path(__file__).with_name("replica_clients.py")
 AT_ONCE = 3
 

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
+from campaigns import choose_seed
 from processes import environment
 from transaction_clients import EACH, amount_of
 
@@ -21,7 +21,7 @@ import dsm_native as dsm
 from dsm_native.testing import TransactionRecord, check_strictly_serializable
 
 SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "9"))
-SEED = int(os.environ.get("DSM_KILL_SEED", str(random.randrange(1, 10_000))))
+SEED = choose_seed()
 CLIENTS = Path(__file__).with_name("transaction_clients.py")
 
 

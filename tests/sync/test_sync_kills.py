@@ -10,6 +10,7 @@ import threading
 import time
 
 import pytest
+from campaigns import choose_seed
 from children import Child, forever
 from processes import eventually
 
@@ -17,7 +18,7 @@ import dsm_native as dsm
 from dsm_native._native.waiting import pidfd_open
 
 SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "1.5"))
-SEED = int(os.environ.get("DSM_KILL_SEED", "0")) or random.randrange(1, 1 << 30)
+SEED = choose_seed()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -16,6 +16,7 @@ import time
 
 import numpy as np
 import pytest
+from campaigns import choose_seed
 from processes import REPEAT_DROPPED_INTERRUPTS, eventually, run
 
 import dsm_native as dsm
@@ -280,7 +281,7 @@ def test_tasks_of_tasks_under_kills(cluster):
 
 def test_random_kills_under_a_map_lose_nothing(name):
     """Workers killed every 100 ms: all results are right, once each."""
-    seed = random.randrange(1 << 30)
+    seed = choose_seed()
     print("seed", seed)
     draw = random.Random(seed)
     count, kills = int(100_000 * max(1.0, SECONDS / 3)), 0
