@@ -29,6 +29,10 @@ class ForkedError(UsageError):
     """A forked child used an inherited handle for an operation that only the parent may do."""
 
 
+class CodeMismatchError(DSMError):
+    """A task did not run, because its node holds other code and cannot be restarted for it."""
+
+
 class KeyNotFoundError(DSMError, KeyError):
     """The key is not in the region."""
 

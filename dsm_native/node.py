@@ -30,22 +30,23 @@ from dsm_native._base.threads import Thread
 from dsm_native._native.custom import drive_custom
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import ERROR, PICKLE, REFUSED, RESULT
-from dsm_native._native.members import Reader, report_restart
+from dsm_native._native.members import Reader, report_restart, watching
 from dsm_native._native.nodes import node_state
 from dsm_native._native.worker_endpoint import WorkerEndpoint
-from dsm_native.attached import set_current
+from dsm_native.attached import PRIVATE, clusters, set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,
+    CodeMismatchError,
     CorruptError,
     DSMError,
     UsageError,
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
-from dsm_native.nodes import output, script
+from dsm_native.nodes import output, releases, script
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
-from dsm_native.nodes.preparation import take_over
+from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.regions.agreed import factory_finder
 from dsm_native.tasks import definitions
 from dsm_native.tasks.namespaces import Namespaces
@@ -68,8 +69,10 @@ Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answer
 class TaskRunner:
     """Handles what the compiled endpoint does not: functions, large values, errors, settings."""
 
-    def __init__(self, handle: Handle, node: int) -> None:
+    def __init__(self, handle: Handle, node: int, release: releases.Release) -> None:
         self.payloads = Payloads(handle)
+        self._release = release
+        self._environments: dict[int, tuple[Any, NodeEnvironment]] = {}  # by sender, decoded
         # By participant slot, with their settings.
         self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
@@ -81,13 +84,51 @@ class TaskRunner:
         self._postman: Thread | None = None
         self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
 
+    def _environment_of(self, sender: int) -> NodeEnvironment:
+        settings, known = self.endpoint.settings[sender], self._environments.get(sender)
+        if known is None or known[0] is not settings:
+            known = self._environments[sender] = settings, self.payloads.decode(*settings)
+        return known[1]
+
+    def _find_mismatch(self, environment: NodeEnvironment) -> str:
+        """A pool's workers serve one program, and keep their state for as long as it runs."""
+        private = self.endpoint.handle.name.endswith(PRIVATE)
+        return "" if private else self._release.admit(environment)
+
+    def admit(self, sender: int) -> bool:
+        """Return whether to claim a task of another sender. `serve` then reports any error."""
+        handle = self.endpoint.handle
+        in_main = threading.current_thread() is threading.main_thread()
+        with contextlib.suppress(Exception):
+            environment = self._environment_of(sender)
+            if in_main and self._release.must_wait(environment):
+                return False
+            if in_main and self._find_mismatch(environment):
+                from dsm_native.health.detection import unpacked
+
+                if unpacked(watching(handle))[1] != "none":
+                    releases.hand_over(handle.name, self.endpoint.node, environment)
+                    self.subtasks.leaving = True
+                    for cache in _write_back_caches():
+                        cache._leave_saving_to_others()
+                    return False
+        return True
+
     def serve(self, sender: int) -> None:
         """Adopt the settings of the sender whose tasks run next."""
         settings = self.endpoint.settings[sender]
+        environment = self._environment_of(sender)
+        if mismatch := self._find_mismatch(environment):
+            raise CodeMismatchError(
+                f"cannot run the task on node {self.endpoint.node} of cluster "
+                f"{self.endpoint.handle.name!r}: {mismatch}. The node cannot restart while it runs "
+                "another task, with recovery='none', or if /dev/shm is full; submit the task "
+                "again, or restart the cluster"
+            )
         if settings != self._environment:  # processes of one program usually have equal settings
             _flush()  # an unfinished line belongs to the previous sender
             self._environment = None  # the next step may be interrupted
-            take_over(self.payloads.decode(*settings))
+            take_over(environment)
             self._environment = settings
 
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
@@ -240,14 +281,31 @@ class TaskRunner:
 
     def work(self) -> None:
         """Run tasks until the cluster stops or this process is to be replaced."""
-        step, wait = self.endpoint.step, self.endpoint.wait
+        step, wait, deferred = self.endpoint.step, self.endpoint.wait, self.endpoint.deferred
         while not (self.subtasks.leaving and self.subtasks.idle):
             try:
                 while not self.subtasks.leaving and step():
                     pass
-                wait(1 if self.subtasks.leaving else IDLE_SLICES)
+                if deferred and not self.subtasks.leaving and not self._release.reserved:
+                    self.endpoint.aside.extend(deferred)
+                    deferred.clear()
+                elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
+                    self._suspend_caches()
             except KeyboardInterrupt:
                 pass  # it arrived after its task had finished
+
+    def _suspend_caches(self) -> None:
+        """Stop saving for a program that has exited. Its next release has other backing stores."""
+        caches = _write_back_caches()
+        if caches and self.subtasks.idle and self._release.is_abandoned():
+            for cache in caches:
+                with contextlib.suppress(DSMError):
+                    cache._suspend()
+
+
+def _write_back_caches() -> list[Any]:
+    opened: list[Any] = clusters()
+    return [cache for one in opened for cache in [*one._caches.values()] if cache._writes_back]
 
 
 def _obey(endpoint: WorkerEndpoint) -> None:
@@ -362,6 +420,8 @@ def main() -> None:
     name, number, end = sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    releases.follow_handover(name, node)
+    release = releases.Release()
     if descriptor >= 0:
         os.set_inheritable(descriptor, False)
     try:
@@ -381,7 +441,7 @@ def main() -> None:
     # Or a notebook would show it when the node exits.
     elif isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
-    tasks = TaskRunner(handle, node)
+    tasks = TaskRunner(handle, node, release)
     set_current(cluster)
     drive_custom(handle, factory_finder(handle))
     cluster._subtasks = tasks.subtasks

@@ -70,6 +70,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef readonly object slow    # dsm_native.node's object for all that is not the common case
     cdef readonly object aside   # tasks that came while a task was running
     cdef readonly list nested    # … and tasks of tasks, that nobody has begun
+    cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed
     cdef readonly int inside     # whether the main thread is inside a task
     cdef readonly uint64_t task  # … the latest one's serial
     cdef readonly int depth      # … and how many tasks wait for it
@@ -89,6 +90,7 @@ cdef class WorkerEndpoint(Mailbox):
         self.settings = {}
         self.aside = deque()
         self.nested = []
+        self.deferred = []
         self.slow = slow
         self.incarnation = self.handle.incarnation()
         self.last = self.served = self.stuck = -1
@@ -215,8 +217,7 @@ cdef class WorkerEndpoint(Mailbox):
         if value is NOTHING:
             return False
         if letter.record.kind == RECORD_TASK:
-            entry = (letter.record.depth, letter.sender, letter.session, letter.record.codec,
-                     letter.record.slot, letter.record.function, letter.record.serial, value)
+            entry = packed(&letter, value)
             if letter.record.depth:
                 self.nested.append(entry)
             else:
@@ -306,6 +307,11 @@ cdef class WorkerEndpoint(Mailbox):
         if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), letter.sender, self.node,
                                  letter.session):
             return 0  # who wanted it has left while it was aside
+        if letter.sender != self.served:
+            self.served = -1  # if the claim fails, the previous sender must be admitted again
+            if not self.slow.admit(letter.sender):
+                self.deferred.append(packed(letter, value))
+                return 0
         if not dsm_mailbox_claim(self.box(letter.sender), letter.record.slot, letter.record.serial,
                                  started):
             return 0  # taken back: it runs elsewhere, or nowhere
@@ -390,6 +396,11 @@ cdef class WorkerEndpoint(Mailbox):
 
 cdef object origin_of(Letter *letter):
     return letter.sender, letter.session, letter.record.slot, letter.record.serial
+
+
+cdef tuple packed(Letter *letter, value):
+    return (letter.record.depth, letter.sender, letter.session, letter.record.codec,
+            letter.record.slot, letter.record.function, letter.record.serial, value)
 
 
 cdef object unpacked(Letter *letter, entry):

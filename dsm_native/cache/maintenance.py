@@ -68,6 +68,12 @@ class Maintenance:
         self._stopped = True
         self.publish_reads()
 
+    def suspend(self) -> None:
+        """Stop the work until this process uses the cache again."""
+        self.stop()
+        for cache in self._served():
+            cache._idle = True
+
     def publish_reads(self) -> None:
         """Add this process's new hits and misses to the cache's totals."""
         if self._publishing.acquire(blocking=False):

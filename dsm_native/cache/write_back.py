@@ -186,6 +186,15 @@ class WriteBackCache(Cache[Key, Value]):
         else:
             self.handle.kept[STANDBY + self.name] = standby
 
+    def _suspend(self) -> None:
+        """Stop saving until this process uses the cache again, unless entries are dirty."""
+        if not self._dirty_count():
+            self._maintenance.suspend()
+
+    def _leave_saving_to_others(self) -> None:
+        """Skip the last save if the cache is not in use here, as a forked child does."""
+        self._maintenance.pid = 0
+
     def _close(self) -> None:
         super()._close()
         try:

@@ -1,0 +1,119 @@
+"""Tasks run the code of the process that submits them, although nodes outlive a deploy."""
+
+from __future__ import annotations
+
+import site
+import subprocess
+import sys
+import venv
+from contextlib import ExitStack, contextmanager
+
+from processes import environment, eventually
+
+import dsm_native as dsm
+
+SHOP = """
+import os, sys, threading, time, dsm_native as dsm
+from parts import prices
+def report():
+    return prices.PRICE
+def describe():
+    return os.environ["RELEASE"], os.getcwd(), sys.prefix
+def save(key, value):
+    dsm.current()[key] = prices.PRICE
+def write():
+    dsm.current().cache("orders", save=save, write="back", flush_delay=0.01)["order"] = 1
+def report_end_of_saving():
+    maintenance = dsm.current().cache("orders")._maintenance
+    def report():
+        while maintenance.needed() or maintenance._saver.is_alive():
+            time.sleep(0.01)
+        dsm.current()["ended"] = True
+    threading.Thread(target=report, daemon=True).start()
+"""
+WORKER = """
+import os, sys, dsm_native as dsm
+sys.path.insert(0, sys.argv[2])
+import shop
+cluster = dsm.attach(sys.argv[1])
+for line in sys.stdin:
+    future = cluster.submit(eval(line), retries=0)
+    print(repr(future.exception(60) or future.result()))
+"""
+
+
+def install(folder, price):
+    (folder / "parts").mkdir(parents=True, exist_ok=True)  # a namespace package
+    if not (folder / "shop.py").exists():
+        (folder / "shop.py").write_text(SHOP)
+    (folder / "parts/prices.py").write_text(f"PRICE = {price}")
+    return folder
+
+
+@contextmanager
+def worker(name, folder, python=sys.executable):
+    """Start a process of the application, and yield a function that runs a task from it."""
+    with subprocess.Popen(
+        [python, "-B", "-c", WORKER, name, folder],
+        env=environment(RELEASE=folder.name, PYTHONDONTWRITEBYTECODE="1"),
+        cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+    ) as process:  # fmt: skip
+
+        def run(function):
+            print(function, file=process.stdin, flush=True)
+            return process.stdout.readline().strip()
+
+        yield run
+
+
+def test_each_release_runs_its_own_code(name, tmp_path):
+    first, second = install(tmp_path / "1", 1), install(tmp_path / "2", 22)
+    current = tmp_path / "current"
+    current.symlink_to(first)
+    with dsm.open(name, nodes=1, stripes=16) as cluster, ExitStack() as workers:
+        old = workers.enter_context(worker(name, first))
+        assert old("shop.report") == "1"
+        with worker(name, current) as same:  # the same files need no restart
+            assert same("shop.report") == "1"
+            assert same("os.getpid") == old("os.getpid")
+        current.unlink()
+        current.symlink_to(second)
+        new = workers.enter_context(worker(name, current))
+        assert new("shop.report") == "22"
+        assert new("shop.describe") == repr(("current", str(second), sys.prefix))
+        assert old("shop.report") == "1"  # side by side
+
+        install(first, 333)  # only a helper module changes
+        with worker(name, first) as edited:
+            assert edited("shop.report") == "333"
+
+        venv.create(tmp_path / "venv", symlinks=True)
+        packages = next(tmp_path.glob("venv/lib/*/site-packages"))
+        (packages / "ours.pth").write_text("\n".join(site.getsitepackages()))
+        with worker(name, first, tmp_path / "venv/bin/python") as moved:
+            assert moved("shop.describe") == repr(("1", str(first), str(tmp_path / "venv")))
+        assert not [event for event in cluster.failures() if event.node is not None]
+
+
+def test_a_node_that_cannot_restart_refuses_the_task(name, tmp_path):
+    with dsm.Cluster(nodes=1, name=name, stripes=16, recovery="none"):
+        with worker(name, install(tmp_path / "1", 1)) as old:
+            assert old("shop.report") == "1"
+        with worker(name, install(tmp_path / "2", 2)) as new:
+            answer = new("shop.report")
+    assert answer.startswith("CodeMismatchError")
+    assert f"imported 'shop' from {tmp_path}/1" in answer
+
+
+def test_a_node_stops_saving_for_a_program_that_has_exited(name, tmp_path):
+    with dsm.Cluster(nodes=1, name=name, stripes=16) as cluster:
+        with worker(name, install(tmp_path, 1)) as old:
+            old("shop.write")
+            eventually(lambda: cluster.default.get("order") == 1, "the node saves")
+            old("shop.report_end_of_saving")
+        eventually(lambda: "ended" in cluster, "the node's saver exits")
+        saved = {}
+        cache = cluster.cache("orders", store=saved, write="back", flush_delay=0.2)
+        cache["next"] = 2
+        eventually(lambda: saved == {"next": 2}, "the new backing store gets the value")
+        assert "next" not in cluster
