@@ -17,10 +17,29 @@ from dsm_native.cache.settings import (
     parse_bytes,
 )
 from dsm_native.cache.storage import Storage
-from dsm_native.exceptions import UsageError, VersionConflictError
+from dsm_native.exceptions import StoreFullError, UsageError, VersionConflictError
 from dsm_native.health.log import log_setting
 from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.locks import agree
+
+_TTL = "\0ttl:"  # followed by the name of a cache, as a key of BOUNDS
+
+
+def check_write_strategy(
+    handle: Handle | None, name: str, settings: CacheSettings, storage: Storage
+) -> str | None:
+    """Return the write strategy, or raise UsageError. This changes nothing in the cluster."""
+    write = "through" if settings.write is None and storage.saves else settings.write
+    if write not in (None, "through", "back") or (write is not None and not storage.saves):
+        raise UsageError(
+            f"write must be 'through' or 'back', with a store= or save= to write to, not {write!r}"
+        )
+    if write != "back" and handle is not None and FAILURES + name in handle.region_numbers():
+        raise UsageError(
+            f"cache {name!r} exists with write='back', not {write!r}; pass the same backing store "
+            f"and write='back' in every process"
+        )
+    return write
 
 
 def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any, Any]:
@@ -28,16 +47,7 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
     name = check_cache_name(name)
     settings = settings.validated()
     storage = Storage(settings.store, settings._asdict())
-    write = "through" if settings.write is None and storage.saves else settings.write
-    if write not in (None, "through", "back") or (write is not None and not storage.saves):
-        raise UsageError(
-            f"write must be 'through' or 'back', with a store= or save= to write to, not {write!r}"
-        )
-    if write != "back" and FAILURES + name in handle.region_numbers():
-        raise UsageError(
-            f"cache {name!r} exists with write='back', not {write!r}; pass the same backing store "
-            f"and write='back' in every process"
-        )
+    write = check_write_strategy(handle, name, settings, storage)
     _create_regions(handle, name, settings.replication_factor, write == "back")
     if (storage.loads or storage.saves) and not lookup(handle, BACKED, name):
         kept_region(handle, BACKED)[name] = True
@@ -50,7 +60,18 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
                 log_setting(handle.name, f"the bound of cache {name!r}", *shown)
         cache._set_bound(limit.counts_entries, min(limit.limit, 1 << 62))
         cache._trim()
+    if settings.ttl is not None and lookup(handle, EXPIRING, name) is None:
+        _record_ttl(handle, name, settings.ttl)
     return cache
+
+
+def _record_ttl(handle: Handle, name: str, ttl: float) -> None:
+    """Log a ttl that differs from the one that the cache was last opened with."""
+    if (old := lookup(handle, BOUNDS, _TTL + name)) != ttl:
+        with contextlib.suppress(StoreFullError):  # only a log record depends on it
+            kept_region(handle, BOUNDS)[_TTL + name] = ttl
+        if old is not None:
+            log_setting(handle.name, f"the ttl of cache {name!r}", old, ttl)
 
 
 def _class_for(write: str | None) -> type[Cache[Any, Any]]:
@@ -86,7 +107,7 @@ def expiring_settings(
 ) -> dict[str, Any]:
     """Return the settings of a region with `ttl` or `max_bytes`.
 
-    Its creator chooses the `ttl`, and whether it has a bound. The newest size of the bound wins.
+    Its creator chooses whether it has a `ttl` and a bound. The newest value of each wins.
 
     Raises:
         UsageError: If the given settings contradict the existing region.
@@ -102,8 +123,10 @@ def expiring_settings(
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]
-    old, new = existing["max_bytes"], requested["max_bytes"]
-    if old and new and old != new and requested["ttl"] in (None, existing["ttl"]):
-        regions[name] = existing = existing | {"max_bytes": new}
-    agree("region", name, **{label: (requested[label], existing[label]) for label in requested})
-    return existing
+    newest = {label: old and (requested[label] or old) for label, old in existing.items()}
+    agree("region", name, **{label: (requested[label], newest[label]) for label in requested})
+    if newest != existing:
+        regions[name] = newest
+    if newest["ttl"] != existing["ttl"]:
+        log_setting(handle.name, f"the ttl of region {name!r}", existing["ttl"], newest["ttl"])
+    return newest

@@ -10,24 +10,30 @@ worker must not apply its settings again each time.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, redact
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_name, redact
 from dsm_native._native.cache import PRESENT
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import LAYOUT_VERSION, sizes
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import Entries, cache_names
+from dsm_native.cache.opening import check_write_strategy
 from dsm_native.cache.settings import NAME_BYTES_MAX, CacheSettings
+from dsm_native.cache.storage import Storage
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.opening import RETRY_S, check_as_visitor
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import LayoutError, UsageError, VersionConflictError
@@ -38,6 +44,7 @@ LINGER_S = 60.0
 # Cache name -> whether an adapter that separates prefixes has created it, or has finished copying.
 _PREPARED = SAVED_REGIONS + "adapters"
 _CLUSTER_NAME_MAX = 63
+_CHOICE_TIMEOUT_S = 10.0  # a stopped process may hold the lock
 
 # The options are retained because the key holds the ids of some.
 _opened: dict[tuple[Any, ...], tuple[Cache[Any, Any], Mapping[str, Any]]] = {}
@@ -127,7 +134,13 @@ def open_cache_of(
         return known[0]
     keywords = {*CacheSettings._fields, "copies"} - {"replication_factor"}  # that is the cluster's
     settings = {key: value for key, value in options.items() if key in keywords}
-    cluster = _open_cluster(name, {key: options[key] for key in options if key not in keywords})
+    fields = {key: settings[key] for key in settings.keys() - {"copies"}}
+    valid = CacheSettings(**fields).validated()
+    storage = Storage(valid.store, valid._asdict())
+    check = partial(check_write_strategy, name=cache, settings=valid, storage=storage)
+    check(None)
+    cluster_options = {key: options[key] for key in options if key not in keywords}
+    cluster = _open_cluster(name, cluster_options, check)
     try:
         if origins:
             lock = Lock(cluster._handle, OWN_REGIONS + "adapters", False)
@@ -143,8 +156,11 @@ def open_cache_of(
     return opened
 
 
-def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
-    def open_with_options(chosen: str) -> Cluster:
+def _open_cluster(name: str, options: dict[str, Any], check: Callable[[Handle], object]) -> Cluster:
+    """Open the cluster or its fallback. `check` can refuse it without keeping it alive."""
+
+    def open_checked(chosen: str) -> Cluster:
+        check_as_visitor(chosen, check)
         cluster: Cluster = open_cluster(chosen, **options)
         return cluster
 
@@ -153,21 +169,51 @@ def _open_cluster(name: str, options: dict[str, Any]) -> Cluster:
             f"cannot open a cache at {redact(name)!r}: caches are local to one host; give the name "
             f"of a cluster instead of a URL"
         )
-    if type(name) is not str or not stale_segments.NAME.fullmatch(name):
-        return open_with_options(name)
+    name = check_name(name)
     fallback = fallback_name(name)
-    # Later workers must join the fallback too, even if the old cluster has ended meanwhile.
-    if not os.path.exists(f"{stale_segments.FOLDER}/{stale_segments.control_of(fallback)}"):
-        try:
-            return open_with_options(name)
-        except LayoutError:
-            logging.getLogger("dsm_native").warning(
-                "cluster %r has the segment layout of another dsm_native release, so this release "
-                "starts the empty cluster %r instead. Old workers keep using %r; if it outlives "
-                "them, remove it with `dsm stop %s`",
-                *(name, fallback, name, name),
-            )
-    return open_with_options(fallback)
+    with _choosing(name):
+        # Later workers must join the fallback too, even if the old cluster has ended meanwhile.
+        if not os.path.exists(f"{stale_segments.FOLDER}/{stale_segments.control_of(fallback)}"):
+            try:
+                return open_checked(name)
+            except LayoutError:
+                logging.getLogger("dsm_native").warning(
+                    "cluster %r has the segment layout of another dsm_native release, so this "
+                    "release starts the empty cluster %r instead. Old workers keep using %r; if it "
+                    "outlives them, remove it with `dsm stop %s`",
+                    *(name, fallback, name, name),
+                )
+        return open_checked(fallback)
+
+
+@contextlib.contextmanager
+def _choosing(name: str) -> Iterator[None]:
+    """Let one process at a time choose between a cluster and its fallback.
+
+    Otherwise the old cluster could end between two workers' attempts, and each would create its
+    own. The lock is a file that its holder unlinks. The next holder removes one left by a kill.
+    """
+    path = f"{stale_segments.FOLDER}/lock.{stale_segments.control_of(name)}"
+    deadline = time.monotonic() + _CHOICE_TIMEOUT_S
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(OSError):  # opening the cluster reports a full /dev/shm better
+            while not _try_lock(path, held) and time.monotonic() < deadline:
+                held.close()
+                time.sleep(RETRY_S)
+        yield
+
+
+def _try_lock(path: str, held: contextlib.ExitStack) -> bool:
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    held.callback(os.close, descriptor)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    if os.fstat(descriptor).st_nlink == 0:  # its previous holder has released it
+        return False
+    held.callback(Path(path).unlink, missing_ok=True)
+    return True
 
 
 def _prepare(cluster: Cluster, origins: Sequence[Origin]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, NewType, overload
 
@@ -336,7 +337,7 @@ def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         if settings.may_conflict:
-            _check_as_visitor(name, settings)
+            check_as_visitor(name, settings.check_matches)
         try:
             handle = Handle.attach(name)
             revive(handle)
@@ -354,14 +355,14 @@ def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
         time.sleep(RETRY_S)
 
 
-def _check_as_visitor(name: str, settings: ClusterSettings) -> None:
+def check_as_visitor(name: str, check: Callable[[Handle], object]) -> None:
     """Refuse conflicting settings before attaching, which would restart the linger time."""
     try:
         handle = Handle.attach(name, VISITOR)
     except DSMError:  # the attachment that follows handles or reports it
         return
     try:
-        settings.check_matches(handle)
+        check(handle)
     except UsageError:
         handle.close()
         if not clear(name, expired=True):  # its guard may have been killed

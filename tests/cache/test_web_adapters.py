@@ -404,12 +404,17 @@ def test_the_newest_bound_wins_and_old_workers_do_not_undo_it(site, configure, c
         assert cluster.stats()["linger_s"] == 40
 
 
-def test_the_newest_bound_of_a_region_wins(cluster):
-    cluster.region("logins", ttl=100, max_bytes="1M")["ada"] = 1
-    with pytest.raises(dsm.UsageError, match="ttl"):
-        cluster.region("logins", ttl=1, max_bytes="3M")
-    assert cluster.region("logins", ttl=100, max_bytes="2M")["ada"] == 1
+def test_the_newest_ttl_and_bound_win(cluster, caplog):
+    cluster.region("logins", ttl=1000, max_bytes="1M")["ada"] = 1
+    assert cluster.region("logins", ttl=2000, max_bytes="2M")["ada"] == 1
+    for ttl in (10, 10, 20, 20):
+        assert cluster.cache("pages", ttl=ttl).ttl == ttl
+    assert [line.partition(": ")[2] for line in caplog.messages if "ttl" in line] == [
+        "the ttl of region 'logins' changed from 1000.0 to 2000.0",
+        "the ttl of cache 'pages' changed from 10.0 to 20.0",
+    ]
     with dsm.attach(cluster.name) as other:
+        assert other.region("logins").ttl == 2000
         assert other.region("logins").cache_info().maxsize == 2 << 20
     with pytest.raises(dsm.UsageError, match="linger"):  # it has an owner
         dsm.open(cluster.name, linger=5)
@@ -431,6 +436,46 @@ def test_a_refused_process_does_not_keep_the_cluster_alive(site):
         return False
 
     eventually(admitted, "the old cluster ends")
+
+
+def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
+    from dsm_native.cachelib import Cache
+    from dsm_native.nodes.guard import ENDS_OFFSET
+
+    with dsm.open(site, stripes=64, linger=3600) as cluster:
+        cluster.cache("cachelib", store={}, write="back")
+    control = stale_segments.control_of(site)
+    end = stale_segments._read(control, ENDS_OFFSET, 8)
+    for options in ({}, {"max_bytes": "much"}, {"write": "sideways"}):
+        with pytest.raises(dsm.UsageError):
+            Cache(site, linger=7200, **options).get("page")
+        assert stale_segments._read(control, ENDS_OFFSET, 8) == end
+
+
+def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, monkeypatch):
+    from dsm_native.cluster import adapters
+
+    second_has_tried, try_lock = threading.Event(), adapters._try_lock
+
+    def open_old_cluster(_name):
+        def try_lock_and_report(*arguments):
+            if not (locked := try_lock(*arguments)):
+                second_has_tried.set()
+            return locked
+
+        monkeypatch.setattr(adapters, "open_cluster", dsm.open)  # the old cluster ends
+        monkeypatch.setattr(adapters, "_try_lock", try_lock_and_report)
+        second.append(pool.submit(adapters.open_cache_of, site, "b", {}))
+        second[0].add_done_callback(lambda _: second_has_tried.set())
+        assert second_has_tried.wait(60)
+        raise dsm.LayoutError("another layout")
+
+    monkeypatch.setattr(adapters, "_CHOICE_TIMEOUT_S", 100)
+    monkeypatch.setattr(adapters, "open_cluster", open_old_cluster)
+    with ThreadPoolExecutor(1) as pool:
+        second = []
+        first = adapters.open_cache_of(site, "a", {})
+        assert first.handle.name == second[0].result().handle.name == fallback_name(site)
 
 
 def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog):
