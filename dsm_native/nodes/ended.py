@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from dsm_native._native.worker_channel import DISOWNED, Function, Task
 from dsm_native.exceptions import WorkerLostError
 
-NOT_REPLACED = "is not replaced, as the cluster was made with recovery='none'"
+NOT_REPLACED = "is not replaced, because the cluster was created with recovery='none'"
 
 
 @dataclass(frozen=True)
@@ -15,9 +15,9 @@ class Ended:
     """A node process that has exited."""
 
     node: int
-    pid: int  # 0: there was none
-    ending: str  # how, if it is known
-    why: str = ""  # there is no other
+    pid: int  # 0 if the node never had a process
+    ending: str  # how the process exited, if that is known
+    why: str = ""  # why no process replaces it
 
     def __str__(self) -> str:
         return f"node {self.node} (pid {self.pid}; {self.ending or 'it has ended'})"
@@ -30,7 +30,7 @@ def described(index: int, function: Function) -> str:
 
 def interrupted(index: int, function: Function) -> KeyboardInterrupt:
     """Return the exception for an abandoned task."""
-    return KeyboardInterrupt(f"{described(index, function)} was interrupted by who waited for it")
+    return KeyboardInterrupt(f"{described(index, function)} was interrupted by its caller")
 
 
 def lost(task: Task, last: Ended, late: object) -> BaseException:

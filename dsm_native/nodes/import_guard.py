@@ -27,12 +27,11 @@ if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
 
 DEPTH_MAX = 3
-WITHIN = "DSM_NATIVE_WITHIN"  # variable of a node's process: the clusters that it stands in
-# ---- what runs on this thread ----------------------------------------------------------------
+WITHIN = "DSM_NATIVE_WITHIN"  # an environment variable of nodes: the enclosing clusters
 
 
 def being_imported() -> list[str]:
-    """Names of the modules whose top level this thread is running, `__main__` left out."""
+    """Return the modules whose top level this thread is running, except `__main__`."""
     names = []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
@@ -46,47 +45,50 @@ def being_imported() -> list[str]:
 
 
 def _place() -> str:
-    """Where the package was called: file and line, as eight letters."""
+    """Return eight hex digits that identify the file and line that called this package."""
     frame = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("dsm_native"):
         frame = frame.f_back
     file = frame.f_code.co_filename
     with contextlib.suppress(FileNotFoundError):  # the working directory was removed
-        file = os.path.realpath(file)  # a script's is as it was called
+        file = os.path.realpath(file)  # a script's path can be relative
     import zlib
 
     return f"{zlib.crc32(os.fsencode(f'{file}:{frame.f_lineno}')):08x}"
 
 
-# ---- which cluster is meant ------------------------------------------------------------------
-
-
 def new_name(private: bool) -> str:
-    """For a cluster that is given none."""
+    """Generate a name for a cluster that was given none."""
     return f"anon.{_place()}.{os.urandom(6).hex()}{attached.PRIVATE if private else ''}"
 
 
 def enclosing() -> list[str]:
-    """The clusters in whose tasks this process stands, the outermost first."""
+    """Return the clusters whose tasks have started this process, outermost first."""
     return [name for name in os.environ.get(WITHIN, "").split(":") if name]
 
 
 def existing(
     name: str | None, own: ClusterLike | None, attach: Callable[[str], ClusterLike]
 ) -> ClusterLike | None:
-    """The cluster that `Cluster(name)` means here, because it has made it; None: a new one.
+    """Return the cluster that this `Cluster(name)` call created originally, or None for a new one.
 
-    own: the cluster of which this process is a node. UsageError if a new one is refused.
+    Args:
+        name: The name that was passed to `Cluster`.
+        own: The cluster of which this process is a node.
+        attach: Attaches to a cluster by name.
+
+    Raises:
+        UsageError: If this process must not create a cluster.
     """
     if own is not None and name == own.name:
         return own
     modules = being_imported()
     if modules and _imports_again(own, modules):
-        found = _made_before(name, own, attach)
+        found = _find_created(name, own, attach)
         if len(found) == 1:
             return found[0]
         if own is not None and (name is None or name not in stale_segments.running()):
-            several = ", and several were made by this line: give each a name" if found else ""
+            several = " (this line has created several, so give each a name)" if found else ""
             raise UsageError(
                 f"module {modules[0]!r} is imported on a node of cluster {own.name!r} for a task, "
                 f"and must not start another cluster there{several}; put Cluster(...) under "
@@ -95,22 +97,24 @@ def existing(
     around = enclosing()
     if len(around) >= DEPTH_MAX:
         raise UsageError(
-            f"this process belongs to a task in the clusters {' > '.join(around)}; one more in "
-            f"each other is refused as a runaway: let the tasks use dsm_native.current()"
+            f"cannot create a cluster in a task of the nested clusters {' > '.join(around)}: "
+            "deeper nesting is refused as a runaway; use dsm_native.current() in the tasks"
         )
     return None
 
 
 def _imports_again(own: ClusterLike | None, modules: list[str]) -> bool:
-    """Whether these modules have run before: in a process for which this one works, or here, since
-    the script that runs imports itself, as it does by `uvicorn.run("app:app")`."""
+    """Return whether these modules have run before, in a parent or submitter or in this process.
+
+    A script runs twice in one process if it imports itself, as `uvicorn.run("app:app")` does.
+    """
     script = _file("__main__")
     if own is not None or (script and script in map(_file, modules)):
         return True
     process: Any = sys.modules.get("multiprocessing.process")
     if process is None:
         return False
-    # A spawned child learns of its parent only when it has imported all.
+    # A spawned child learns of its parent only after it has imported the main module.
     begins = getattr(process.current_process(), "_inheriting", False)
     return begins or process.parent_process() is not None
 
@@ -121,7 +125,7 @@ def _file(module: str) -> str:
 
 
 def _ancestors() -> set[int]:
-    """This process, its parent, and so on: a forkserver stands between its children and ours."""
+    """Return the pids of this process and all its ancestors. The parent may be a forkserver."""
     pids, pid = set(), os.getpid()
     while pid > 0 and pid not in pids:
         pids.add(pid)
@@ -133,17 +137,17 @@ def _ancestors() -> set[int]:
     return pids
 
 
-def _made_before(
+def _find_created(
     name: str | None, own: ClusterLike | None, attach: Callable[[str], ClusterLike]
 ) -> list[ClusterLike]:
-    """The running clusters that may be meant, of those for which this process works."""
+    """Return the matching clusters to which this process or an ancestor is attached."""
     start, family, found = f"anon.{_place()}.", _ancestors(), []
     for known in stale_segments.running():
         if known != name if name else not known.startswith(start):
             continue
         try:
             cluster = own if own is not None and known == own.name else attach(known)
-        except DSMError:  # it has just ended, or is none of ours
+        except DSMError:  # it has just stopped, or is incompatible
             continue
         if cluster is own or any(e["pid"] in family for e in cluster._handle.participants()):
             found.append(cluster)

@@ -27,7 +27,7 @@ class Observer:
         self._seen_at = time.monotonic()  # when a node was last seen alive, or expected
         self._alive = True
         self._replaces = unpacked(watching(handle))[1] != "none"
-        self._dead: dict[int, int] = {}  # nodes without a process, and the latest one's number
+        self._dead: dict[int, int] = {}  # the last pid of each node without a process
 
     def look_around(self, wanted: bool) -> None:
         """Check the nodes once, and start them if tasks are waiting and no other process would."""

@@ -31,13 +31,13 @@ class _Forwarded(io.FileIO):
 
 
 def _appends(info: str) -> bool:
-    """Who does not append to his file has a position of his own, and would write over ours."""
+    """Return whether a descriptor appends. If not, its owner would overwrite forwarded output."""
     with open(info) as file:
         return bool(int(file.read().partition("flags:")[2].split()[0], 8) & os.O_APPEND)
 
 
 def forward() -> None:
-    """From now on; for `sys.stdout` and `sys.stderr`, not for what writes to descriptors."""
+    """Start forwarding `sys.stdout` and `sys.stderr`. Writes to descriptors are not forwarded."""
     sys.stdout, sys.stderr = (
         io.TextIOWrapper(
             io.BufferedWriter(_Forwarded(number, "w", closefd=False)),

@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 
 
 class Script(NamedTuple):
-    """A process with what it runs as `__main__`."""
+    """A process and its `__main__`."""
 
     name: str  # file or module; "" for notebooks, `python -c` and standard input
     process: int
     file: str | None
 
 
-renewed = 0  # how often something was defined again here that nodes knew
+renewed = 0  # counts the definitions that this process has published to the nodes
 _served: Script | None = None
 # On a pool's worker that has run the script (top_level.py): its globals, and the names among them
 # that mean the same definition in the parent.
@@ -25,7 +25,7 @@ top_level_names: frozenset[str] = frozenset()
 
 
 def served() -> Script:
-    """The one for which this process works: its own, unless it is a node."""
+    """Return this process's script or, on a node, that of the current submitter."""
     if _served is not None:
         return _served
     main: Any = sys.modules["__main__"]
@@ -34,7 +34,7 @@ def served() -> Script:
 
 
 def serve(script: Script, changes: int) -> None:
-    """On a node: its tasks are from now on that script's, as it is after so many changes."""
+    """On a node, switch to a submitter's script. `changes` is the submitter's `renewed`."""
     global _served, renewed
     _served, renewed = script, changes
     main = sys.modules["__main__"]
@@ -46,7 +46,7 @@ def serve(script: Script, changes: int) -> None:
 
 
 class MainModule(ModuleType):
-    """A node's `__main__`: empty; `find(name)` has, or brings, what its script has by that name."""
+    """A node's `__main__`. It starts empty, and `find(name)` loads the submitter's definitions."""
 
     def __init__(self, node: ModuleType, find: Callable[[str], Any]) -> None:
         super().__init__("__main__")
@@ -59,12 +59,12 @@ class MainModule(ModuleType):
         if top_level is not None and name in top_level:
             return top_level[name]
         found = self.__find__(name)
-        if isinstance(found, type):  # functions may hold on to much, and are not kept
+        if isinstance(found, type):  # functions are not cached, because they can retain much data
             self.__dict__[name] = found
         return found
 
     def forget(self, *names: str) -> None:
-        """Looks anew for these, or for all."""
+        """Drop the cached definitions of these names, or all of them."""
         for name in names or list(self.__dict__):
             if not name.startswith("__"):
                 self.__dict__.pop(name, None)

@@ -23,23 +23,23 @@ ENDED_KEPT = 64
 
 
 class Supervisor:
-    """Who runs each node. `workers` grows with the node table: one per node id there ever was."""
+    """The processes of all nodes. `workers` has one entry for each node id ever used."""
 
     def __init__(self, handle: Handle, count: int, replaces: bool) -> None:
         self._handle = handle
         self._replaces = replaces  # whether a node that has died is started again
-        self._epoch = 0  # of the node table as it was last followed
+        self._epoch = 0  # of the node table at the last `_follow_members`
         self._ended: deque[Ended] = deque(maxlen=ENDED_KEPT)
         self.workers = [Worker(handle, node) for node in range(count)]
 
     def start_all(self) -> None:
-        """Starts every node."""
+        """Start every node."""
         for worker in self.workers:
             worker.start()
 
     def started(self) -> bool:
-        """Whether all are ready. NodeLostError if one ends or is late."""
-        self._hear()
+        """Return whether all nodes are ready. Raises NodeLostError if one exits or is late."""
+        self._update_ready()
         for worker in self.workers:
             if not worker.ready and (worker.ended() or worker.overdue_start()):
                 when = "before it ended" if worker.ending else f"within {START_TIMEOUT_S:g} s"
@@ -47,7 +47,7 @@ class Supervisor:
         return all(worker.ready for worker in self.workers)
 
     def end_all(self, wait: bool) -> None:
-        """Ends the nodes' processes, or lets go of them."""
+        """Wait for the node processes to exit, or leave them running."""
         deadline = time.monotonic() + END_TIMEOUT_S
         for worker in self.workers:
             if wait:
@@ -58,27 +58,27 @@ class Supervisor:
     # ---- for the scheduler -----------------------------------------------------------------------
 
     def nobody_left(self) -> bool:
-        """Whether no node has a process, nor will have one."""
+        """Return whether no node has a process or will get one."""
         return all(worker.given_up for worker in self.workers)
 
     def forsaken(self) -> list[int]:
-        """Nodes that get no other process, whatever may still run."""
+        """Return the nodes that will not be restarted, even if they still run."""
         return [worker.node for worker in self.workers if worker.forsaken]
 
     def given_up(self, node: int) -> Ended | None:
-        """The last process of a node that gets no other."""
+        """Return the last process of a node that will not be restarted."""
         if node >= len(self.workers):  # it has just been added
             return None
         worker = self.workers[node]
         if not worker.given_up:
             return None
-        why = f"was started {worker.attempts} times in vain; a new call tries again"
+        why = f"failed to start {worker.attempts} times; the next submission tries again"
         if worker.forsaken:
             why = NOT_REPLACED
         return Ended(node, worker.pid, worker.ending, why)
 
     def ended(self, node: int, pid: int) -> Ended:
-        """How that process ended."""
+        """Describe how a process exited."""
         for ended in self._ended:
             if ended.pid == pid:
                 return ended
@@ -88,25 +88,25 @@ class Supervisor:
         return Ended(node, pid, "")
 
     def try_again(self) -> None:
-        """Nodes that were started in vain are started again."""
+        """Allow new attempts for the nodes that failed to start."""
         for worker in self.workers:
             worker.attempts = 0
 
     def waits_for_one(self) -> bool:
-        """Whether a node is on its way, so that its coming or end is to be seen soon."""
+        """Return whether a node is starting, so that it will soon be ready or exit."""
         return any(not worker.ready and not worker.gone for worker in self.workers)
 
     def kill(self, node: int) -> None:
-        """Ends a process that is of no use, and says who did."""
+        """Kill an unusable process and record which process killed it."""
         report_kill(self._handle, node)
         self.workers[node].kill()
 
     def look_around(self, _wanted: bool) -> None:
-        """One round: replaces who has ended, starts who is due."""
+        """Replace the processes that have exited, and start those that are due."""
         self._follow_members()
-        self._hear()
+        self._update_ready()
         for worker in self.workers:
-            if worker.leaving and self._part(worker):
+            if worker.leaving and self._advance_removal(worker):
                 continue
             if worker.process is None:
                 self._start_if_due(worker)
@@ -116,8 +116,8 @@ class Supervisor:
             if worker.ended():
                 self._replace(worker)
 
-    def _hear(self) -> None:
-        """Notes which processes have said that they are ready."""
+    def _update_ready(self) -> None:
+        """Record which processes have marked themselves as ready."""
         if all(worker.ready for worker in self.workers):
             return
         ready = {
@@ -146,7 +146,7 @@ class Supervisor:
     # ---- nodes that come and go ------------------------------------------------------------------
 
     def _follow_members(self) -> None:
-        """Takes up nodes that were added and gives up those that are removed, by whomever."""
+        """Update `workers` after any process has added or removed nodes."""
         if self._handle.epoch == self._epoch:
             return
         epoch, table = self._handle.epoch, node_table(self._handle)
@@ -159,14 +159,14 @@ class Supervisor:
             worker = self.workers[node]
             if up and worker.leaving:
                 if worker.process is not None:
-                    return  # its former process is still to be reaped: again at the next look
+                    return  # its previous process must be reaped first; the next round retries
                 worker.arrive()
             elif not up and not worker.leaving:
                 worker.leave()
         self._epoch = epoch
 
-    def _part(self, worker: Worker) -> bool:
-        """Sees a node off that is removed; True while there is nothing else to do for it."""
+    def _advance_removal(self, worker: Worker) -> bool:
+        """Advance the removal of a node. Return False if its process must be reaped now."""
         if worker.process is None:
             return True
         if worker.ended():

@@ -27,22 +27,22 @@ from dsm_native.nodes.lifetimes import environment_of
 from dsm_native.nodes.preparation import command
 
 END_TIMEOUT_S = 5.0
-ATTEMPTS_MAX = 8  # starts in a row that came to nothing
+ATTEMPTS_MAX = 8  # consecutive starts in which the process never became ready
 _BACK_OFF_S = 0.05
 
 
 @cache
 def _processes(beside_greenlets: bool) -> Any:
-    """`subprocess`, for all threads: that of gevent is for the one in which its greenlets run."""
+    """Return a `subprocess` module for any thread. gevent's works only in its hub's thread."""
     if not beside_greenlets:
         return subprocess
     processes, system = (_copy(module) for module in (subprocess, os))
-    processes.os = system  # whose functions are not gevent's either
+    processes.os = system  # also without gevent's patches
     return processes
 
 
 def _copy(module: ModuleType) -> Any:
-    from importlib.util import module_from_spec  # here, since few need it
+    from importlib.util import module_from_spec  # only needed under gevent
 
     spec: Any = module.__spec__
     copy = module_from_spec(spec)
@@ -51,7 +51,7 @@ def _copy(module: ModuleType) -> Any:
 
 
 class Worker:
-    """One node's process, and those that follow it."""
+    """The current process of one node, and the state for restarting it."""
 
     def __init__(self, handle: Handle, node: int) -> None:
         self._handle, self.node = handle, node
@@ -61,8 +61,8 @@ class Worker:
         self.ready = False
         self.ending = ""  # how the latest process ended
         self.code = 0  # its exit status, or minus the signal
-        self.forsaken = False  # it is not to be started again, whatever its attempts
-        self.leaving = False  # its node is being removed, or is no more
+        self.forsaken = False  # it is never restarted, regardless of `attempts`
+        self.leaving = False  # its node is being removed or has been removed
         self.dismissed_at = 0.0
         self.pid = 0
         self.started_at = 0.0
@@ -70,7 +70,7 @@ class Worker:
         self.attempts = 0
 
     def start(self) -> None:
-        """Starts a process; it will say that it is ready by its mailbox."""
+        """Start a process. It marks its slot as ready later."""
         self.ready = False
         self.started_at = time.monotonic()
         self.attempts += 1
@@ -81,7 +81,7 @@ class Worker:
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
                 env=environment_of(self._handle),
-                # Ctrl-C in a terminal is for the owner, who ends the nodes, with what they started.
+                # Ctrl-C must reach only the owner, which then ends the nodes and their children.
                 process_group=0,
             )
         except BaseException:
@@ -93,7 +93,7 @@ class Worker:
         self.socket = ours
 
     def ended(self) -> bool:
-        """Whether the process has ended; it is reaped, and how it ended is known."""
+        """Return whether the process has exited. If so, record its exit status."""
         if self.process is None:
             return False
         code = self.process.poll()
@@ -105,9 +105,9 @@ class Worker:
         return True
 
     def reap(self) -> None:
-        """After the end: lets go of the process and says when the next one may start."""
+        """Forget the exited process, and set the time at which the next may start."""
         now = time.monotonic()
-        if self.ready:  # it was not a vain start, however soon it was killed
+        if self.ready:  # the start succeeded, however soon the process was killed
             self.attempts = 0
         self.process, self.ready = None, False
         if self.socket is not None:
@@ -117,25 +117,25 @@ class Worker:
 
     @property
     def given_up(self) -> bool:
-        """Whether it is not started again: it was often in vain, or nobody is replaced."""
+        """Whether the node stays without a process, after failed starts or by its settings."""
         return self.process is None and (self.forsaken or self.attempts >= ATTEMPTS_MAX)
 
     @property
     def gone(self) -> bool:
-        """Whether there is no such node any more, nor a process of it."""
+        """Whether the node has been removed and its process has exited."""
         return self.leaving and self.process is None
 
     def leave(self) -> None:
-        """The node is being removed: no more tasks, and no other process."""
+        """Mark the node as being removed, so that it is not restarted."""
         self.leaving = self.forsaken = True
 
     def arrive(self) -> None:
-        """The id has a node again."""
+        """Reset the state for a new node with this id."""
         self.leaving = self.forsaken = False
         self.attempts, self.dismissed_at, self.start_at = 0, 0.0, 0.0
 
     def dismiss(self) -> None:
-        """Lets the process of a removed node end, which it does when its socket closes."""
+        """Close the socket of a removed node, which makes its process exit."""
         if self.socket is not None:
             self.dismissed_at = time.monotonic()
             self.socket.shutdown(_socket.SHUT_RDWR)  # forked children have it too
@@ -143,36 +143,36 @@ class Worker:
             self.socket = None
 
     def dismissed_for_long(self) -> bool:
-        """Kills the process if it did not end by itself; True once it has."""
+        """Kill a dismissed process that has not exited in time, and return whether it was."""
         if not self.dismissed_at or time.monotonic() - self.dismissed_at < END_TIMEOUT_S:
             return False
         self.kill()
         return True
 
     def kill(self) -> None:
-        """SIGKILL, also for the programs that its tasks have started; waits for its end."""
+        """Kill the process and the programs that its tasks have started, and wait for its exit."""
         with self._killing:
             if self.process is None or self.process.poll() is not None:
-                return  # its number may be another's by now
+                return  # its pid may have been reused
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.kill()  # should it have left its group
+            self.process.kill()  # in case it has left its process group
             self.process.wait()
 
     def overdue_start(self) -> bool:
-        """Whether it should have been ready by now."""
+        """Return whether the process is still not ready after the start timeout."""
         late = time.monotonic() - self.started_at > START_TIMEOUT_S
         return self.process is not None and not self.ready and late
 
     def let_go(self) -> None:
-        """The process lives on by itself; no warning when this object is collected."""
+        """Leave the process running, without a ResourceWarning."""
         if self.socket is not None:
             self.socket.close()
         if self.process is not None:
             self.process.returncode = 0
 
     def end(self, deadline: float) -> None:
-        """Waits for a process that was asked to end; kills it when the time is over."""
+        """Wait for a process that was asked to exit, and kill it at the deadline."""
         if self.process is not None:
             try:
                 self.process.wait(max(0.0, deadline - time.monotonic()))
@@ -182,5 +182,5 @@ class Worker:
             self.socket.close()
 
     def described(self) -> str:
-        """For messages: who it was and how it ended."""
+        """Describe the process and its exit for error messages."""
         return f"node {self.node} (pid {self.pid}; {self.ending or 'it is still running'})"

@@ -229,7 +229,7 @@ cluster.close()
 """
     result = run(source)
     assert result.stderr == ""
-    assert "in vain" in result.stdout
+    assert "failed to start" in result.stdout
     assert result.stdout.endswith("\n2\n")
 
 
