@@ -13,8 +13,6 @@ cdef extern from "base/status.h" nogil:
         DSM_TOO_MANY
         DSM_CORRUPT
 
-    const char *dsm_status_message(dsm_status status) noexcept
-
 
 cdef extern from "reference/raft.h" nogil:
     enum:

@@ -16,6 +16,13 @@ from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 include "raft_values.pxi"
 
 cdef object NOTHING = RaftOutputs()
+# The scenario files of users contain these texts, so they must not change.
+cdef dict REFUSALS = {
+    DSM_RETRY: "it does not lead, is handing over, or has a change or promise to wait for",
+    DSM_USAGE: "an argument is outside its documented range",
+    DSM_STORE_FULL: "the kernel or the segment has no room for the value",
+    DSM_TOO_MANY: "a fixed table of the control segment is full",
+}
 
 
 @cython.final
@@ -98,14 +105,10 @@ cdef class Raft:
         cdef ref_raft_state state
         if status == DSM_OK:
             return 0
-        reason = dsm_status_message(status).decode()
         if status == DSM_CORRUPT:
             raise UsageError("message or durable state contradicts the log, or has no valid form")
-        if status == DSM_RETRY:
-            # Scenario files of users contain this text, so it must not change.
-            reason = "it does not lead, is handing over, or has a change or promise to wait for"
         ref_raft_state_get(self.raft, &state)
-        raise RaftRefusedError(reason, node_or_none(state.leader),
+        raise RaftRefusedError(REFUSALS[status], node_or_none(state.leader),
                                status in (DSM_RETRY, DSM_TOO_MANY))
 
     cdef int load(self, durable) except -1:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases.names import current_value, public
+from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.validation import check_count, check_flag
 from dsm_native._native.parsing import as_choice, as_milliseconds
 from dsm_native.exceptions import UsageError
@@ -108,9 +108,9 @@ def check_detection(value: Any) -> Detection:
 
 
 def check_recovery(value: Any) -> str:
-    """Return the current name of a recovery strategy, or raise UsageError."""
+    """Return a recovery strategy, given by either name, or raise UsageError."""
     value = current_value(as_choice(value, RECOVERIES))
-    if isinstance(value, str) and value in RECOVERIES:
+    if isinstance(value, str) and current_name(value) in RECOVERIES:
         return value
     raise UsageError(f"recovery must be {', '.join(map(repr, RECOVERIES))}, not {value!r}")
 
@@ -125,7 +125,7 @@ def packed(detection: Detection, recovery: str, faults: bool) -> tuple[int, ...]
         _thousandths(detection.phi_suspect),
         _thousandths(detection.phi_dead),
         detection.pause_ms,
-        RECOVERIES[recovery],
+        RECOVERIES[current_name(recovery)],
         int(faults),
     )
 

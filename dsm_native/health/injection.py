@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dsm_native._base.aliases.names import current_value, public
+from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node
 from dsm_native._native.handle import Handle
@@ -155,7 +155,7 @@ class Faults:
             _check_range(offset, size, end)
         generator = random.Random(seed)
         with self._open_segment(node) as file:
-            ranges = list(_allocated_ranges(file, *self._area_bounds(area)))
+            ranges = list(_allocated_ranges(file, *self._area_bounds(current_name(area))))
             total = sum(end - start for start, end in ranges)
             if not total:
                 raise UsageError(

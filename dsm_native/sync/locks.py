@@ -55,6 +55,10 @@ class Lock(LockCore):
         fields = self._holder_fields()
         return None if fields is None else Holder(*fields)
 
+    def owned(self) -> bool:
+        """Return whether the calling thread holds the lock."""
+        return self._is_owned()
+
     async def acquire_async(self, timeout: float | None = None) -> bool:
         """Acquire the lock without blocking the event loop. The loop's thread becomes the owner.
 

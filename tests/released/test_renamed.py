@@ -6,6 +6,7 @@ import dataclasses
 import json
 import pickle
 import typing
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -40,6 +41,26 @@ def test_a_renamed_value_equals_both_names_and_no_other(current, former):
     assert [name != value for name in (current, former, "other", None)] == [0, 0, 1, 1]
     assert value in {current}
     assert json.dumps(value) == f'"{current}"'
+
+
+def test_a_program_can_ask_for_values_that_hash_as_their_former_names(monkeypatch):
+    monkeypatch.setenv("DSM_FORMER_NAMES", "1")
+    with dsm.Cluster(nodes=2, replication_factor=2, stripes=16, faults=True) as cluster:
+        assert {"adopt": 1}[cluster.recovery] == 1
+        assert (str(cluster.recovery), cluster.recovery == "takeover") == ("adopt", True)
+        region = cluster.region("r")
+        region["key"] = bytes(100)
+        cluster.faults.corrupt_object(region, "key")
+        assert region["key"] == bytes(100)
+        eventually(lambda: "damage_mended" in {event.kind for event in cluster.events()}, "repair")
+        assert cluster.faults.corrupt(0, area="stripe_copies").area in {"subs"}
+
+
+def test_a_lock_reports_whether_this_thread_owns_it(shared):
+    lock = shared.lock("owned")
+    with lock, ThreadPoolExecutor(1) as other_thread:
+        assert (lock.owned(), other_thread.submit(lock.owned).result()) == (True, False)
+    assert not lock.owned()
 
 
 def test_the_former_name_of_heal():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import os
 import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -47,15 +48,16 @@ MEMBERS = {
 KEYWORDS: dict[str, dict[str, str]] = {
     "verify": {"on_file": "tell"},
 }
+_CURRENT_VALUES = {former: current for current, former in VALUES.items()}
 
 
 class RenamedValue(str):
-    """A string that also equals its former name. It prints and hashes as the current name."""
+    """A string that equals both of its names. It prints and hashes as the one that it holds."""
 
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, str) and str(other) in (str(self), VALUES[str(self)])
+        return isinstance(other, str) and current_name(other) == current_name(self)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -66,13 +68,20 @@ class RenamedValue(str):
         return str, (str(self),)
 
 
+def current_name(value: str) -> str:
+    """Return the current name of a string value as a plain `str`, for use as a dictionary key."""
+    text = str.__str__(value)
+    return _CURRENT_VALUES.get(text, text)
+
+
 def current_value(value: Any) -> Any:
-    """Return a renamed string, given by either name, as a `RenamedValue`; others are unchanged."""
-    if isinstance(value, str):
-        for current, former in VALUES.items():
-            if value in (current, former):
-                return RenamedValue(current)
-    return value
+    """Return a renamed string, given by either name, as a `RenamedValue`; others are unchanged.
+
+    The result holds the current name, or the former one if DSM_FORMER_NAMES is 1.
+    """
+    if not isinstance(value, str) or (name := current_name(value)) not in VALUES:
+        return value
+    return RenamedValue(VALUES[name] if os.environ.get("DSM_FORMER_NAMES") == "1" else name)
 
 
 def pickled_as(module: str) -> Callable[[Owner], Owner]:
