@@ -18,8 +18,29 @@ from typing import Any
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.
 importing = threading.RLock()
+
+
+def _wait_for_imports() -> None:
+    """Acquire `importing` before a fork.
+
+    If `logging` was imported after this module, its fork handler has already taken its lock. An
+    import that calls `getLogger` needs that lock, so the lock is released during the wait.
+    """
+    if importing.acquire(blocking=False):
+        return
+    logging_lock = getattr(sys.modules.get("logging"), "_lock", None)
+    if logging_lock is None or not logging_lock._is_owned():
+        importing.acquire()
+        return
+    logging_lock.release()
+    try:
+        importing.acquire()
+    finally:
+        logging_lock.acquire()
+
+
 os.register_at_fork(
-    before=importing.acquire, after_in_parent=importing.release, after_in_child=importing.release
+    before=_wait_for_imports, after_in_parent=importing.release, after_in_child=importing.release
 )
 
 

@@ -107,9 +107,9 @@ class _LogSubscription(Subscription):
 
     def _prepare_logging(self) -> bool:
         """Return whether the program has a handler, and if so, import what logging needs."""
+        if get_logger(ERROR) is None:
+            return False
         with importing:
-            if get_logger(ERROR) is None:
-                return False
             import dsm_native.health.failures
             import dsm_native.sync.locks  # noqa: F401
         return True

@@ -8,7 +8,7 @@ import os
 import signal
 
 from children import Child
-from processes import eventually
+from processes import eventually, run
 
 import dsm_native as dsm
 
@@ -124,3 +124,32 @@ def test_nodes_that_end_with_their_cluster_have_not_died(caplog):
                     child.ends()
     assert "client (pid" in caplog.text
     assert ": node " not in caplog.text
+
+
+FORK_DURING_IMPORT = """
+import os, sys, threading
+from dsm_native._base.threads import importing
+
+assert "logging" not in sys.modules
+forking, holding = threading.Event(), threading.Event()
+os.register_at_fork(before=forking.set)  # runs between the handlers of logging and of the package
+import logging
+
+def import_in_background():
+    with importing:
+        holding.set()
+        forking.wait()
+        logging.getLogger("created by an import")
+
+threading.Thread(target=import_in_background).start()
+holding.wait()
+if os.fork() == 0:
+    logging.getLogger("child")
+    os._exit(0)
+assert os.wait()[1] == 0
+"""
+
+
+def test_a_fork_does_not_deadlock_with_a_background_import_that_creates_a_logger():
+    result = run(FORK_DURING_IMPORT)
+    assert (result.returncode, result.stderr) == (0, "")
