@@ -122,7 +122,7 @@ class _Trial:
         self.draw = random.Random(plan.seed)
 
     def run(self) -> Report:
-        self.cluster.faults.check()
+        self.cluster.faults._check_enabled()
         check_promise(self.plan, self.cluster)
         load.set_up(self.cluster)
         if "links" in self.plan.kinds:

@@ -40,9 +40,9 @@ class Maintenance(Data, Nodes):
         from dsm_native.health.checking import check_objects, check_synchronisation
 
         report = check_objects(self._handle, repair, self.recovery != "none")
-        report = report._merged(*check_synchronisation(self._handle, repair))
+        report = report.joined(*check_synchronisation(self._handle, repair))
         for name in self.arrays:
-            report = report._merged(*check_array(self._handle, name, repair))
+            report = report.joined(*check_array(self._handle, name, repair))
         return report
 
     def lost(self) -> LossReport:

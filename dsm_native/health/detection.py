@@ -51,9 +51,9 @@ class Detection:
     pause_ms: int = 500
 
     def __post_init__(self) -> None:
-        beat = self._set_milliseconds("heartbeat_ms", 1, 60_000)
-        suspect = self._set_milliseconds("suspect_ms", 2 * beat, _MS_MAX)
-        self._set_milliseconds("timeout_ms", suspect + beat, _MS_MAX)
+        heartbeat = self._set_milliseconds("heartbeat_ms", 1, 60_000)
+        suspect = self._set_milliseconds("suspect_ms", 2 * heartbeat, _MS_MAX)
+        self._set_milliseconds("timeout_ms", suspect + heartbeat, _MS_MAX)
         self._set_milliseconds("pause_ms", 0, _MS_MAX)
         check_flag("accrual", self.accrual)
         _check_phi("phi_suspect", self.phi_suspect, 100)
@@ -132,9 +132,9 @@ def packed(detection: Detection, recovery: str, faults: bool) -> tuple[int, ...]
 
 def unpacked(numbers: tuple[int, ...]) -> tuple[Detection, str, bool]:
     """Reverse `packed`, so that any attached process can read the cluster's settings."""
-    beat, suspect, timeout, accrual, phi_suspect, phi_dead, pause, recovery, faults = numbers
+    heartbeat, suspect, timeout, accrual, phi_suspect, phi_dead, pause, recovery, faults = numbers
     detection = Detection(
-        beat, suspect, timeout, bool(accrual), phi_suspect / 1000, phi_dead / 1000, pause
+        heartbeat, suspect, timeout, bool(accrual), phi_suspect / 1000, phi_dead / 1000, pause
     )
     names = {number: name for name, number in RECOVERIES.items()}
     return detection, current_value(names[recovery]), bool(faults)

@@ -69,7 +69,7 @@ class Faults:
         Raises:
             NodeLostError: If the node has no process.
         """
-        self.check()
+        self._check_enabled()
         return signal_node(self._handle, node, "kill", True)
 
     def pause(self, node: int) -> int:
@@ -84,7 +84,7 @@ class Faults:
         Raises:
             NodeLostError: If the node has no process.
         """
-        self.check()
+        self._check_enabled()
         return signal_node(self._handle, node, "stop")
 
     def resume(self, node: int) -> int:
@@ -99,7 +99,7 @@ class Faults:
         Raises:
             NodeLostError: If the node has no process.
         """
-        self.check()
+        self._check_enabled()
         return signal_node(self._handle, node, "continue")
 
     def corrupt(
@@ -133,7 +133,7 @@ class Faults:
             UsageError: If an argument is invalid, or the area has no memory yet.
             NodeLostError: If the segment has been unlinked.
         """
-        self.check()
+        self._check_enabled()
         area = current_value(as_choice(area, AREAS))
         if area not in AREAS:
             raise UsageError(f"area must be one of {', '.join(map(repr, AREAS))}, not {area!r}")
@@ -212,7 +212,7 @@ class Faults:
         return Damage(node, "data", seed, False, tuple(offsets))
 
     def _place(self, region: Region, key: Any) -> tuple[int, int, int]:
-        self.check()
+        self._check_enabled()
         place = place_of(self._handle, region.index, key)
         if place[0] < 0:
             raise KeyNotFoundError(key)
@@ -236,7 +236,7 @@ class Faults:
         from dsm_native._native.anti_entropy import drop_updates
         from dsm_native.regions.replicated import ReplicatedRegion
 
-        self.check()
+        self._check_enabled()
         if not isinstance(region, ReplicatedRegion) or region.handle.name != self._handle.name:
             raise UsageError(
                 f"drop_updates() takes a replicated region of cluster {self._handle.name!r}, not "
@@ -265,14 +265,14 @@ class Faults:
         Raises:
             NodeLostError: If the segment is already unlinked.
         """
-        self.check()
+        self._check_enabled()
         with self._path(node) as path:
             os.unlink(path)
         return os.path.basename(path)
 
     # ---- inside ---------------------------------------------------------------------------------
 
-    def check(self) -> None:
+    def _check_enabled(self) -> None:
         """Raise UsageError unless the cluster was created with `faults=True`."""
         if not watching(self._handle)[-1]:
             raise UsageError(

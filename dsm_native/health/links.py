@@ -149,7 +149,7 @@ class Links:
 
     def heal(self) -> None:
         """Remove all faults from all links, and deliver the traffic that was held back."""
-        Faults(self._handle).check()
+        Faults(self._handle)._check_enabled()
         heal_links(self._handle)
 
     def __iter__(self) -> Iterator[tuple[int, int, Link]]:
@@ -161,7 +161,7 @@ class Links:
                     yield a, b, link
 
     def _change(self, a: int, b: int, one_way: bool, **settings: Any) -> None:
-        Faults(self._handle).check()
+        Faults(self._handle)._check_enabled()
         a, b = check_node(self._handle, a), check_node(self._handle, b)
         if a == b:
             raise UsageError(

@@ -57,10 +57,17 @@ class CheckReport:
     messages: list[str] = field(default_factory=list)
     repairs: list[str] = field(default_factory=list)
 
-    def _merged(
+    def joined(
         self, problems: int, repaired: int, texts: list[str], repairs: list[str]
     ) -> CheckReport:
-        """Return a copy of this report with more problems and repairs added."""
+        """Return a copy of this report with more problems and repairs added.
+
+        Args:
+            problems: The number of problems to add.
+            repaired: The number of repairs to add.
+            texts: Descriptions of those problems.
+            repairs: Descriptions of those repairs.
+        """
         return replace(
             self,
             problems=self.problems + problems,

@@ -188,7 +188,15 @@ class Condition(Guarded):
         return self._list.name
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the condition's lock. See `Lock.acquire`."""
+        """Acquire the condition's lock. See `Lock.acquire`.
+
+        Args:
+            blocking: Whether to wait while the lock is held.
+            timeout: Seconds to wait. -1 waits without a limit.
+
+        Returns:
+            True if the lock was acquired.
+        """
         return self.lock.acquire(blocking, timeout)
 
     def release(self) -> None:
@@ -244,6 +252,15 @@ class Condition(Guarded):
         """Wait for a notification without blocking the event loop. See `wait`.
 
         The lock must not be reentrant. It is acquired again even if the task is cancelled.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the task was notified, False if the timeout expired.
+
+        Raises:
+            NotOwnerError: If the thread does not hold the lock.
         """
         timeout = optional_timeout(timeout)
         self._owned("wait")
@@ -276,7 +293,15 @@ class Condition(Guarded):
     async def wait_for_async(
         self, predicate: Callable[[], Any], timeout: float | None = None
     ) -> Any:
-        """Wait until `predicate()` is true, without blocking the event loop. See `wait_for`."""
+        """Wait until `predicate()` is true, without blocking the event loop. See `wait_for`.
+
+        Args:
+            predicate: Called without arguments, with the lock held.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            The last result of `predicate`.
+        """
         end = deadline_of(timeout)
         result = predicate()
         while not result:
@@ -323,6 +348,6 @@ class Condition(Guarded):
 
 def agree(kind: str, name: str, **settings: tuple[Any, Any]) -> None:
     """Raise UsageError if a requested setting is not None and differs from the existing one."""
-    for label, (asked, has) in settings.items():
-        if asked is not None and asked != has:
-            raise UsageError(f"{kind} {name!r} exists with {label}={has!r}, not {asked!r}")
+    for label, (requested, existing) in settings.items():
+        if requested is not None and requested != existing:
+            raise UsageError(f"{kind} {name!r} exists with {label}={existing!r}, not {requested!r}")
