@@ -10,6 +10,7 @@
 #include "../base/crash.h"
 #include "../base/hash.h"
 #include "../mem/room.h"
+#include "../mem/user.h"
 
 static uint64_t page_round(uint64_t bytes) {
   return (bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1);
@@ -19,7 +20,7 @@ void dsm_array_segment_name(char *out, const dsm_space *space, uint64_t number, 
   const dsm_config_shm *config = &space->config;
   dsm_file_name name = dsm_file_name_of(config->name);
   snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/dsm-%u-%s-a%016" PRIx64 "%" PRIx64 "-%" PRIu32,
-           dsm_os_user(), name.text, config->cluster_id, number, copy);
+           dsm_user_claim(space), name.text, config->cluster_id, number, copy);
 }
 
 uint64_t dsm_array_header_check(const dsm_array_header_shm *header, uint32_t copy) {
@@ -75,6 +76,7 @@ dsm_status dsm_array_create_copy(dsm_call *call, dsm_array *array, uint32_t copy
   if (!dsm_array_lay_out(array, &bytes)) return DSM_USAGE;
   dsm_array_segment_name(name, call->space, array->number, copy);
   DSM_TRY(dsm_os_segment_create(name, bytes, 0, false, &array->segments[copy]));
+  dsm_user_share(call->space, &array->segments[copy]);
   DSM_CRASH_POINT("array.segment");
   const dsm_os_segment *segment = &array->segments[copy];
   /* Backups have no words of tiles; an undo image gets memory tile by tile. */

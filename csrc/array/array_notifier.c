@@ -7,6 +7,7 @@
 #include "../mem/file_name.h"
 #include "../base/crash.h"
 #include "../mem/nodes.h"
+#include "../mem/user.h"
 
 static dsm_atomic_u64 *bits_of(const dsm_space *space, uint32_t entry) {
   return &dsm_space_arrays(space)->entries[entry].notifiers;
@@ -17,7 +18,7 @@ static void format_name(char *out, const dsm_space *space, uint32_t entry, uint6
   const dsm_config_shm *config = &space->config;
   dsm_file_name name = dsm_file_name_of(config->name);
   snprintf(out, DSM_ARRAY_SEGMENT_NAME_BYTES, "/sem.dsm-%u-%s-s%016" PRIx64 "%" PRIx32 "-%d",
-           dsm_os_user(), name.text, config->cluster_id, entry, __builtin_ctzll(bits));
+           dsm_user_claim(space), name.text, config->cluster_id, entry, __builtin_ctzll(bits));
 }
 
 static void sweep_locked(const dsm_space *space, uint32_t entry) {
@@ -48,8 +49,9 @@ dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_n
   dsm_fence_seq_cst();
   DSM_CRASH_POINT("notifier.reserved");
   dsm_os_segment_unlink(out->file_name); /* exists only if its bit was corrupted */
-  return dsm_fail_if_full(call, dsm_os_named_semaphore_create(out->file_name, &out->file),
-                          "no room for a notifier", -1, DSM_PAGE_BYTES);
+  dsm_status status = dsm_os_named_semaphore_create(out->file_name, &out->file);
+  if (status == DSM_OK) dsm_user_share(space, &out->file);
+  return dsm_fail_if_full(call, status, "no room for a notifier", -1, DSM_PAGE_BYTES);
 }
 
 void dsm_array_notifier_close(dsm_call *call, dsm_array_notifier *notifier) {

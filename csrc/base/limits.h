@@ -12,7 +12,8 @@
 #define DSM_ALLOC_UNIT_BYTES 16u      /* unit of an extent's offset in a slot */
 #define DSM_NODES_MAX 63u             /* 6 bits in a route, one value means "none" */
 #define DSM_REPLICAS_MAX 5u           /* preference list that fits a route word */
-#define DSM_PARTICIPANTS_MAX 256u     /* slots: owner, nodes, attached processes */
+#define DSM_PARTICIPANTS_MAX 264u     /* slots: owner, nodes, attached processes, observers */
+#define DSM_CLIENTS_END 256u          /* slots from here on are reserved for observers */
 #define DSM_CLIENTS_FIRST 64u         /* slots below are those of the owner and of all node ids */
 #define DSM_REGIONS_MIN 512u          /* namespaces that every cluster can have, copies included */
 #define DSM_REGIONS_MAX 65536u        /* 16 bits in the object header; with segments of 1 GiB */

@@ -1,13 +1,12 @@
 /* Verifies and restores segment headers. */
 #include "headers.h"
 
-#include <stdio.h>
 #include <string.h>
 
 #include "../base/copy.h"
 #include "../base/crash.h"
-#include "file_name.h"
 #include "nodes.h"
+#include "user.h"
 
 /* Every release has these words at these offsets, so that it can list and stop the clusters of any
  * other (docs/segment-format.md). */
@@ -101,10 +100,9 @@ bool dsm_headers_node_restore(const dsm_space *space, dsm_node_shm *header, uint
 }
 
 void dsm_segment_name(char *out, const char *cluster, int node) {
-  unsigned user = dsm_os_user();
-  dsm_file_name name = dsm_file_name_of(cluster);
-  if (node < 0)
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s", user, name.text);
-  else
-    snprintf(out, DSM_SEGMENT_NAME_BYTES, "/dsm-%u-%s-n%d", user, name.text, node);
+  dsm_segment_name_of_user(out, dsm_user_find(cluster), cluster, node);
+}
+
+void dsm_space_segment_name(char *out, const dsm_space *space, int node) {
+  dsm_segment_name_of_user(out, dsm_user_claim(space), space->config.name, node);
 }

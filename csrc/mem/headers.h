@@ -10,6 +10,7 @@
 #define DSM_MEM_HEADERS_H
 
 #include "space.h"
+#include "user.h"
 
 /* True if the control segment's header holds. */
 bool dsm_headers_control_valid(const dsm_control_shm *control);
@@ -32,8 +33,9 @@ bool dsm_headers_node_valid(const dsm_space *space, const dsm_node_shm *header, 
 bool dsm_headers_node_restore(const dsm_space *space, dsm_node_shm *header, uint32_t node,
                               uint32_t segment_number);
 
-#define DSM_SEGMENT_NAME_BYTES 112
-/* "/dsm-<uid>-<name>" for control (node < 0), "…-n<k>" for node k. */
+/* Formats a segment's name (user.h) for the cluster that this process finds by name. */
 void dsm_segment_name(char *out, const char *cluster, int node);
+/* Formats that name for an attached cluster. */
+void dsm_space_segment_name(char *out, const dsm_space *space, int node);
 
 #endif

@@ -117,6 +117,8 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 cache_first; /* 0, or sealed: the newest cache's record (cache_directory.h) */
   _Alignas(64) dsm_lock_shm registry; /* protects participants, regions, making of records */
   dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
+  dsm_atomic_u64 next_user, next_group; /* 0, or sealed: the requested ids (user.h) */
+  dsm_atomic_u64 sync_heap_window;      /* 0, or sealed: free pages (sync/sync_heap.h) */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 
@@ -208,12 +210,12 @@ typedef struct dsm_sync_shm {
   uint8_t reserved[48];
   dsm_lock_shm lock; /* held for the stores of one change */
   dsm_atomic_u64 words[DSM_SYNC_WORDS];
-  dsm_atomic_u32 sleep[2]; /* what waiters sleep on */
-  uint64_t reserved_word;
-  dsm_atomic_u64 far_words[8]; /* a line of its own, for what the other side writes */
-  dsm_atomic_u64 link;         /* sealed: given back 1 | next record of the same hash + 1 */
+  dsm_atomic_u32 sleep[2];        /* what waiters sleep on */
+  dsm_atomic_u64 heap_first_page; /* sealed: with heap_pages, the extent that it owns */
+  dsm_atomic_u64 far_words[8];    /* a line of its own, for what the other side writes */
+  dsm_atomic_u64 link;            /* sealed: given back 1 | next record of the same hash + 1 */
   dsm_atomic_u64 openers[DSM_SYNC_OPENERS]; /* sealed: a bit per participant, 44 to a word */
-  uint64_t reserved_far;
+  dsm_atomic_u64 heap_pages;                /* sealed */
 } dsm_sync_shm;
 _Static_assert(sizeof(dsm_sync_shm) == 448, "seven cache lines");
 _Static_assert(offsetof(dsm_sync_shm, lock) == 192, "what is written once has its own lines");

@@ -285,6 +285,7 @@ void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, ui
 }
 
 void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender) {
+  if (sender >= DSM_CLIENTS_END) return;
   uint64_t others = ~(1ull << (sender % 64));
   dsm_fetch_and_acq_rel_u64(&all->senders[sender / 64], others);
   dsm_store_relaxed_u32(&all->wakeups[sender].map_items, 0);

@@ -73,7 +73,7 @@ typedef struct dsm_mailbox_shm {
   dsm_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
-#define DSM_SENDER_WORDS (DSM_PARTICIPANTS_MAX / 64)
+#define DSM_SENDER_WORDS (DSM_CLIENTS_END / 64)
 
 /* What a node has once, for all who send to it. */
 typedef struct dsm_worker_shm {
@@ -113,7 +113,7 @@ typedef struct dsm_mailboxes_shm {
   dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* the senders' */
   dsm_worker_shm workers[DSM_NODES_MAX];
   /* Address space; memory comes with the first task of a sender (node/sender.h). */
-  dsm_mailbox_shm boxes[DSM_PARTICIPANTS_MAX][DSM_NODES_MAX];
+  dsm_mailbox_shm boxes[DSM_CLIENTS_END][DSM_NODES_MAX];
   dsm_task_trace_shm traces[DSM_NODES_MAX][DSM_TRACE_TASKS]; /* rings; memory as above */
 } dsm_mailboxes_shm;
 

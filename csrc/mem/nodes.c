@@ -171,7 +171,7 @@ static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
 static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t segment_number,
                                dsm_os_segment *out) {
   char name[DSM_SEGMENT_NAME_BYTES];
-  dsm_segment_name(name, call->space->config.name, (int)node);
+  dsm_space_segment_name(name, call->space, (int)node);
   dsm_status status = open_named(call, name, node, segment_number, out);
   if (status != DSM_RETRY) return status;
   dsm_fault fault = call->fault;

@@ -41,7 +41,9 @@ typedef struct dsm_space {
   uint32_t segment_numbers[DSM_NODES_MAX]; /* of the segments in `nodes`; 0: none is mapped */
   /* Copied once it was verified: what is damaged in the segments afterwards misleads nobody. */
   dsm_config_shm config;
-  struct dsm_parted *parted; /* address ranges that node ids had before (mem/nodes.c) */
+  uint32_t user;               /* the user id in the names of the cluster's files (mem/user.h) */
+  dsm_atomic_u32 claim_failed; /* 1: no process gave us the files after we changed our user */
+  struct dsm_parted *parted;   /* address ranges that node ids had before (mem/nodes.c) */
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");

@@ -14,7 +14,7 @@
 #define NAP_US                                                                                     \
   10000000u /* it is woken; this is for a wakeup that was lost with nobody to miss it */
 #define BALANCE_WAIT_MS DSM_LOCK_SLICE_MS /* for a stripe that is in use; then another one */
-#define WORDS (DSM_PARTICIPANTS_MAX / 64)
+#define WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
 
 struct dsm_background_worker {
   dsm_cluster *cluster;

@@ -6,6 +6,7 @@
 #include "../mem/headers.h"
 #include "../mem/lock.h"
 #include "../mem/pin.h"
+#include "../mem/user.h"
 #include "takeover.h"
 #include "lifetime.h"
 #include "registry.h"
@@ -59,26 +60,18 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   return DSM_OK;
 }
 
-static dsm_status retire_dead(dsm_call *call) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
-    bool retired;
-    DSM_TRY(dsm_registry_retire(call, i, &retired));
-  }
-  return DSM_OK;
-}
-
 /* Takes a participant slot. If none is free, the slots of exited processes are reclaimed first. */
 static dsm_status join(dsm_call *call, dsm_participant_kind kind, int node, uint32_t *slot) {
   dsm_status status = dsm_registry_join(call, kind, node, slot);
   if (status != DSM_TOO_MANY) return status;
-  DSM_TRY(retire_dead(call));
+  DSM_TRY(dsm_registry_retire_dead(call));
   return dsm_registry_join(call, kind, node, slot);
 }
 
 /* What a process of its own does for each node's segment, nobody does while there is none. */
 static void take_up(dsm_call *call) {
   dsm_space *space = call->space;
-  retire_dead(call);
+  dsm_registry_retire_dead(call);
   for (uint32_t node = 0; node < space->node_count; node++)
     if (dsm_space_present(space, node)) dsm_takeover(call, node);
 }
@@ -108,6 +101,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   bool alone = false;
   if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
   DSM_TRY(look_at_control(call, cluster, name));
+  dsm_user_tend(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "cluster is stopping", -1, -1, 0, 0);
@@ -128,6 +122,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   uint32_t participant;
   DSM_TRY(join(call, kind, node, &participant));
   call->space->participant = participant;
+  if (node >= 0) dsm_user_tend(call->space); /* a node switches before it runs a task */
   if (alone && dsm_spawner_due(call->space)) take_up(call);
   if (node == DSM_CLIENT) dsm_lifetime_begin(cluster);
   return DSM_OK;
@@ -139,7 +134,8 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
   dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
   dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
-  dsm_segment_name(segment, name, -1);
+  cluster->space.user = dsm_user_find(name);
+  dsm_segment_name_of_user(segment, cluster->space.user, name, -1);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
   if (status == DSM_OK) {
     cluster->fork_flag = dsm_os_fork_flag_open();
@@ -160,6 +156,7 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   dsm_space *space = &cluster->space;
   uint32_t slot = DSM_NOBODY;
   space->pin_floor_of_child = 0;
+  if (!dsm_cluster_forked(cluster)) dsm_user_claim(space); /* the file is opened again below */
   if (cluster->keeps && dsm_header_guard_detached(&cluster->guard, space))
     cluster->heir = dsm_os_segment_hand_over(&space->control, 0);
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
@@ -197,8 +194,10 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
   else if (status == DSM_OK)
     status = join(&call, DSM_PARTICIPANT_CLIENT, -1, &slot);
   *fault = call.fault;
-  if (status == DSM_OK) cluster->space.participant = slot;
-  return status;
+  if (status != DSM_OK) return status;
+  cluster->space.participant = slot;
+  dsm_user_tend(&cluster->space);
+  return DSM_OK;
 }
 
 /* What a killed maker has left: nobody but us looks at it. */
@@ -247,6 +246,7 @@ dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
   dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
   dsm_call call = dsm_call_make(&cluster->space, UNLINK_WAIT_MS);
+  cluster->space.user = dsm_user_find(name);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
   if (status == DSM_OK) {
     status = clear(&call, cluster, name, deserted, which);

@@ -13,6 +13,7 @@
 #define DSM_NODE_CLUSTER_H
 
 #include "cluster_state.h"
+#include "registry.h"
 
 /* How long a cluster that nobody owns stays when all have left, in ms; or: */
 #define DSM_LINGER_FOREVER DSM_SEAL_VALUE_MASK
@@ -37,8 +38,6 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
 /* With a seed given, nobody can attach until this is called: who is filled again appears whole. */
 void dsm_cluster_reveal(dsm_cluster *cluster);
 
-#define DSM_CLIENT (-1)
-#define DSM_VISITOR (-2) /* like a client, but the cluster does not live on for it */
 /* Attaches as a client or as the process of a node. DSM_RETRY while the cluster is being made or
  * ended, DSM_NO_CLUSTER, DSM_CORRUPT, DSM_LAYOUT, DSM_TOO_MANY. The first to come where nobody was
  * left takes it up: reaps the dead, and verifies what they had in hand. */

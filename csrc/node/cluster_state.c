@@ -7,6 +7,7 @@
 #include "../array/array_directory.h"
 #include "../base/crash.h"
 #include "../mem/lock.h"
+#include "../mem/user.h"
 #include "registry.h"
 
 #define UNLINK_WAIT_MS 200u
@@ -52,17 +53,18 @@ void dsm_cluster_unlink_own(dsm_cluster *cluster) {
   dsm_nodes_catch_up(&call);
   for (uint32_t node = 0; node < space->node_count; node++) {
     if (!space->nodes[node].base) continue;
-    dsm_segment_name(segment, cluster->name, (int)node);
+    dsm_space_segment_name(segment, space, (int)node);
     dsm_os_segment_unlink_own(segment, &space->nodes[node]);
     DSM_CRASH_POINT("cluster.unlinked");
   }
   dsm_array_unlink_all(space);
-  dsm_segment_name(segment, cluster->name, -1);
+  dsm_space_segment_name(segment, space, -1);
   dsm_os_segment_unlink_own(segment, &space->control);
   if (locked) dsm_lock_drop(lock);
 }
 
 void dsm_cluster_stop(dsm_cluster *cluster) {
+  dsm_user_claim(&cluster->space); /* while processes that can respond still run */
   dsm_store_relaxed_u32(&cluster->guard.stopped, 1);
   dsm_store_release_u32(&dsm_space_control(&cluster->space)->state, DSM_STATE_STOPPING);
   dsm_registry_wake(&cluster->space);

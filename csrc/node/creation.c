@@ -99,7 +99,8 @@ static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_
                     config->stripe_count);
   dsm__cluster_configure(cluster, config);
   space->node_count = config->node_count;
-  dsm_segment_name(name, config->name, -1);
+  space->user = dsm_os_user();
+  dsm_space_segment_name(name, space, -1);
   status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_MAKING_MAGIC, true,
                                  &space->control);
   if (status == DSM_EXISTS) return DSM_RETRY; /* somebody was faster, and is at it */

@@ -10,6 +10,7 @@
 #include "../mem/pin.h"
 #include "../mem/region_record.h"
 #include "../mem/room.h"
+#include "../mem/user.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "event.h"
@@ -46,10 +47,11 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t segment_number) {
 dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number) {
   dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
-  dsm_segment_name(name, space->config.name, (int)node);
+  dsm_space_segment_name(name, space, (int)node);
   dsm_status status = dsm_os_segment_create(name, space->layout.node_bytes, DSM_MAKING_MAGIC, false,
                                             &space->nodes[node]);
   DSM_TRY(store_full(call, status, node, DSM_PAGE_BYTES));
+  dsm_user_share(space, &space->nodes[node]);
   space->segment_numbers[node] = segment_number;
   DSM_CRASH_POINT("create.node");
   status = dsm_room_take(call, &space->nodes[node], 0, space->layout.pages);
@@ -78,7 +80,7 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
    */
   if (dsm_load_acquire_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_CLOSED, "the cluster is stopping", (int)node, -1, 0, 0);
-  dsm_segment_name(name, space->config.name, (int)node);
+  dsm_space_segment_name(name, space, (int)node);
   dsm_os_segment_unlink(name); /* of the former one, or of what a killed call has left */
   DSM_CRASH_POINT("node.unlinked");
   dsm_space scratch = *space;
@@ -305,7 +307,7 @@ static dsm_status remove_locked(dsm_call *call, unsigned node) {
   /* Its runs may be what writers keep for the checkpoint. */
   if (dsm_load_acquire_u64(&dsm_space_control(space)->snapshot))
     return dsm_fail(call, DSM_RETRY, "a checkpoint is being taken", (int)node, -1, 0, 0);
-  dsm_segment_name(name, space->config.name, (int)node);
+  dsm_space_segment_name(name, space, (int)node);
   dsm_os_segment_unlink(name);
   DSM_CRASH_POINT("remove.unlinked");
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)

@@ -46,7 +46,7 @@ dsm_loss dsm_loss_look(dsm_call *call, unsigned node, bool deep) {
       entry.state != DSM_NODE_UP || entry.segment_number != space->segment_numbers[node])
     return DSM_LOSS_NONE;
   if (damaged(call, node, deep)) return DSM_LOSS_DAMAGED;
-  dsm_segment_name(name, space->config.name, (int)node);
+  dsm_space_segment_name(name, space, (int)node);
   if (dsm_os_segment_named(name, &space->nodes[node]) == DSM_NO_CLUSTER) return DSM_LOSS_UNNAMED;
   return asked(space, node) ? DSM_LOSS_ASKED : DSM_LOSS_NONE;
 }

@@ -57,16 +57,16 @@ static void raise_high(dsm_space *space, uint32_t participant) {
   if (dsm_load_relaxed_u32(high) < participant + 1) dsm_store_release_u32(high, participant + 1);
 }
 
-/* A free slot for a client; slots of the dead are freed on the way if there is no other. */
-static dsm_status find_slot(dsm_call *call, uint32_t *participant) {
-  for (uint32_t i = DSM_CLIENTS_FIRST; i < DSM_PARTICIPANTS_MAX; i++)
+/* Finds the lowest free slot for a client. */
+static dsm_status find_slot(dsm_call *call, bool observer, uint32_t *participant) {
+  for (uint32_t i = DSM_CLIENTS_FIRST; i < (observer ? DSM_PARTICIPANTS_MAX : DSM_CLIENTS_END); i++)
     if (dsm_load_acquire_u32(&dsm_space_participant(call->space, i)->kind) ==
         DSM_PARTICIPANT_FREE) {
       *participant = i;
       return DSM_OK;
     }
   return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1,
-                  DSM_PARTICIPANTS_MAX - DSM_CLIENTS_FIRST, 0);
+                  DSM_CLIENTS_END - DSM_CLIENTS_FIRST, 0);
 }
 
 /* A node that is started again takes the slot of its dead process, whether somebody has retired it
@@ -97,7 +97,7 @@ dsm_status dsm_registry_join(dsm_call *call, dsm_participant_kind kind, int node
   else if (kind == DSM_PARTICIPANT_NODE)
     *participant = 1 + (uint32_t)node;
   else
-    status = find_slot(call, participant);
+    status = find_slot(call, node == DSM_VISITOR, participant);
   if (kind == DSM_PARTICIPANT_NODE) status = take_over(call, *participant, node);
   if (status == DSM_OK) {
     raise_high(call->space, *participant);
@@ -126,6 +126,7 @@ dsm_status dsm_registry_leave(dsm_call *call) {
   /* A slot that still holds something stays: whoever retires this process frees it. */
   DSM_TRY(dsm_sync_reap_all(call, self, dsm_load_relaxed_u32(&slot->incarnation), false));
   dsm_sync_close_all(call, self);
+  dsm_sync_release_all_deleted(call);
   DSM_CRASH_POINT("registry.leave");
   dsm_mailboxes_forget(dsm_space_mailboxes(call->space), self);
   bool failed = deserts(call, slot);
@@ -191,6 +192,15 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
     *retired = true;
   }
   dsm_registry_drop(call);
+  if (*retired) dsm_sync_release_all_deleted(call);
+  return DSM_OK;
+}
+
+dsm_status dsm_registry_retire_dead(dsm_call *call) {
+  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+    bool retired;
+    DSM_TRY(dsm_registry_retire(call, i, &retired));
+  }
   return DSM_OK;
 }
 

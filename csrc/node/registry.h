@@ -1,7 +1,7 @@
 /* The participant and region tables of the control segment, protected by the registry lock.
  *
  *   I  slot 0 belongs to the owner, slot 1 + n to node n, and slots from 64 up to attaching
- *      processes
+ *      processes. The last slots are for observers that find no other, and cannot submit tasks
  *   I  a slot's kind is stored last on joining and changed first on leaving. A kill in between
  *      leaves a free slot or one whose process is dead, and retiring that is idempotent
  *   I  a region exists once the region count includes it, which is the last store of its creation
@@ -13,7 +13,10 @@
 
 #include "../mem/space.h"
 
-/* Takes a slot for this process; `node` < 0 for a client, and the owner is made at creation. */
+#define DSM_CLIENT (-1)
+#define DSM_VISITOR (-2) /* an observer: a client that does not keep the cluster alive */
+
+/* Takes a slot for this process. `node` is a node id, DSM_CLIENT or DSM_VISITOR. */
 dsm_status dsm_registry_join(dsm_call *call, dsm_participant_kind kind, int node,
                              uint32_t *participant);
 /* Fills a slot that fork preparation took with this process's identity. */
@@ -31,6 +34,8 @@ bool dsm_registry_ended(const dsm_space *space, uint32_t participant);
 /* If the participant's process is dead: repairs the stripes and arenas that it held, drops its
  * pins, frees its slot (a node's slot stays, as dead). *retired tells. Safe from many processes. */
 dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retired);
+/* Retires all participants whose processes are dead. */
+dsm_status dsm_registry_retire_dead(dsm_call *call);
 
 /* The number of the wakeup socket at which a service thread listens (os.h). */
 uint64_t dsm_registry_wakeup_socket(const dsm_space *space, uint32_t participant);

@@ -46,18 +46,23 @@ void dsm_report_closed(const dsm_space *space) {
     dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, CLOSED);
 }
 
-/* Whether there is nothing to tell of the end of the slot's process. */
-static bool is_no_member(const dsm_participant_shm *slot) {
+/* Whether the exit of that incarnation is not an event. A client that closed in order may exit
+ * after another process has taken its slot. The loads run in the reverse order of that process's
+ * stores, so one of them shows that the slot has changed hands. */
+static bool is_no_member(const dsm_participant_shm *slot, uint32_t incarnation) {
+  uint32_t ready = dsm_load_acquire_u32(&slot->ready);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
   return kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_FORKING ||
-         (kind == DSM_PARTICIPANT_CLIENT && dsm_load_acquire_u32(&slot->ready) == CLOSED);
+         (kind == DSM_PARTICIPANT_CLIENT &&
+          (ready == CLOSED || dsm_load_acquire_u32(&slot->incarnation) != incarnation));
 }
 
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns) {
   dsm_space *space = call->space;
   dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot)) return DSM_OK;
+  if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot, incarnation))
+    return DSM_OK;
   if (dsm_load_relaxed_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING) return DSM_OK;
   dsm_event_kind told = participant == 0              ? DSM_EVENT_OWNER_DEAD
                         : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
@@ -100,7 +105,7 @@ dsm_status dsm_report_repair(dsm_call *call, uint32_t participant, uint32_t inca
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   dsm_event event =
       made(call->space, DSM_EVENT_REPAIRED, DSM_FACT_REPAIR, participant, incarnation);
-  if (is_no_member(slot) || has_left(call, participant)) return DSM_OK;
+  if (is_no_member(slot, incarnation) || has_left(call, participant)) return DSM_OK;
   event.amount = dsm_load_relaxed_u32(&slot->repaired);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
   return dsm_event_post(call, &event);

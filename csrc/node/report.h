@@ -16,7 +16,7 @@
  * listened. Nothing is recorded of a child that was being forked, nor in a cluster that stops. */
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns);
-/* By a client that closes its handle: its slot may stay, for its views, but its end is no death. */
+/* For a client that closes its handle or exits on purpose. Its exit is then not a death. */
 void dsm_report_closed(const dsm_space *space);
 /* A node is removed that has no process (any more): its going is told, if its end was not told as
  * that. */

@@ -19,6 +19,9 @@ uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) {
 
 dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
   const dsm_space *space = call->space;
+  if (space->participant >= DSM_CLIENTS_END) /* a reserved slot has no mailboxes */
+    return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1,
+                    DSM_CLIENTS_END - DSM_CLIENTS_FIRST, 0);
   const dsm_mailboxes_shm *all = dsm_space_mailboxes(space);
   const dsm_mailbox_shm *box = &all->boxes[space->participant][node];
   uint64_t offset = (uint64_t)((const uint8_t *)box - space->control.base);

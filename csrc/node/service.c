@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../mem/user.h"
 #include "applier.h"
 #include "integrity_worker.h"
 #include "background_worker.h"
@@ -67,6 +68,7 @@ static void look(struct dsm_service *self, uint64_t now_ns) {
   dsm_call call = brief(self);
   self->look_at_ns = now_ns + self->period_ns;
   dsm_header_guard_look(&self->cluster->guard, space);
+  dsm_user_tend(space);
   dsm_liveness_look(self->liveness, space, now_ns);
   if (dsm_node_coordinator_evaluates(space, self->liveness))
     dsm_node_coordinator_evaluate(&call, self->liveness, &self->watch);

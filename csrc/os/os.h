@@ -111,8 +111,20 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed);
 uint64_t dsm_os_room_bytes(void);
 /* Size of that file system, or of the machine's memory if that is less. */
 uint64_t dsm_os_capacity_bytes(void);
-/* Number of the user, part of every segment's name. */
+/* The effective user id, the real user id and the effective group id of this process. */
 unsigned dsm_os_user(void);
+unsigned dsm_os_real_user(void);
+unsigned dsm_os_group(void);
+/* Permanently changes the ids of all threads of this process, if it is permitted to. It does
+ * nothing if that user cannot reach this process's program, whose libraries it may still need. */
+void dsm_os_user_switch(unsigned user, unsigned group);
+/* Reads the owner of a segment's file. False if there is no such file or it cannot be queried. */
+bool dsm_os_name_owner(const char *name, unsigned *user);
+bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user);
+/* Changes the owner of a segment's file, if this process is permitted to. */
+void dsm_os_segment_give(const dsm_os_segment *segment, unsigned user);
+/* Does so for all of our segments and named semaphores whose names start with `name` and "-". */
+void dsm_os_segments_give(const char *name, unsigned user);
 
 #define DSM_OS_MUTEX_BYTES 48
 typedef struct dsm_os_mutex_shm {

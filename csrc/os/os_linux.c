@@ -23,7 +23,6 @@
 #include "os_linux_file.h"
 #include "os_linux_memory.h"
 
-#define SHM_FOLDER "/dev/shm"
 #define SHM_SPARE_BYTES_MAX (1u << 20)
 #define PRESENCE_LOOKS 3
 #define PRESENCE_LOOK_US 1000
@@ -322,8 +321,4 @@ uint64_t dsm_os_capacity_bytes(void) {
   if (statvfs(SHM_FOLDER, &info) < 0) return memory;
   uint64_t capacity = (uint64_t)info.f_blocks * info.f_frsize;
   return capacity < memory ? capacity : memory;
-}
-
-unsigned dsm_os_user(void) {
-  return (unsigned)geteuid();
 }

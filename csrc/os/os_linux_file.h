@@ -7,6 +7,8 @@
 
 #include "os.h"
 
+#define SHM_FOLDER "/dev/shm"
+
 static inline uint64_t identity(const struct stat *info) {
   return (uint64_t)info->st_ino ^ (uint64_t)info->st_dev << 40;
 }

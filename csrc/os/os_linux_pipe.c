@@ -17,6 +17,8 @@ _Static_assert(DSM_OS_MESSAGE_BYTES <= PIPE_BUF, "messages are written whole");
 bool dsm_os_pipe_open(int *reader, int *writer) {
   int ends[2];
   if (pipe2(ends, O_CLOEXEC | O_NONBLOCK) != 0) return false;
+  /* Peers may have another user later. Only /proc leads here, and it checks their access. */
+  fchmod(ends[1], 0622);
   *reader = ends[0];
   *writer = ends[1];
   return true;

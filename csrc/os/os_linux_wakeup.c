@@ -15,8 +15,8 @@
 static socklen_t address_of(uint64_t number, struct sockaddr_un *address) {
   memset(address, 0, sizeof *address);
   address->sun_family = AF_UNIX;
-  int length = snprintf(address->sun_path + 1, sizeof address->sun_path - 1, "dsm-%u-%016llx",
-                        dsm_os_user(), (unsigned long long)number);
+  int length = snprintf(address->sun_path + 1, sizeof address->sun_path - 1, "dsm-%016llx",
+                        (unsigned long long)number);
   return (socklen_t)(offsetof(struct sockaddr_un, sun_path) + 1 + (size_t)length);
 }
 

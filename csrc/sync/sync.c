@@ -12,6 +12,10 @@
 dsm_status dsm_sync_take(dsm_call *call, const dsm_sync *sync) {
   bool must_repair;
   DSM_TRY(dsm_lock_take(call, &sync->record->lock, &must_repair));
+  if (DSM_UNLIKELY(sync->borrowed) && !dsm_sync_current(sync)) {
+    dsm_lock_drop(&sync->record->lock);
+    return dsm_fail(call, DSM_NOT_FOUND, "record was reused", -1, -1, sync->index, 0);
+  }
   if (DSM_LIKELY(!must_repair)) return DSM_OK;
   dsm_status status = dsm_sync_kind_repair(call, sync);
   dsm_lock_repaired(&sync->record->lock, status);

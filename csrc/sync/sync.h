@@ -31,6 +31,9 @@ typedef struct dsm_sync {
   uint32_t index;
   uint32_t kind;
   uint64_t settings[DSM_SYNC_SETTINGS];
+  uint64_t heap_bytes;
+  uint64_t check; /* the record's checksum at that time, which identifies the object */
+  bool borrowed;  /* not open in this process, so the record can be reused at any time */
 } dsm_sync;
 
 typedef struct dsm_sync_request {
@@ -47,10 +50,17 @@ typedef struct dsm_sync_request {
 dsm_status dsm_sync_open(dsm_call *call, const dsm_sync_request *request, dsm_sync *out);
 /* How many records there are. */
 dsm_status dsm_sync_count(dsm_call *call, uint32_t *count);
-/* The record of that index, if it verifies; DSM_NOT_FOUND while it is being named. */
+/* Borrows the record of that index. DSM_NOT_FOUND if it is unused or being named, DSM_CORRUPT. */
 dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out);
 
-/* The record's lock, with what a dead owner left repaired. Dropped by dsm_lock_drop. */
+/* Whether the record still holds the object that `sync` describes. */
+static inline bool dsm_sync_current(const dsm_sync *sync) {
+  const void *check = &sync->record->check;
+  return dsm_load_acquire_u64(check) == sync->check;
+}
+
+/* Takes the record's lock, which dsm_lock_drop releases, and repairs after a dead owner.
+ * DSM_NOT_FOUND if a borrowed record has been reused. */
 dsm_status dsm_sync_take(dsm_call *call, const dsm_sync *sync);
 
 /* Takes from the participant what it holds in this record, up to and including that incarnation.

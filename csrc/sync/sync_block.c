@@ -57,6 +57,17 @@ static dsm_status back_word(dsm_call *call, uint64_t block, uint64_t *pages) {
                        call->space->layout.sync_blocks + page * DSM_PAGE_BYTES, DSM_PAGE_BYTES);
 }
 
+void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
+  bool ok;
+  const dsm_space *space = call->space;
+  uint64_t hint = dsm_sync_get(space, &dsm_space_control(space)->sync_block_hint, &ok), pages = 0;
+  uint64_t end = ((hint >> NEXT_BITS) + 1) * WORDS_PER_PAGE; /* the hint can be one page behind */
+  for (uint32_t block = 1; block < end && block <= space->layout.sync_block_count; block++) {
+    if (back_word(call, block, &pages) != DSM_OK) return;
+    if (dsm_sync_block_ours(space, sync, block)) dsm_sync_block_drop(space, block);
+  }
+}
+
 /* As many free blocks as lie together from `first` on. Only what is free is noted: what is ours by
  * the next store was not in a chain before. */
 static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u64 *note,

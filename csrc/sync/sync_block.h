@@ -27,6 +27,8 @@ dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic
                                 uint32_t *first, uint32_t *count);
 /* Gives the block back, with its memory. */
 void dsm_sync_block_drop(const dsm_space *space, uint32_t block);
+/* Frees all blocks of a record without following its chains, by reading every block's word. */
+void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync);
 /* The block that follows, or 0; DSM_CORRUPT if the block is not this queue's. */
 dsm_status dsm_sync_block_next(dsm_call *call, const dsm_sync *sync, uint32_t block,
                                uint32_t *next);

@@ -22,6 +22,8 @@ typedef dsm_status dsm_sync_reap_of(dsm_call *call, const dsm_sync *sync, uint32
 
 /* Takes all items out of a queue that nobody has open, and all places. */
 dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync);
+/* Frees all blocks of a queue that is being removed. After DSM_CORRUPT some may remain. */
+dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync);
 
 dsm_sync_reap_of dsm__sync_lock_reap;
 dsm_sync_init_of dsm__sync_semaphore_init, dsm__sync_barrier_init, dsm__sync_event_init,

@@ -3,6 +3,7 @@
 
 #include "../base/atomic_ordered.h"
 #include "../base/crash.h"
+#include "../mem/lock.h"
 #include "sync_kind.h"
 
 #define OWNER 0 /* words of the record */
@@ -110,9 +111,11 @@ dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t pa
   uint64_t pid = (party >> 9) == (incarnation & DSM_SYNC_INCARNATION_MASK)
                      ? dsm_load_relaxed_u32(&slot->pid)
                      : 0;
+  if (sync->borrowed) DSM_TRY(dsm_sync_take(call, sync)); /* keeps the record from being reused */
   dsm_store_release_u64(&record->words[DIED], pid << 32 | party);
   DSM_CRASH_POINT("sync.lock.told");
   *changed = dsm_cas_u64(&record->words[OWNER], &now, now | ABANDONED, DSM_ORDER_SEQ_CST,
                          DSM_ORDER_RELAXED);
+  if (sync->borrowed) dsm_lock_drop(&record->lock);
   return DSM_OK;
 }

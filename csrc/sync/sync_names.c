@@ -7,11 +7,12 @@
 #include "../base/hash.h"
 #include "../mem/lock.h"
 #include "../mem/nodes.h"
+#include "sync_block.h"
+#include "sync_heap.h"
 #include "sync_kind.h"
 #include "sync_record.h"
 
-#define GIVEN_BACK (1ull << 20) /* a link: that | next record + 1 */
-#define NEXT_MASK (GIVEN_BACK - 1)
+#define NEXT_MASK (DSM__SYNC_NAMELESS - 1)
 #define LOOKS 64 /* at records that may have no user, for each new name */
 
 _Static_assert(DSM_SYNCS_MAX < NEXT_MASK, "a record's number fits a link");
@@ -55,7 +56,7 @@ static dsm_status follow(dsm_call *call, const dsm_sync_request *request, uint32
     uint32_t index = (uint32_t)next - 1;
     dsm_sync_shm *record = dsm_space_sync(space, index);
     if (!dsm__sync_record_holds(space, index))
-      return dsm_fail(call, DSM_CORRUPT, "synchronisation record does not verify", -1, -1, index,
+      return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index,
                       0);
     bool same = record->kind == (uint32_t)request->kind &&
                 record->name_bytes == request->name_bytes &&
@@ -73,7 +74,7 @@ static void enter_all(const dsm_space *space, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) {
     bool ok;
     uint64_t link = dsm_sync_get(space, &dsm_space_sync(space, i)->link, &ok);
-    if (dsm__sync_record_holds(space, i) && !(ok && link & GIVEN_BACK)) enter(space, i);
+    if (dsm__sync_record_holds(space, i) && !(ok && link & DSM__SYNC_NAMELESS)) enter(space, i);
   }
 }
 
@@ -97,196 +98,373 @@ static void leave(dsm_call *call, uint32_t index, uint32_t count) {
   dsm_sync_request request = request_of(record);
   dsm_atomic_u64 *link;
   uint64_t next = dsm_sync_get(space, &record->link, &ok);
-  if (!(ok && next & GIVEN_BACK) && find(call, &request, count, index, &link) == DSM_OK)
+  if (!(ok && next & DSM__SYNC_NAMELESS) && find(call, &request, count, index, &link) == DSM_OK)
     dsm_sync_set(space, link, dsm_sync_get(space, &record->link, &ok) & NEXT_MASK);
   DSM_CRASH_POINT("sync.name.left");
-  dsm_sync_set(space, &record->link, GIVEN_BACK);
+  dsm_sync_set(space, &record->link, DSM__SYNC_NAMELESS);
 }
 
 /* ---- naming */
 
-/* The first three lines, and what the kind begins with. A queue begins with what it has: no items,
- * and some memory. */
+static void set_check(dsm_sync_shm *record, uint64_t check) {
+  dsm_store_release_u64((dsm_atomic_u64 *)(void *)&record->check, check);
+  dsm_fence_seq_cst();
+}
+
+static void note_naming(const dsm_space *space, uint32_t index) {
+  dsm_sync_set(space, &dsm_space_control(space)->sync_naming, index + 1);
+}
+
+static void end_naming(const dsm_space *space) {
+  dsm_sync_set(space, &dsm_space_control(space)->sync_naming, 0);
+}
+
+/* Writes the identity and the initial state. `fresh` means that the record has no queue blocks and
+ * that its heap is zeroed. Otherwise a queue keeps its words, which describe its empty blocks. */
 static void fill(const dsm_space *space, const dsm_sync_request *request, uint32_t index,
-                 bool first) {
+                 bool fresh) {
   dsm_sync sync;
   dsm_sync_shm *record = dsm_space_sync(space, index);
+  record->kind = request->kind;
   record->name_bytes = request->name_bytes;
   memcpy(record->settings, request->settings, sizeof record->settings);
   memset(record->name, 0, sizeof record->name);
   memcpy(record->name, request->name, request->name_bytes);
   dsm__sync_point(space, index, &sync);
-  if (first || record->kind != DSM_SYNC_QUEUE) {
+  if (fresh || record->kind != DSM_SYNC_QUEUE) {
     memset((void *)record->words, 0, sizeof record->words);
     memset((void *)record->far_words, 0, sizeof record->far_words);
-    if (!first && record->kind == DSM_SYNC_ATOMIC) memset(sync.heap, 0, record->heap_bytes);
     dsm_sync_kind_init(space, &sync);
   }
-  dsm_store_release_u64((dsm_atomic_u64 *)(void *)&record->check,
-                        dsm__sync_record_check(record, index));
+  set_check(record, dsm__sync_record_check(record, index));
   DSM_CRASH_POINT("sync.filled");
 }
 
-/* After a death in between: the record has a name as a whole, or none. */
-static dsm_status finish_naming(dsm_call *call, uint32_t count) {
-  bool ok;
-  const dsm_space *space = call->space;
-  dsm_atomic_u64 *naming = &dsm_space_control(space)->sync_naming;
-  uint64_t index = dsm_sync_get(space, naming, &ok) - 1;
-  if (ok && index + 1 == 0) return DSM_OK;
-  if (ok && index < count && !dsm__sync_record_holds(space, (uint32_t)index)) {
-    dsm_sync_request nameless = {
-        .kind = (dsm_sync_kind)dsm_space_sync(space, (uint32_t)index)->kind, .name = ""};
-    fill(space, &nameless, (uint32_t)index, false);
-    dsm_sync_set(space, &dsm_space_sync(space, (uint32_t)index)->link, GIVEN_BACK);
-  }
-  enter_all(space, count);
-  DSM_CRASH_POINT("sync.names.entered");
-  dsm_sync_set(space, naming, 0);
-  return DSM_OK;
+/* An empty record is a nameless counter, because that kind owns no memory. */
+static void fill_empty(const dsm_space *space, uint32_t index) {
+  dsm_sync_set(space, &dsm_space_sync(space, index)->link, DSM__SYNC_NAMELESS);
+  fill(space, &(dsm_sync_request){.kind = DSM_SYNC_COUNTER, .name = ""}, index, true);
 }
 
-static dsm_status rename_locked(dsm_call *call, const dsm_sync_request *request, uint32_t count,
-                                const dsm_sync *sync) {
+static bool is_empty(const dsm_sync_shm *record) {
+  return record->name_bytes == 0;
+}
+
+/* Frees the memory of a record whose checksum is cleared. `consistent` means that a queue's chains
+ * contain all its blocks. */
+static void wipe(dsm_call *call, uint32_t index, bool consistent) {
+  dsm_sync sync;
+  dsm__sync_point(call->space, index, &sync);
+  if (sync.kind == DSM_SYNC_QUEUE && (!consistent || dsm__sync_queue_free(call, &sync) != DSM_OK))
+    dsm_sync_blocks_drop_all(call, &sync);
+  dsm__sync_heap_free(call->space, sync.record);
+  fill_empty(call->space, index);
+  dsm_sync_set(call->space, &dsm_space_control(call->space)->sync_hand, index);
+}
+
+/* Completes the change of a killed process. The record then has a valid identity or is empty. */
+static void finish_naming(dsm_call *call, uint32_t count) {
+  bool ok;
   const dsm_space *space = call->space;
-  dsm_atomic_u64 *naming = &dsm_space_control(space)->sync_naming;
-  if (sync->kind == DSM_SYNC_QUEUE) DSM_TRY(dsm__sync_queue_clear(call, sync));
-  dsm_sync_set(space, naming, sync->index + 1);
+  uint64_t index = dsm_sync_get(space, &dsm_space_control(space)->sync_naming, &ok) - 1;
+  if (ok && index + 1 == 0) return;
+  if (ok && index < count && !dsm__sync_record_holds(space, (uint32_t)index) &&
+      !dsm__sync_is_open(space, (uint32_t)index))
+    wipe(call, (uint32_t)index, false);
+  enter_all(space, count);
+  DSM_CRASH_POINT("sync.names.entered");
+  end_naming(space);
+}
+
+/* Takes the registry lock and counts the records. */
+static dsm_status lock_names(dsm_call *call, uint32_t *count) {
+  DSM_TRY(dsm_registry_take(call));
+  dsm_status status = dsm_sync_count(call, count);
+  if (status == DSM_OK)
+    finish_naming(call, *count);
+  else
+    dsm_registry_drop(call);
+  return status;
+}
+
+/* Notes the record, removes its name and invalidates it for processes that have borrowed it. */
+static void start_naming(dsm_call *call, uint32_t count, uint32_t index) {
+  note_naming(call->space, index);
   DSM_CRASH_POINT("sync.naming");
-  leave(call, sync->index, count);
-  dsm_store_release_u64((dsm_atomic_u64 *)(void *)&sync->record->check, 0);
+  leave(call, index, count);
+  set_check(dsm_space_sync(call->space, index), 0);
   DSM_CRASH_POINT("sync.name.gone");
-  fill(space, request, sync->index, false);
-  enter(space, sync->index);
+}
+
+static void publish(const dsm_space *space, const dsm_sync_request *request, uint32_t index,
+                    bool fresh) {
+  fill(space, request, index, fresh);
+  enter(space, index);
   DSM_CRASH_POINT("sync.named");
-  dsm_sync_set(space, naming, 0);
-  return DSM_OK;
 }
 
 static uint64_t heap_of(const dsm_sync_request *request) {
   return (request->heap_bytes + DSM_PAGE_BYTES - 1) & ~(DSM_PAGE_BYTES - 1ull);
 }
 
-/* Whether the record may have another name. Those whose name begins with a zero are our own. */
-static bool is_spare(const dsm_space *space, const dsm_sync_request *request, uint32_t index) {
-  bool ok;
-  const dsm_sync_shm *record = dsm_space_sync(space, index);
-  if (record->kind != (uint32_t)request->kind || record->heap_bytes != heap_of(request) ||
-      dsm__sync_is_open(space, index) || !dsm__sync_record_holds(space, index))
-    return false;
-  if (dsm_sync_get(space, &record->link, &ok) & GIVEN_BACK && ok) return true;
+/* Names that start with a zero byte are internal, and are never reclaimed unless deleted. */
+static bool is_spare(const dsm_space *space, uint32_t index) {
   dsm_sync sync;
+  if (dsm__sync_is_open(space, index)) return false;
   dsm__sync_point(space, index, &sync);
-  return record->name[0] != 0 && !dsm__sync_keeps(space, &sync);
+  return (dsm__sync_is_unused(space, index) ||
+          (sync.record->name[0] != 0 && !dsm__sync_keeps(space, &sync))) &&
+         dsm__sync_record_holds(space, index);
 }
 
-/* DSM_RETRY: somebody is inside the record, or it is damaged. */
-static dsm_status take_over(dsm_call *call, const dsm_sync_request *request, uint32_t count,
-                            uint32_t index, dsm_sync *out) {
+/* Takes the lock of a spare record without waiting. Its state needs no repair, because the caller
+ * discards it. Returns false if a process that has borrowed the record holds the lock. */
+static bool lock_spare(dsm_call *call, uint32_t index, bool *consistent) {
+  bool must_repair;
   dsm_call own = dsm_call_make(call->space, 0);
-  dsm__sync_point(call->space, index, out);
-  if (dsm_sync_take(&own, out) != DSM_OK) return DSM_RETRY;
-  dsm_status status = rename_locked(&own, request, count, out);
-  dsm_lock_drop(&out->record->lock);
-  if (status == DSM_OK) dsm__sync_point(call->space, index, out);
-  return status == DSM_OK ? DSM_OK : DSM_RETRY;
+  dsm_lock_shm *lock = &dsm_space_sync(call->space, index)->lock;
+  if (dsm_lock_take_any(&own, lock, &must_repair) != DSM_OK) return false;
+  *consistent = !must_repair && dsm_load_relaxed_u32(&lock->quarantined) == 0;
+  return true;
 }
 
-static dsm_status reuse(dsm_call *call, const dsm_sync_request *request, uint32_t count,
-                        dsm_sync *out) {
-  bool ok;
-  dsm_atomic_u64 *hand = &dsm_space_control(call->space)->sync_hand;
-  uint64_t at = dsm_sync_get(call->space, hand, &ok);
-  for (uint32_t looks = 0; looks < LOOKS && looks < count; looks++) {
-    uint32_t index = (uint32_t)((at + looks) % count);
-    if (!is_spare(call->space, request, index)) continue;
-    dsm_sync_set(call->space, hand, index + 1);
-    return take_over(call, request, count, index, out);
+static void unlock_spare(const dsm_space *space, uint32_t index) {
+  dsm_lock_shm *lock = &dsm_space_sync(space, index)->lock;
+  dsm_store_relaxed_u32(&lock->pending, 0);
+  dsm_store_relaxed_u32(&lock->quarantined, 0);
+  end_naming(space);
+  dsm_lock_drop(lock);
+}
+
+/* Makes a spare record empty. Returns false if its lock is busy. */
+static bool release(dsm_call *call, uint32_t count, uint32_t index) {
+  bool consistent;
+  dsm_call own = dsm_call_make(call->space, 0);
+  if (!lock_spare(&own, index, &consistent)) return false;
+  start_naming(&own, count, index);
+  wipe(&own, index, consistent);
+  unlock_spare(own.space, index);
+  return true;
+}
+
+/* Returns whether any spare record had memory to free. */
+static bool release_spares(dsm_call *call, uint32_t count) {
+  bool any = false;
+  for (uint32_t index = 0; index < count; index++) {
+    const dsm_sync_shm *record = dsm_space_sync(call->space, index);
+    if ((record->heap_bytes || record->kind == DSM_SYNC_QUEUE) && is_spare(call->space, index))
+      any |= release(call, count, index);
   }
-  dsm_sync_set(call->space, hand, at + LOOKS);
-  return DSM_RETRY;
+  return any;
 }
 
-/* What lies behind the count belongs to nobody, so a kill before that is stored leaves nothing. */
-static dsm_status create(dsm_call *call, const dsm_sync_request *request, uint32_t index,
-                         dsm_sync *out) {
+/* Whether a spare record can take the new name with the memory that it has. */
+static bool fits(const dsm_space *space, const dsm_sync_request *request, uint32_t index) {
+  const dsm_sync_shm *record = dsm_space_sync(space, index);
+  return record->kind == (uint32_t)request->kind && record->heap_bytes == heap_of(request) &&
+         !dsm__sync_is_unused(space, index);
+}
+
+static dsm_status rename_in_place(dsm_call *call, const dsm_sync_request *request, uint32_t count,
+                                  uint32_t index) {
+  dsm_sync sync;
+  dsm_call own = dsm_call_make(call->space, 0);
+  dsm__sync_point(own.space, index, &sync);
+  if (dsm_sync_take(&own, &sync) != DSM_OK) return DSM_RETRY;
+  bool cleared = sync.kind != DSM_SYNC_QUEUE || dsm__sync_queue_clear(&own, &sync) == DSM_OK;
+  if (cleared) {
+    start_naming(&own, count, index);
+    publish(own.space, request, index, false);
+    end_naming(own.space);
+  }
+  dsm_lock_drop(&sync.record->lock);
+  return cleared ? DSM_OK : DSM_RETRY;
+}
+
+/* Gives a spare record the new name. DSM_RETRY if its lock is busy or its state is corrupt. After
+ * another error the record is empty. */
+static dsm_status assign(dsm_call *call, const dsm_sync_request *request, uint32_t count,
+                         uint32_t index) {
+  bool consistent;
   const dsm_space *space = call->space;
-  dsm_control_shm *control = dsm_space_control(space);
-  const dsm_sync_shm *before = index ? dsm_space_sync(space, index - 1) : NULL;
-  uint64_t heap_offset = before ? before->heap_offset + before->heap_bytes : 0;
-  uint64_t heap_bytes = heap_of(request);
+  dsm_sync_shm *record = dsm_space_sync(space, index);
+  if (fits(space, request, index)) return rename_in_place(call, request, count, index);
+  if (!is_empty(record) && !release(call, count, index)) return DSM_RETRY;
+  if (!lock_spare(call, index, &consistent)) return DSM_RETRY;
+  start_naming(call, count, index);
+  uint64_t bytes = heap_of(request);
+  dsm_status status = bytes ? dsm__sync_heap_allocate(call, count, record, bytes) : DSM_OK;
+  if (status == DSM_OK)
+    publish(space, request, index, true);
+  else
+    fill_empty(space, index);
+  unlock_spare(space, index);
+  dsm_sync_set(space, &dsm_space_control(space)->sync_hand, index + (status == DSM_OK));
+  return status;
+}
+
+/* Checks up to `limit` records for a spare one. It prefers one whose reuse frees no memory that
+ * its present name may need again. Returns DSM_NOBODY if there is none. */
+static uint32_t find_spare(const dsm_space *space, const dsm_sync_request *request, uint32_t count,
+                           uint32_t limit) {
+  bool ok;
+  dsm_atomic_u64 *hand = &dsm_space_control(space)->sync_hand;
+  uint64_t at = dsm_sync_get(space, hand, &ok);
+  uint32_t found = DSM_NOBODY;
+  for (uint32_t step = 0; step < limit && step < count; step++) {
+    uint32_t index = (uint32_t)((at + step) % count);
+    if (!is_spare(space, index)) continue;
+    found = index;
+    if (fits(space, request, index) || dsm__sync_is_unused(space, index)) break;
+  }
+  dsm_sync_set(space, hand, found == DSM_NOBODY ? at + limit : found + 1);
+  return found;
+}
+
+/* Appends an empty record. It belongs to no process until the count includes it. */
+static dsm_status append(dsm_call *call, uint32_t index) {
+  const dsm_space *space = call->space;
   if (index >= DSM_SYNCS_MAX)
-    return dsm_fail(call, DSM_TOO_MANY, "objects of synchronisation", -1, -1, DSM_SYNCS_MAX, 0);
-  if (before && !dsm__sync_record_holds(space, index - 1))
-    return dsm_fail(call, DSM_CORRUPT, "synchronisation record does not verify", -1, -1, index - 1,
-                    0);
-  if (heap_bytes > space->layout.sync_heap_bytes - heap_offset)
-    return dsm_fail(call, DSM_TOO_MANY, "bytes for atomic arrays and the like", -1, -1,
-                    space->layout.sync_heap_bytes, heap_offset);
+    return dsm_fail(call, DSM_TOO_MANY, "named objects", -1, -1, DSM_SYNCS_MAX, 0);
   DSM_TRY(dsm__sync_back_record(call, index));
-  if (heap_bytes) DSM_TRY(dsm__sync_back(call, space->layout.sync_heap + heap_offset, heap_bytes));
   dsm_sync_shm *record = dsm_space_sync(space, index);
   memset(record, 0, sizeof *record);
-  record->kind = request->kind;
-  record->heap_offset = heap_offset;
-  record->heap_bytes = heap_bytes;
   DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));
   for (uint32_t i = 0; i < DSM_SYNC_OPENERS; i++) dsm_sync_set(space, &record->openers[i], 0);
-  fill(space, request, index, true);
-  dsm_sync_set(space, &control->sync_naming, index + 1);
-  dsm_sync_set(space, &control->sync_count, index + 1);
+  dsm__sync_heap_free(space, record);
+  fill_empty(space, index);
+  dsm_sync_set(space, &dsm_space_control(space)->sync_count, index + 1);
   DSM_CRASH_POINT("sync.counted.one");
-  enter(space, index);
-  DSM_CRASH_POINT("sync.entered");
-  dsm_sync_set(space, &control->sync_naming, 0);
-  dsm__sync_point(space, index, out);
   return DSM_OK;
 }
 
-static dsm_status open_locked(dsm_call *call, const dsm_sync_request *request, dsm_sync *out) {
-  uint32_t count;
-  dsm_atomic_u64 *link;
-  bool ok;
-  DSM_TRY(dsm_sync_count(call, &count));
-  DSM_TRY(finish_naming(call, count));
-  dsm_status status = find(call, request, count, DSM_NOBODY, &link);
-  if (status == DSM_OK) {
-    uint32_t index = (uint32_t)(dsm_sync_get(call->space, link, &ok) & NEXT_MASK) - 1;
-    dsm__sync_point(call->space, index, out);
-    /* A name without a user is as good as a new one: with the settings that are asked for. */
-    if (memcmp(out->settings, request->settings, sizeof out->settings) != 0 &&
-        is_spare(call->space, request, index) &&
-        take_over(call, request, count, index, out) != DSM_OK)
-      dsm__sync_point(call->space, index, out);
-  } else if (status == DSM_NOT_FOUND) {
-    status = reuse(call, request, count, out);
-    if (status == DSM_RETRY) status = create(call, request, count, out);
+static dsm_status create(dsm_call *call, const dsm_sync_request *request, uint32_t *count,
+                         uint32_t *index) {
+  *index = find_spare(call->space, request, *count, *count < DSM_SYNCS_MAX ? LOOKS : *count);
+  dsm_status status = *index == DSM_NOBODY ? DSM_RETRY : assign(call, request, *count, *index);
+  while (status == DSM_RETRY) {
+    DSM_TRY(append(call, *count));
+    *index = (*count)++;
+    status = assign(call, request, *count, *index);
   }
-  if (status == DSM_OK) dsm_sync_hold(call->space, out->index);
   return status;
+}
+
+/* DSM_NOT_FOUND if the name has to be created. */
+static dsm_status open_existing(dsm_call *call, const dsm_sync_request *request, uint32_t count,
+                                uint32_t *index) {
+  bool ok;
+  dsm_atomic_u64 *link;
+  const dsm_space *space = call->space;
+  DSM_TRY(find(call, request, count, DSM_NOBODY, &link));
+  *index = (uint32_t)(dsm_sync_get(space, link, &ok) & NEXT_MASK) - 1;
+  const uint64_t *settings = dsm_space_sync(space, *index)->settings;
+  if (memcmp(settings, request->settings, sizeof request->settings) == 0 ||
+      !is_spare(space, *index))
+    return DSM_OK;
+  /* A spare name is equivalent to a new one, so it takes the requested settings. */
+  if (!fits(space, request, *index)) return release(call, count, *index) ? DSM_NOT_FOUND : DSM_OK;
+  rename_in_place(call, request, count, *index);
+  return DSM_OK;
+}
+
+static dsm_status open_locked(dsm_call *call, const dsm_sync_request *request, uint32_t count,
+                              dsm_sync *out) {
+  uint32_t index = 0;
+  dsm_status status = open_existing(call, request, count, &index);
+  if (status == DSM_NOT_FOUND) status = create(call, request, &count, &index);
+  if ((status == DSM_TOO_MANY || status == DSM_STORE_FULL) && release_spares(call, count))
+    status = create(call, request, &count, &index);
+  DSM_TRY(status);
+  dsm__sync_point(call->space, index, out);
+  dsm_sync_hold(call->space, index);
+  return DSM_OK;
 }
 
 dsm_status dsm_sync_open(dsm_call *call, const dsm_sync_request *request, dsm_sync *out) {
   if (request->name_bytes == 0 || request->name_bytes > DSM_SYNC_NAME_BYTES)
     return dsm_fail(call, DSM_USAGE, "bytes of the name", -1, -1, request->name_bytes,
                     DSM_SYNC_NAME_BYTES);
-  DSM_TRY(dsm_registry_take(call));
-  dsm_status status = open_locked(call, request, out);
+  uint32_t count;
+  DSM_TRY(lock_names(call, &count));
+  dsm_status status = open_locked(call, request, count, out);
+  dsm_registry_drop(call);
+  return status;
+}
+
+static void remove_name(dsm_call *call, uint32_t count, uint32_t index) {
+  note_naming(call->space, index);
+  leave(call, index, count);
+  end_naming(call->space);
+}
+
+/* The caller relies on the settings that it has, such as the shape of an array. If the name now has
+ * others, the caller gets a new object that is already deleted. */
+static dsm_status open_alike(dsm_call *call, const dsm_sync_request *request, uint32_t count,
+                             dsm_sync *out) {
+  dsm_sync found;
+  DSM_TRY(open_locked(call, request, count, &found));
+  if (request->kind != DSM_SYNC_CONDITION && /* its setting is the record number of its lock */
+      memcmp(found.settings, request->settings, sizeof found.settings) != 0) {
+    char name[1 + sizeof(uint64_t)] = {0};
+    uint64_t unique = dsm_os_random_u64();
+    memcpy(name + 1, &unique, sizeof unique);
+    dsm_sync_request orphan = *request;
+    orphan.name = name;
+    orphan.name_bytes = sizeof name;
+    DSM_TRY(dsm_sync_count(call, &count));
+    DSM_TRY(open_locked(call, &orphan, count, &found));
+    DSM_TRY(dsm_sync_count(call, &count));
+    remove_name(call, count, found.index);
+  }
+  *out = found;
+  return DSM_OK;
+}
+
+dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes, dsm_sync *sync) {
+  uint32_t count;
+  dsm_status status = DSM_OK;
+  dsm_sync_request request = {.kind = (dsm_sync_kind)sync->kind,
+                              .name = name,
+                              .name_bytes = name_bytes,
+                              .heap_bytes = sync->heap_bytes};
+  memcpy(request.settings, sync->settings, sizeof request.settings);
+  DSM_TRY(lock_names(call, &count));
+  if (dsm_sync_current(sync))
+    dsm_sync_hold(call->space, sync->index);
+  else
+    status = open_alike(call, &request, count, sync);
   dsm_registry_drop(call);
   return status;
 }
 
 dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) {
   uint32_t count;
-  DSM_TRY(dsm_registry_take(call));
-  dsm_status status = dsm_sync_count(call, &count);
-  if (status == DSM_OK) status = finish_naming(call, count);
-  if (status == DSM_OK) {
-    dsm_atomic_u64 *naming = &dsm_space_control(call->space)->sync_naming;
-    dsm_sync_set(call->space, naming, sync->index + 1);
-    leave(call, sync->index, count);
-    dsm_sync_set(call->space, naming, 0);
-  }
+  DSM_TRY(lock_names(call, &count));
+  remove_name(call, count, sync->index);
   dsm_registry_drop(call);
-  return status;
+  return DSM_OK;
+}
+
+/* ---- freeing the memory of deleted records */
+
+static bool awaits_release(const dsm_space *space, uint32_t index) {
+  return dsm__sync_is_unused(space, index) &&
+         !(is_empty(dsm_space_sync(space, index)) && dsm__sync_record_holds(space, index));
+}
+
+/* This process may be the one that retires a killed releaser, so lock_names also runs for a record
+ * that does not verify. */
+void dsm_sync_release_deleted(dsm_call *call, uint32_t index) {
+  uint32_t count;
+  if (!awaits_release(call->space, index) || lock_names(call, &count) != DSM_OK) return;
+  if (awaits_release(call->space, index) && dsm__sync_record_holds(call->space, index))
+    release(call, count, index);
+  dsm_registry_drop(call);
+}
+
+void dsm_sync_release_all_deleted(dsm_call *call) {
+  uint32_t count;
+  if (dsm_sync_count(call, &count) != DSM_OK) return;
+  for (uint32_t index = 0; index < count; index++) dsm_sync_release_deleted(call, index);
 }

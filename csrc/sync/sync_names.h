@@ -1,17 +1,20 @@
 /* The names of synchronization records, and the participants that have each record open.
  *
  *   I  names are looked up in a hash table with 4,096 chains of records
- *   I  a record is reused for the next new name of its kind if its name was released, or if no
- *      process has it open and it holds no state that others need (dsm__sync_keeps). The number of
- *      records thus stays close to the number of names in use
- *   I  a record keeps its kind, lock and share of the heap forever. A late access to a renamed
- *      record, such as reaping a dead process, is therefore harmless
- *   I  a record is noted before it is named. A process that finds the note makes the record
- *      nameless unless it is complete, and rebuilds all chains
+ *   I  a record is *spare* if no process has it open, and it was deleted or holds no state that
+ *      others need (dsm__sync_keeps). A spare record is reused for a new name of any kind. The
+ *      number of records thus stays close to the number of names in use
+ *   I  the heap pages and queue blocks of a deleted record are freed when its last opener closes it
+ *      or is retired. Those of other spare records are freed when the heap or memory is exhausted
+ *   I  a record changes its identity only under its own lock, which stays in place forever. A
+ *      process that has only borrowed it (dsm_sync_at) writes nothing without dsm_sync_take
+ *   I  a record is noted before it changes. A process that finds the note frees the record unless
+ *      it is complete, and rebuilds all chains
  *
  *   operation           blocks         may be killed
  *   dsm_sync_open       registry lock  anywhere; the name exists or does not
  *   dsm_sync_delete     registry lock  anywhere; as above
+ *   dsm_sync_release_*  registry lock  anywhere; the next holder of the lock completes it
  *   dsm_sync_close      no             anywhere; a process's death closes its records
  *   dsm_sync_close_all  no             anywhere; it is idempotent
  */
@@ -28,5 +31,12 @@ void dsm_sync_hold(const dsm_space *space, uint32_t index);
 void dsm_sync_close(const dsm_space *space, uint32_t index);
 /* What a participant that leaves or is dead had open. */
 void dsm_sync_close_all(dsm_call *call, uint32_t participant);
+/* Frees the memory of one record or of all, if it is deleted and no process has it open. If a lock
+ * is busy, a later call or allocation frees it. */
+void dsm_sync_release_deleted(dsm_call *call, uint32_t index);
+void dsm_sync_release_all_deleted(dsm_call *call);
+/* Opens a record that a forked child has inherited. If the record has been reused since, this opens
+ * `name` with the same settings instead and updates *sync. */
+dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes, dsm_sync *sync);
 
 #endif

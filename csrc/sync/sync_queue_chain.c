@@ -2,6 +2,7 @@
 #include "sync_queue_chain.h"
 
 #include "../base/crash.h"
+#include "sync_kind.h"
 
 #define SLOTS DSM__QUEUE_SLOTS
 #define TURN_BITS 20 /* an end: block | low bits of the number of the 64 positions */
@@ -208,6 +209,22 @@ dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
   for (; next; spares++) DSM_TRY(dsm_sync_block_next(call, sync, next, &next));
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares);
   return DSM_OK;
+}
+
+static dsm_status free_chain(dsm_call *call, const dsm_sync *sync, uint32_t block) {
+  for (uint32_t next; block; block = next) {
+    DSM_TRY(dsm_sync_block_next(call, sync, block, &next));
+    dsm_sync_block_drop(call->space, block);
+  }
+  return DSM_OK;
+}
+
+dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync) {
+  uint64_t first, places;
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &first));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_PLACES], &places));
+  DSM_TRY(free_chain(call, sync, (uint32_t)(first >> TURN_BITS)));
+  return free_chain(call, sync, (uint32_t)places);
 }
 
 dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place) {

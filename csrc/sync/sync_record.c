@@ -15,6 +15,7 @@
 #define CHECKED_BYTES (offsetof(dsm_sync_shm, lock) - offsetof(dsm_sync_shm, kind))
 #define BACKED_BYTES 16384ull /* of records, at once */
 #define OPENER_BITS 44
+#define BORROW_TRIES 8
 
 uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index) {
   return dsm_hash64(&record->kind, CHECKED_BYTES, CHECK_SEED + index);
@@ -33,13 +34,15 @@ void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out) {
   *out = (dsm_sync){.record = record,
                     .heap = space->control.base + space->layout.sync_heap + record->heap_offset,
                     .index = index,
-                    .kind = record->kind};
+                    .kind = record->kind,
+                    .heap_bytes = record->heap_bytes,
+                    .check = record->check};
   memcpy(out->settings, record->settings, sizeof out->settings);
 }
 
 dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
   dsm_status status = dsm_room_take(call, &call->space->control, offset, bytes);
-  return dsm_fail_if_full(call, status, "no room for an object of synchronisation", -1, bytes);
+  return dsm_fail_if_full(call, status, "no space for a named object", -1, bytes);
 }
 
 /* Memory for a record, if it is the first to reach into its 16 KiB. */
@@ -74,23 +77,35 @@ dsm_status dsm_sync_count(dsm_call *call, uint32_t *count) {
   return DSM_OK;
 }
 
-/* Looks twice: it may be whole, with its new name, before the note is gone. */
+static bool borrow(const dsm_space *space, uint32_t index, dsm_sync *out) {
+  const void *word = &dsm_space_sync(space, index)->check;
+  uint64_t check = dsm_load_acquire_u64(word);
+  dsm__sync_point(space, index, out);
+  out->check = check;
+  out->borrowed = true;
+  bool valid = dsm__sync_record_holds(space, index);
+  dsm_fence_seq_cst();
+  return valid && dsm_sync_current(out);
+}
+
+/* Tries several times, because a naming can start and finish between the two checks. */
 dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
   uint32_t count;
   bool ok;
   const dsm_space *space = call->space;
   DSM_TRY(dsm_sync_count(call, &count));
   if (index >= count)
-    return dsm_fail(call, DSM_CORRUPT, "number of a synchronisation record", -1, -1, index, count);
-  if (!dsm__sync_record_holds(space, index)) {
+    return dsm_fail(call, DSM_CORRUPT, "the number of a named object is out of range", -1, -1,
+                    index, count);
+  for (unsigned tries = 0; tries < BORROW_TRIES; tries++) {
+    if (borrow(space, index, out))
+      return dsm__sync_is_unused(space, index)
+                 ? dsm_fail(call, DSM_NOT_FOUND, "record is unused", -1, -1, index, 0)
+                 : DSM_OK;
     if (dsm_sync_get(space, &dsm_space_control(space)->sync_naming, &ok) == index + 1)
       return dsm_fail(call, DSM_NOT_FOUND, "record is being named", -1, -1, index, 0);
-    if (!dsm__sync_record_holds(space, index))
-      return dsm_fail(call, DSM_CORRUPT, "synchronisation record does not verify", -1, -1, index,
-                      0);
   }
-  dsm__sync_point(space, index, out);
-  return DSM_OK;
+  return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index, 0);
 }
 
 /* ---- who has it open */
@@ -116,6 +131,12 @@ bool dsm__sync_is_open(const dsm_space *space, uint32_t index) {
     if (dsm_sync_get(space, &record->openers[i], &ok) || !ok) return true;
   }
   return false;
+}
+
+bool dsm__sync_is_unused(const dsm_space *space, uint32_t index) {
+  bool ok;
+  uint64_t link = dsm_sync_get(space, &dsm_space_sync(space, index)->link, &ok);
+  return ok && link & DSM__SYNC_NAMELESS && !dsm__sync_is_open(space, index);
 }
 
 void dsm_sync_hold(const dsm_space *space, uint32_t index) {

@@ -4,12 +4,16 @@
 
 #include "sync.h"
 
+#define DSM__SYNC_NAMELESS (1ull << 20) /* a link: this flag | next record + 1 */
+
 uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index);
 bool dsm__sync_record_holds(const dsm_space *space, uint32_t index);
 /* Where it lies, and what bounds every access to it. */
 void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out);
 /* Whether any participant has it open. */
 bool dsm__sync_is_open(const dsm_space *space, uint32_t index);
+/* Whether it has no name and no participant has it open. */
+bool dsm__sync_is_unused(const dsm_space *space, uint32_t index);
 /* Whether it holds something that others will look for, though nobody has it open. */
 bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync);
 /* Memory for a record, and for its share of the heap. */

@@ -1,9 +1,10 @@
 """Finds and removes the segments that killed clusters left in /dev/shm.
 
-This user's segments have names that start with "dsm-<uid>-". A cluster's control segment determines
-whether the cluster is in use (csrc/node/lifetime.h), and all its segments are removed together. A
-segment without a control segment is stale if no process holds its presence lock. The kernel
-releases that lock when the last process that maps the segment exits.
+This user's segments have names that start with "dsm-<uid>-", or with "dsm-0-" if root has given
+them to this user (csrc/mem/user.h). A cluster's control segment determines whether the cluster is
+in use (csrc/node/lifetime.h), and all its segments are removed together. A segment without a
+control segment is stale if no process holds its presence lock. The kernel releases that lock when
+the last process that maps the segment exits.
 
 The names of array segments include the cluster's identity, so a later cluster of the same name does
 not retain them. If a segment cannot be checked, for lack of a descriptor or of permission,
@@ -17,6 +18,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 
+from dsm_native._native.handle import find_user
 from dsm_native._native.members import (
     LAYOUT_VERSION,
     clear,
@@ -37,7 +39,7 @@ ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a
 
 def control_of(name: str) -> str:
     """Return the name of a cluster's control segment, which is the prefix of its other segments."""
-    return f"dsm-{user_number()}-{name.replace('-', '+')}"
+    return f"dsm-{find_user(name)}-{name.replace('-', '+')}"
 
 
 def segment_of(name: str, node: int) -> str:
@@ -47,19 +49,34 @@ def segment_of(name: str, node: int) -> str:
 
 def segments() -> list[str]:
     """Return the names of all of this user's segments, without the directory."""
-    prefix = control_of("")
-    return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
+    return _list_files("dsm-")
 
 
 def _semaphores() -> list[str]:
     """Return the file names of this user's notifiers (csrc/array/array_notifier.h)."""
-    prefix = "sem." + control_of("")
-    return sorted(name for name in os.listdir(FOLDER) if name.startswith(prefix))
+    return _list_files("sem.dsm-")
+
+
+def _list_files(prefix: str) -> list[str]:
+    user = user_number()
+    own, of_root = f"{prefix}{user}-", f"{prefix}0-"
+    return sorted(
+        name
+        for name in os.listdir(FOLDER)
+        if name.startswith(own) or (name.startswith(of_root) and _owner(name) == user)
+    )
+
+
+def _owner(file: str) -> int | None:
+    try:
+        return os.lstat(f"{FOLDER}/{file}").st_uid
+    except FileNotFoundError:
+        return None
 
 
 def _clusters(found: list[str]) -> list[str]:
     """Return the names of the clusters whose control segments are in the list."""
-    tails = (segment.removeprefix(control_of("")) for segment in found)
+    tails = (segment.split("-", 2)[-1] for segment in found)
     names = (tail.replace("+", "-") for tail in tails if "-" not in tail)
     return [name for name in names if NAME.fullmatch(name)]
 

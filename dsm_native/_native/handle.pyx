@@ -9,36 +9,117 @@ from dsm_native._native.core cimport (
     dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
     dsm_cluster_create, dsm_cluster_detach, dsm_cluster_enter, dsm_cluster_exit,
     dsm_cluster_fork_end, dsm_cluster_fork_join, dsm_cluster_fork_prepare, dsm_cluster_forked,
-    dsm_cluster_leave, dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
+    dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
     dsm_cluster_stopping, dsm_cluster_unlink_own, dsm_fault, dsm_node_objects, dsm_nodes_catch_up,
     dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process_alive, dsm_os_process_state,
     dsm_participant_info, dsm_participant_read, dsm_region_name, dsm_region_open,
-    dsm_region_settings, dsm_service_start, dsm_space_present, dsm_status, dsm_sync_hold, uint32_t,
-    uint64_t,
+    dsm_region_settings, dsm_service_start, dsm_space, dsm_space_present, dsm_status,
+    uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.members cimport dsm_lifetime_hand_over
+from libc.stdlib cimport atexit
 from libc.string cimport memset
 import os
 import threading
 import time
 import weakref
 
+from dsm_native._native.exits import call_before_immediate_exit
+from dsm_native._native.fork_holds import ForkHolds
 from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
+
+cdef extern from "mem/user.h" nogil:
+    unsigned dsm_user_claim(const dsm_space *space) noexcept
+    unsigned dsm_user_find(const char *cluster) noexcept
+
+# The clusters that this process is a client of, for an exit that does not close them. The C library
+# may call `announce_exit` without the GIL, so no cluster is freed once that has started.
+cdef extern from * nogil:
+    """
+    #include "node/report.h"
+    #define DSM__JOINED_MAX 256
+    static _Atomic(dsm_cluster *) dsm__joined[DSM__JOINED_MAX];
+    static atomic_bool dsm__exiting;
+
+    static void dsm__replace_joined(dsm_cluster *before, dsm_cluster *after) {
+      for (int i = 0; i < DSM__JOINED_MAX; i++) {
+        dsm_cluster *expected = before;
+        if (atomic_compare_exchange_strong(&dsm__joined[i], &expected, after)) return;
+      }
+    }
+
+    static void dsm__announce_exit(void) {
+      atomic_store(&dsm__exiting, true);
+      for (int i = 0; i < DSM__JOINED_MAX; i++) {
+        dsm_cluster *cluster = atomic_load(&dsm__joined[i]);
+        if (cluster && !dsm_cluster_forked(cluster)) dsm_report_closed(&cluster->space);
+      }
+    }
+
+    static void dsm__leave(dsm_cluster *cluster) {
+      dsm__replace_joined(cluster, NULL);
+      if (!atomic_load(&dsm__exiting)) dsm_cluster_leave(cluster);
+    }
+    """
+    void replace_joined "dsm__replace_joined"(dsm_cluster *before, dsm_cluster *after) noexcept
+    void announce_exit "dsm__announce_exit"() noexcept
+    void leave_cluster "dsm__leave"(dsm_cluster *cluster) noexcept
 
 handles = weakref.WeakSet()  # those of this process that are open
 cdef bint ending = False
+cdef bint exits_are_announced = False
+cdef object reopen_named = None
+cdef object close_named = None
 cdef double PATIENCE_S = 30
 cdef double LOOK_S = 0.001
 
 VISITOR = DSM_VISITOR
 FOREVER_MS = DSM_LINGER_FOREVER
+cdef str FORK_HOLDS = ForkHolds.KEY
 
 
 def end_with_interpreter():
     """From now on daemon threads that still use a closed handle are held, not told."""
     global ending
     ending = True
+
+
+def on_fork(reopen, close):
+    """Register the functions that reopen a handle's named objects and close its dropped ones."""
+    global reopen_named, close_named
+    reopen_named, close_named = reopen, close
+
+
+def _announce_exit():
+    announce_exit()
+
+
+cdef int announce_exits_of(Handle handle) except -1:
+    # Arranges that `exit` and `os._exit` are not recorded as the death of this client.
+    global exits_are_announced
+    replace_joined(handle.cluster, NULL)
+    replace_joined(NULL, handle.cluster)
+    if not exits_are_announced:
+        exits_are_announced = True
+        atexit(announce_exit)
+        call_before_immediate_exit(_announce_exit)
+    return 0
+
+
+def find_user(str name):
+    """Return the user id in the file names of the cluster of that name.
+
+    A process that has the cluster open and has dropped root first obtains its files (mem/user.h).
+    """
+    cdef Handle handle
+    for reference in list(handles.data):
+        handle = reference()
+        if handle is not None and handle.name == name and handle.cluster != NULL:
+            if dsm_cluster_running(handle.cluster):
+                dsm_user_claim(handle.space)
+    encoded = os.fsencode(name)
+    return dsm_user_find(encoded)
 
 
 cdef int wait_for_maker(str name, double began) except -1:
@@ -76,7 +157,7 @@ cdef class Handle:
         if self.owner and not dsm_cluster_forked(self.cluster) and not self.detached:
             dsm_cluster_stop(self.cluster)
             dsm_cluster_unlink_own(self.cluster)
-        dsm_cluster_leave(self.cluster)
+        leave_cluster(self.cluster)
 
     @staticmethod
     def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
@@ -122,6 +203,8 @@ cdef class Handle:
         self.owner = linger_ms is None
         self.detached = not self.owner
         self.set_up(name)
+        if not self.owner:
+            announce_exits_of(self)
         return self
 
     @staticmethod
@@ -135,6 +218,7 @@ cdef class Handle:
         cdef dsm_status status
         encoded = name.encode()
         cdef const char *text = encoded
+        find_user(name)
         began = time.monotonic()
         while True:
             with nogil:
@@ -146,6 +230,8 @@ cdef class Handle:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 2.0)
         self.set_up(name)
+        if node < 0:
+            announce_exits_of(self)
         return self
 
     def set_up(self, str name):
@@ -180,13 +266,21 @@ cdef class Handle:
         cdef dsm_status status = dsm_cluster_fork_join(self.cluster, slot, &fault)
         if status != DSM_OK:
             raise fault_error(status, &fault, self.name, 2.0)
-        for index in self.named:
-            dsm_sync_hold(self.space, index)
+        self.opening = 0  # the threads that were opening an object are the parent's
+        if self.named:
+            reopen_named(self)
+        self.dropped = []
+        if FORK_HOLDS in self.kept:
+            self.kept.pop(FORK_HOLDS).close()
+        announce_exits_of(self)
 
     def prepare_fork(self):
-        if self.cluster != NULL:
-            self.named = {index: count + 1 for index, count in self.named.items()}  # for the child
-            self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
+        if self.cluster == NULL:
+            return
+        if self.named and not dsm_cluster_forked(self.cluster):
+            close_named(self)
+            self.kept.setdefault(FORK_HOLDS, ForkHolds()).add(list(self.named))
+        self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
 
     def inherit_pins(self):
         if self.cluster != NULL:
@@ -198,6 +292,8 @@ cdef class Handle:
         if self.cluster != NULL:
             dsm_cluster_fork_end(self.cluster)
         self.fork_slot = DSM_NOBODY
+        if FORK_HOLDS in self.kept:
+            self.kept[FORK_HOLDS].finish_fork()
 
     def close(self):
         """Leaves the cluster. Views that were taken stay valid. Idempotent."""
@@ -207,7 +303,9 @@ cdef class Handle:
         self.cluster = NULL
         handles.discard(self)
         with nogil:
-            dsm_cluster_leave(cluster)
+            leave_cluster(cluster)
+        if FORK_HOLDS in self.kept:
+            self.kept.pop(FORK_HOLDS).close()
 
     @property
     def closed(self):

@@ -44,6 +44,9 @@ cdef extern from "node/registry.h" nogil:
     enum: DSM_CLIENTS_FIRST, DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_CLIENT
     dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, cbool *retired) noexcept
 
+cdef extern from "mem/user.h" nogil:
+    void dsm_user_tend(const dsm_space *space) noexcept
+
 cdef object readers = weakref.WeakSet()
 
 
@@ -164,6 +167,7 @@ cdef class Reader:
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
+                    dsm_user_tend(&cluster.space)
                 slices += 1
                 if (name != NULL and slices % SLICES_PER_NAME_CHECK == 0
                         and control_is_unlinked(&cluster.space, name)):

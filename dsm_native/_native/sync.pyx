@@ -7,13 +7,17 @@
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
-    dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_forked,
-    dsm_os_monotonic_ns, dsm_os_process_state, dsm_space,
+    DSM_STORE_FULL, DSM_TOO_MANY, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_forked, dsm_os_monotonic_ns, dsm_os_process_state, dsm_space,
 )
 from dsm_native._native.faults cimport fault_error, fault_text, raise_for
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.waiting cimport Call
 
+import weakref
+
+from dsm_native._native.fork_holds import ForkHolds
+from dsm_native._native.handle import on_fork
 from dsm_native.exceptions import UsageError
 
 include "durations.pxi"
@@ -21,6 +25,12 @@ include "durations.pxi"
 cdef extern from "sync/sync_names.h" nogil:
     dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) noexcept
     void dsm_sync_close(const dsm_space *space, uint32_t index) noexcept
+    void dsm_sync_release_deleted(dsm_call *call, uint32_t index) noexcept
+    dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes,
+                               dsm_sync *sync) noexcept
+
+cdef extern from "node/registry.h" nogil:
+    dsm_status dsm_registry_retire_dead(dsm_call *call) noexcept
 
 cdef extern from *:
     """
@@ -80,16 +90,60 @@ def take_by(Handle handle, bint died, *by):
         take(handle, died, *by)
 
 
-cdef int close_dropped(Handle handle) except -1:
-    # A thread that is opening a record may just have got one of them.
-    if handle.opening:
-        return 0
-    while handle.dropped:
+cdef dict open_objects = {}  # weak references by id, for a forked child
+cdef str holds_key = ForkHolds.KEY  # finalizers can run after the module's globals are gone
+
+
+cdef object close_dropped(Handle handle):
+    # Closes the records that neither this process nor its children need, and frees deleted ones.
+    cdef dsm_call call
+    if handle.cluster == NULL or dsm_cluster_forked(handle.cluster):
+        return
+    holds = handle.kept.get(holds_key, ())
+    if holds:
+        handle.dropped += holds.pop_expired()
+    # A thread that is opening a record may just have received one of these.
+    while handle.dropped and not handle.opening:
         index = handle.dropped.pop()
-        if index not in handle.named and handle.cluster != NULL:
-            if not dsm_cluster_forked(handle.cluster):
-                dsm_sync_close(handle.space, index)
-    return 0
+        if index in holds or index in handle.named or handle.cluster == NULL:
+            continue
+        if handle.opening:  # the check of the holds can run other threads
+            handle.dropped.append(index)
+            return
+        dsm_sync_close(handle.space, index)
+        call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+        dsm_sync_release_deleted(&call, index)
+
+
+def _reopen_inherited(Handle handle):
+    """Open the objects of a forked child under its own identity.
+
+    The parent may have exited, and their records may have been reused. The GIL stays held, so that
+    no thread uses an object before it is checked.
+    """
+    cdef SyncCore core
+    cdef dsm_call call = dsm_call_make(handle.space, <uint32_t>(handle.lock_timeout * 1000))
+    cdef dsm_status status
+    cdef dict counts = {}
+    error = None
+    inherited = [reference() for reference in list(open_objects.values())]
+    for core in inherited:
+        if core is None or core.handle is not handle:
+            continue
+        encoded = core.name.encode()
+        status = dsm_sync_reopen(&call, encoded, <uint32_t>len(encoded), &core.sync)
+        if status == DSM_OK:
+            counts[core.sync.index] = counts.get(core.sync.index, 0) + 1
+            continue
+        core.handle = Handle()  # a closed one, so that the object refuses every call
+        core.handle.name = handle.name
+        error = fault_error(status, &call.fault, core.name, handle.lock_timeout)
+    handle.named = counts
+    if error is not None:
+        raise error
+
+
+on_fork(_reopen_inherited, lambda handle: close_dropped(handle))
 
 
 cdef class SyncCore:
@@ -108,14 +162,21 @@ cdef class SyncCore:
         for i in range(6):
             request.settings[i] = settings[i] if i < len(settings) else 0
         request.heap_bytes = heap_bytes
+        if holds_key in handle.kept:
+            close_dropped(handle)
         handle.opening += 1
         with nogil:
             status = dsm_sync_open(&call.raw, &request, &self.sync)
+            if status == DSM_TOO_MANY or status == DSM_STORE_FULL:
+                # Processes that have exited unnoticed may be the last to have deleted objects open.
+                dsm_registry_retire_dead(&call.raw)
+                status = dsm_sync_open(&call.raw, &request, &self.sync)
         handle.opening -= 1
         call.check(status, name)
         self.handle = handle
         self.name = name
         handle.named[self.sync.index] = handle.named.get(self.sync.index, 0) + 1
+        open_objects[id(self)] = weakref.ref(self)
         if handle.dropped:
             close_dropped(handle)
         return 0
@@ -124,7 +185,10 @@ cdef class SyncCore:
         cdef Handle handle = self.handle
         if handle is None:  # it was not opened
             return
-        left = handle.named[self.sync.index] - 1
+        open_objects.pop(id(self), None)
+        left = handle.named.get(self.sync.index, 0) - 1
+        if left < 0:  # a forked child could not reopen it
+            return
         if left:
             handle.named[self.sync.index] = left
             return
@@ -133,10 +197,11 @@ cdef class SyncCore:
         close_dropped(handle)
 
     def delete(self):
-        """Gives the name back: whoever opens it from now on gets a new object.
+        """Release the name, so that the next process that opens it gets a new object.
 
-        Those who have this one open go on with it. Without `delete` a name comes back by itself,
-        once no process has it open and it holds nothing: no item, no owner, no flag that is set.
+        Processes that have this object open can keep using it. Its memory is freed when the last
+        of them drops it. Without `delete`, a name is released once no process has it open and it
+        holds no item, owner or set flag.
         """
         cdef Call call = Call(self.handle)
         cdef dsm_status status

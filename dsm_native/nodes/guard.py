@@ -9,10 +9,15 @@ ones.
 Servers are often stopped by sending SIGTERM to all their processes, and some exit immediately as if
 killed. The guard receives that signal too, and concludes that no new participant will come.
 
-The arguments are the control segment's descriptor, the seconds to wait after kills, and the command
-that removes the cluster. The linger time is read from the segment, because it can change.
+A guard that runs as root may be the last process that does. It therefore also responds when a
+worker has dropped root and requests the cluster's files (csrc/mem/user.h).
+
+The arguments are the control segment's descriptor, the seconds to wait after kills, a command that
+runs Python code, the code that completes such a request, and the code that removes the cluster. The
+linger time is read from the segment, because it can change.
 """
 
+import _thread
 import fcntl
 import os
 import struct
@@ -22,8 +27,10 @@ import time
 FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
+NEXT_USER_OFFSET = 448
 SEALED_BITS = 44
 LOOK_S = 0.25
+RETRY_S = 5.0
 
 
 def file_lock(descriptor: int, command: int, kind: int) -> int:
@@ -68,6 +75,14 @@ class Guard:
             time.sleep(LOOK_S)
         return False
 
+    def serve_user_change(self, command: list[str]) -> None:
+        """Run the command whenever a request is pending, until the files have another owner."""
+        while os.fstat(self.descriptor).st_uid == 0:
+            if any(os.pread(self.descriptor, 8, NEXT_USER_OFFSET)):
+                os.waitpid(os.posix_spawn(command[0], command, os.environ), 0)
+                time.sleep(RETRY_S)
+            time.sleep(LOOK_S)
+
     def watch(self, remove: list[str]) -> None:
         """Watch the cluster until it has ended."""
         while not self.gone():
@@ -84,4 +99,7 @@ if __name__ == "__main__":
     import signal  # only the guard process needs it
 
     signal.signal(signal.SIGTERM, guard.terminate)
-    guard.watch(sys.argv[3:])
+    *python, serve_code, remove_code = sys.argv[3:]
+    if os.geteuid() == 0:
+        _thread.start_new_thread(guard.serve_user_change, ([*python, serve_code],))
+    guard.watch([*python, remove_code])

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from dsm_native import attached
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._native.handle import Handle
+from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import (
     ABANDONED_S,
     LOCK_DESCRIPTOR,
@@ -134,6 +134,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     if sizes(handle)["linger"] / 1000 > LINGER_MAX_S:
         return
     remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
+    serve = f"import dsm_native._native.handle as h; h.Handle.attach({handle.name!r}, {VISITOR})"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
         interpreter(),
@@ -145,6 +146,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
         interpreter(),
         "-P",
         "-c",
+        serve,
         remove,
     ]
     start_guard(

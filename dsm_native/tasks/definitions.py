@@ -154,9 +154,18 @@ def _share(shared: _Shared, names: set[str]) -> None:
         shared.published[process, name] = current, _bindings(parts)
         _Shared.any_published = True
         for key in _keys_for_name(region, name, owner):
-            if not os.path.exists(f"/proc/{key.split(chr(0))[1]}"):
+            if not _is_running(int(key.split(chr(0))[1])):
                 with contextlib.suppress(KeyNotFoundError):
                     region.delete(key)
+
+
+def _is_running(pid: int) -> bool:
+    """Ask the kernel directly, because /proc may hide a running process."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return not isinstance(error, ProcessLookupError)
+    return True
 
 
 def _bindings(parts: list[Any]) -> list[_Binding]:

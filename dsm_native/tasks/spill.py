@@ -55,8 +55,10 @@ class SpillFile:
 
     @classmethod
     def create(cls) -> SpillFile | None:
-        """Create this process's file. Return None if the directory is not writable."""
+        """Create this process's file. Return None if that fails or nodes cannot open it."""
         try:
+            if os.stat("/proc/self/fd").st_uid != os.geteuid():
+                return None  # the kernel hides the descriptors of a process that changed its user
             try:
                 descriptor = os.open(folder(), os.O_TMPFILE | os.O_RDWR, 0o600)
             except OSError:  # some file systems lack O_TMPFILE

@@ -307,8 +307,40 @@ uint64_t dsm_os_capacity_bytes(void) {
   return 1ull << 30;
 }
 
+/* All simulated processes and files belong to root, and stay that way. */
 unsigned dsm_os_user(void) {
   return 0;
+}
+
+unsigned dsm_os_real_user(void) {
+  return 0;
+}
+
+unsigned dsm_os_group(void) {
+  return 0;
+}
+
+void dsm_os_user_switch(unsigned user, unsigned group) {
+  (void)user, (void)group;
+}
+
+bool dsm_os_name_owner(const char *name, unsigned *user) {
+  uint64_t bytes;
+  *user = 0;
+  return dsm_os_segment_size(name, &bytes) == DSM_OK;
+}
+
+bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user) {
+  *user = 0;
+  return segment->base != NULL;
+}
+
+void dsm_os_segment_give(const dsm_os_segment *segment, unsigned user) {
+  (void)segment, (void)user;
+}
+
+void dsm_os_segments_give(const char *name, unsigned user) {
+  (void)name, (void)user;
 }
 
 void dsm_sim_room_set(uint64_t bytes) {

@@ -231,6 +231,76 @@ static void test_naming(void) {
   }
 }
 
+#define LARGE_BYTES (300u * DSM_PAGE_BYTES)
+
+static void release_and_reuse(void *context) {
+  dsm_sync sync;
+  (void)context;
+  dsm_sync_release_all_deleted(&world.victim.call);
+  open_numbered(&world.victim, 3, LARGE_BYTES, &sync);
+}
+
+static void delete_and_close(fixture *by, const dsm_sync *sync) {
+  CHECK_EQUAL(dsm_sync_delete(&by->call, sync), DSM_OK);
+  dsm_sync_close(by->call.space, sync->index);
+}
+
+/* A kill while deleted objects are freed and their records are reused loses no memory, leaves no
+ * old bytes for the next object, and does not touch a neighbor. */
+static bool try_releasing(void *context, unsigned at) {
+  dsm_sync kept, array, queue, next;
+  bool more;
+  (void)context;
+  fixture *by = &world.owner;
+  dsm_sim_process_run(world.owner_pid);
+  CHECK_EQUAL(open_numbered(by, 1, 8, &kept), DSM_OK);
+  kept.heap[0] = 7;
+  CHECK_EQUAL(open_queue(by, "deleted", 0, &queue), DSM_OK);
+  CHECK_EQUAL(dsm_sync_queue_put(&by->call, &queue, 6, "k", 1, &more), DSM_OK);
+  uint64_t before = dsm_sim_backed_bytes() - DSM_SYNC_BLOCK_BYTES;
+  for (int i = 0; i < 200; i++)
+    CHECK_EQUAL(dsm_sync_queue_put(&by->call, &queue, 6, "k", 1, &more), DSM_OK);
+  CHECK_EQUAL(open_numbered(by, 2, LARGE_BYTES, &array), DSM_OK);
+  memset(array.heap, 1, LARGE_BYTES);
+  delete_and_close(by, &queue);
+  delete_and_close(by, &array);
+  dsm_sim_process_run(world.victim_pid);
+  bool left = crash_jump(at, release_and_reuse, NULL);
+  snprintf(fixture_story, sizeof fixture_story, "releasing, point %u %s", at, crash_point_name());
+  dsm_sim_process_kill(world.victim_pid);
+  dsm_sim_process_run(world.first_pid);
+  by = &world.first;
+  fixture_retire_dead(by);
+  CHECK_EQUAL(open_numbered(by, 3, LARGE_BYTES, &next), DSM_OK);
+  CHECK(!memchr(next.heap, 1, LARGE_BYTES));
+  delete_and_close(by, &next);
+  dsm_sync_release_deleted(&by->call, next.index);
+  CHECK(dsm_sim_backed_bytes() <= before + DSM_PAGE_BYTES); /* the scan backs one page of words */
+  CHECK_EQUAL(kept.heap[0], 7);
+  return left;
+}
+
+static void test_releasing(void) {
+  begin(14);
+  CHECK(crash_each(1, 1, try_releasing, NULL) > 8);
+  end();
+}
+
+/* A process that has only borrowed a record cannot lock the object that replaced it. */
+static void test_borrowed_record_is_reused(void) {
+  dsm_sync queue, borrowed, array;
+  begin(15);
+  fixture *by = &world.owner;
+  dsm_sim_process_run(world.owner_pid);
+  CHECK_EQUAL(open_queue(by, "deleted", 0, &queue), DSM_OK);
+  CHECK_EQUAL(dsm_sync_at(&by->call, queue.index, &borrowed), DSM_OK);
+  delete_and_close(by, &queue);
+  CHECK_EQUAL(open_numbered(by, 1, 8, &array), DSM_OK);
+  CHECK_EQUAL(array.index, queue.index);
+  CHECK_EQUAL(dsm_sync_take(&by->call, &borrowed), DSM_NOT_FOUND);
+  end();
+}
+
 /* Every word of a queue, one flipped bit at a time: told as damage or without effect. */
 static void test_damage(void) {
   begin(10);
@@ -358,6 +428,8 @@ int main(void) {
   test_making();
   test_many_names();
   test_naming();
+  test_releasing();
+  test_borrowed_record_is_reused();
   test_damage();
   test_slots_taken_anew();
   test_stopped_inside();

@@ -10,6 +10,7 @@ from members import kinds
 from processes import collected, eventually, gone, node_pids, run, started
 
 import dsm_native as dsm
+from dsm_native.cluster.cluster import visit
 
 SMALL = "nodes=2, stripes=64"
 STATE_OFFSET = 184  # docs/segment-format.md, which a test compares with the code
@@ -217,11 +218,17 @@ def test_attached_handles_learn_that_the_cluster_stopped(name):
     other.close()
 
 
-def test_the_table_of_participants_has_an_end(name):
+def test_the_table_of_participants_has_an_end(name, tmp_path):
     with dsm.Cluster(nodes=1, name=name, stripes=1) as cluster:
         handles = [dsm.attach(name) for _ in range(192)]
         with pytest.raises(dsm.LimitError, match="192"):
             dsm.attach(name)
+        with visit(name) as observer:  # the commands of `dsm` use reserved slots
+            assert len(observer.stats()["participants"]) == 2 + 192 + 1
+            assert observer.check().clean
+            assert observer.checkpoint(tmp_path).objects == 0
+            with pytest.raises(dsm.LimitError, match="192"):
+                observer.submit(int).result()
         handles.pop().close()
         again = dsm.attach(name)
         again["k"] = 1

@@ -117,7 +117,7 @@ def test_a_damaged_control_segment_is_told_by_the_nodes(part):
         if part in ranges:
             start, end = ranges[part]
         else:
-            routes = 4096 + 256 * 128  # docs/segment-format.md: behind header and participants
+            routes = 40_960  # docs/segment-format.md: behind header and participants
             record = control.bytes.find(b"default", routes) - 20  # where a region's name stands
             start, end = (record, record + 256) if part == "regions" else (routes, routes + 16 * 8)
         before = control.bytes[start:end]

@@ -1,0 +1,148 @@
+"""A cluster that root has created keeps working after its processes drop their privileges."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from processes import ROOT, environment
+
+PRELUDE = """
+import os, subprocess, sys, time, traceback, numpy, dsm_native as dsm
+USER, STRANGER = 54321, 54322
+
+def drop(user=USER):
+    os.setgroups([])
+    os.setgid(user)
+    os.setuid(user)
+
+def in_child(work):
+    if (pid := os.fork()) == 0:
+        try:
+            work()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+
+def files():
+    stats = [entry.stat() for entry in os.scandir("/dev/shm")]
+    return {(info.st_uid, info.st_mode & 0o777) for info in stats}
+
+def finds(user):
+    command = [sys.executable, "-m", "dsm_native", "stat", "shop"]
+    return subprocess.run(command, user=user, group=user, capture_output=True).returncode == 0
+
+def fill(cluster, name, value):
+    with cluster.array(name, (4,), "int64").writing() as numbers:
+        numbers[:] = value
+
+def first_of(cluster, name):
+    with cluster.array(name).reading() as numbers:
+        return int(numbers[0])
+
+def use(cluster):
+    assert first_of(cluster, "early") == 7
+    with cluster.array("late", (4,), "int64").notifier() as changed:
+        fill(cluster, "late", 8)
+        changed.acquire(0)
+    with cluster.lock("jobs"):
+        cluster["large"] = bytes(1 << 20)
+    assert cluster.submit(os.getuid).result() == USER
+    assert cluster.submit(len, numpy.ones(1 << 17)).result() == 1 << 17
+    with dsm.attach("shop") as again:
+        assert len(again["large"]) == 1 << 20
+"""
+
+
+def expose(paths):
+    """Return shell commands that let any user reach the paths, in a private mount namespace."""
+    closed = {}
+    for path in map(Path.resolve, map(Path, paths)):
+        for child in [*reversed(path.parents), path][2:]:
+            if not child.parent.stat().st_mode & 0o001:
+                closed.setdefault(child.parent, set()).add(child.name)
+    commands = []
+    for folder, names in sorted(closed.items()):
+        commands += [f"cd {shlex.quote(str(folder))}", 'mount -t tmpfs tmpfs "$PWD"']
+        for name in map(shlex.quote, names):
+            commands += [f'mkdir "$PWD"/{name}', f'mount -c --rbind {name} "$PWD"/{name}']
+    return commands
+
+
+def run_as_root(source):
+    """Run a script with its own /dev/shm, and with a /proc that hides other users' processes."""
+    setup = ["mount -t tmpfs tmpfs /dev/shm", "mount -t proc -o hidepid=2 proc /proc"]
+    setup += [*expose([sys.base_prefix, sys.prefix, ROOT]), "cd /"]
+    shell = ["unshare", "-m", "sh", "-ec"]
+    probe = ";".join([*setup, "chown 54321 /dev/shm"])
+    if os.geteuid() or subprocess.run([*shell, probe], capture_output=True).returncode:
+        pytest.skip("needs root and a mount namespace")
+    result = subprocess.run(
+        [*shell, ";".join([*setup, 'exec "$@"']), "sh", sys.executable, "-c", PRELUDE + source],
+        env=environment(), capture_output=True, text=True, timeout=120, check=False,
+    )  # fmt: skip
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+
+
+def test_tasks_of_a_dropped_worker_use_a_nearly_full_shared_memory():
+    """Nodes cannot open the temporary file of such a worker, so it must not prefer that file."""
+    run_as_root("""
+subprocess.run(["mount", "-o", "remount,size=56m", "/dev/shm"], check=True)
+drop()
+with dsm.open("shop", stripes=16, replication_factor=1) as cluster, open("/dev/shm/x", "w") as file:
+    free = os.statvfs("/dev/shm").f_bavail * 4096
+    os.posix_fallocate(file.fileno(), 0, free - (12 << 20))
+    assert cluster.submit(len, numpy.ones(1 << 17)).result() == 1 << 17
+""")
+
+
+def test_a_worker_of_a_root_server_drops_before_its_first_use():
+    run_as_root("""
+with dsm.open("shop", stripes=16, replication_factor=1) as cluster:
+    in_child(lambda: fill(cluster, "early", 7))
+    in_child(drop)  # a child that does not use the cluster gets nothing
+    assert files() == {(0, 0o600)}
+    in_child(lambda: (drop(), use(cluster)))
+    assert first_of(cluster, "late") == 8
+    cluster.array("of root", (4,), "int64")
+    assert files() == {(USER, 0o600)}
+    assert (finds(USER), finds(STRANGER)) == (True, False)
+    assert cluster.failures() == []
+assert not files()
+""")
+
+
+def test_the_only_client_drops_after_its_first_use():
+    run_as_root("""
+with dsm.open("shop", stripes=16, replication_factor=1) as cluster:
+    fill(cluster, "early", 7)
+    drop()
+    fill(cluster, "late", 8)  # only the guard is still root
+    assert files() == {(USER, 0o600)}
+assert not files()
+""")
+
+
+def test_the_owner_drops_and_its_nodes_follow():
+    run_as_root("""
+with dsm.Cluster(2, name="shop", stripes=16, faults=True) as cluster:
+    fill(cluster, "early", 7)
+    drop()
+    cluster.array("late", (4,), "int64")
+    while not all(os.path.exists(f"/proc/{node.pid}") for node in cluster.nodes):
+        time.sleep(0.01)  # hidden until it has switched
+    use(cluster)
+    cluster.add_node()
+    votes = cluster.region("votes", protocol="raft")
+    votes["yes"] = 1
+    cluster.faults.kill(0)
+    votes["yes"] = 2
+    assert files() == {(USER, 0o600)}
+assert not files()
+""")
