@@ -41,7 +41,7 @@ class Mutex(CacheMutex):
         self._held: tuple[RegionCore, int] | None = None  # and the version of the holder's entry
 
     def _mutexes(self) -> RegionCore:
-        return kept_region(self._backend._cache.handle, _MUTEXES)
+        return kept_region(self._backend._cache._handle, _MUTEXES)
 
     def acquire(self, wait: bool = True) -> bool:
         """Take the lock. Without `wait`, return False if it is held."""
@@ -53,7 +53,7 @@ class Mutex(CacheMutex):
                 if not wait:
                     return False
                 with contextlib.suppress(ClosedError):  # the next attempt opens the cluster again
-                    watch_holder(mutexes.handle, holder[0])
+                    watch_holder(mutexes._handle, holder[0])
                     await_change(mutexes, self._key, version)
                 continue
             try:

@@ -478,7 +478,7 @@ CLUSTERS = {
     "metrics": lambda c, n: counted(n),
     "generate_latest": lambda c, n: b"dsm_node_up" in prometheus.generate_latest(n),
     "Pool": lambda c, n: Pool(cluster=n).apply(dsm.current).name,
-    "Manager": lambda c, n: Manager(n).Lock().handle.name,
+    "Manager": lambda c, n: Manager(n).Lock()._handle.name,
     "joblib": lambda c, n: ClusterBackend(n).cluster.name,
     "chaos.Plan": lambda c, n: chaos.Plan(name=n).name,
 }

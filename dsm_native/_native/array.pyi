@@ -72,7 +72,7 @@ class ArrayBlock:
 class ArrayCore:
     """Exports the ndarray from `_buffer_source()` through the buffer protocol."""
 
-    handle: Handle
+    _handle: Handle
     name: str
     def __new__(cls, handle: Handle, name: str, *rest: Any) -> Self: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...

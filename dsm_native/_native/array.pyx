@@ -361,12 +361,16 @@ cdef class ArrayBlock:
 cdef class ArrayCore:
     """Exports the ndarray from `_buffer_source()` through the buffer protocol."""
 
-    cdef readonly Handle handle
+    cdef Handle handle
     cdef readonly str name
 
     def __cinit__(self, Handle handle, str name, *rest):
         self.handle = handle
         self.name = name
+
+    @property
+    def _handle(self):
+        return self.handle
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         PyObject_GetBuffer(self._buffer_source(), buffer, flags)

@@ -223,9 +223,9 @@ cdef class Copy:
 cdef class CacheCore:
     """The native methods of `dsm_native.Cache`."""
 
-    cdef readonly Handle handle
+    cdef Handle handle
     cdef readonly str name
-    cdef readonly uint16_t index
+    cdef uint16_t index
     cdef readonly uint32_t replication_factor
     cdef public long _hits, _misses
     cdef public bint _idle  # this process has not used the cache yet
@@ -253,7 +253,15 @@ cdef class CacheCore:
         dsm_cache_set_traits(handle.space, &self.cache, traits)
 
     @property
-    def number(self):
+    def _handle(self):
+        return self.handle
+
+    @property
+    def _index(self):
+        return self.index
+
+    @property
+    def _number(self):
         """The number of the cache's region in its cluster."""
         return self.index
 

@@ -45,7 +45,7 @@ def complete_task(task):
     False if that one cannot take it just now.
     """
     receiver = task.receiver
-    if receiver is not None and not receiver.complete(task):
+    if receiver is not None and not receiver._complete(task):
         return False
     task.completed()
     return True
@@ -84,7 +84,7 @@ def complete(future, task, tellings, callbacks):
             else:
                 telling.tell()
         if future._done_callbacks:
-            callbacks.put(future.call_back)
+            callbacks.put(future._run_callbacks)
     finally:
         lock.release()
     return True

@@ -273,10 +273,10 @@ cdef class MirrorReader(RegionReader):
         self.ready()
         return RegionReader.view(self, key)
 
-    def stripe_keys(self, stripe):
+    def _keys_in_stripe(self, stripe):
         """List of the keys in one stripe of the copy."""
         self.ready()
-        return RegionReader.stripe_keys(self, stripe)
+        return RegionReader._keys_in_stripe(self, stripe)
 
 
 cdef class MirrorWriter(RegionCore):

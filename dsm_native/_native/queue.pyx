@@ -385,7 +385,7 @@ cdef class QueueCore(SyncCore):
         """The maximum number of waiting items, or 0 if only memory limits it."""
         return self.sync.settings[0]
 
-    def counts(self):
+    def _counts(self):
         """(items that wait to be taken, items that are not done), at one instant."""
         cdef Attempt what
         what.action = -1

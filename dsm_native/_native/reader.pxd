@@ -11,9 +11,9 @@ cdef int level_of(object consistency) except -1
 
 
 cdef class RegionReader:
-    cdef readonly Handle handle
+    cdef Handle handle
     cdef readonly str name
-    cdef readonly uint16_t index
+    cdef uint16_t index
     cdef readonly uint32_t replication_factor
     cdef readonly bint allow_pickle
     cdef uint32_t stamp_bytes  # that values end with; 0, or 8 in a copy of a replicated region

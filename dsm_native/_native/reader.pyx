@@ -160,7 +160,15 @@ cdef class RegionReader:
         self.allow_pickle = allow_pickle
 
     @property
-    def number(self):
+    def _handle(self):
+        return self.handle
+
+    @property
+    def _index(self):
+        return self.index
+
+    @property
+    def _number(self):
         """The region's index in its cluster, which also identifies its key locks."""
         return self.index
 
@@ -488,7 +496,7 @@ cdef class RegionReader:
 
     # ---- listing ------------------------------------------------------------------------------
 
-    def stripe_keys(self, uint32_t stripe):
+    def _keys_in_stripe(self, uint32_t stripe):
         """Return the keys of one stripe as a list that was true at one instant."""
         return self._stripe_keys(stripe, False)
 
@@ -508,7 +516,7 @@ cdef class RegionReader:
     def __iter__(self):
         """Yield each key that is present throughout exactly once, without stopping writers."""
         for stripe in range(self.handle.stripes):
-            yield from self.stripe_keys(stripe)
+            yield from self._keys_in_stripe(stripe)
 
     def _iter_items(self):
         """Yield (key, value) pairs. Each value is read when its turn comes, so a key that was

@@ -100,7 +100,7 @@ cdef class BarrierCore(SyncCore):
         """How many must arrive."""
         return self.sync.settings[0]
 
-    def state(self):
+    def _state(self):
         """(how many wait, whether it is broken), as of about now."""
         cdef dsm_sync_barrier_state state
         handle_ready(self.handle)

@@ -125,7 +125,7 @@ cdef class ReplicaCore(ReplicaReader):
 
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
                         double limit):
-        nodes = self.nodes()
+        nodes = self._member_nodes()
         if (record.stamp and status in (DSM_STORE_FULL, DSM_OS, DSM_CORRUPT)
                 and not self.withdraw(record)):
             return ReplicaBehindError(

@@ -6,7 +6,7 @@ from dsm_native._native.reader cimport RegionReader
 
 cdef class ReplicaReader(RegionReader):
     cdef dsm_group group
-    cdef readonly unsigned seat  # whose copy this handle reads: its home
+    cdef unsigned seat  # whose copy this handle reads: its home
     cdef uint64_t owed[5]        # what the home must have before the next call, by stamps of logs
     cdef bint owes               # whether that may be more than it has
 

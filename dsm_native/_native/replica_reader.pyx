@@ -83,7 +83,11 @@ cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
 cdef class ReplicaReader(RegionReader):
     """Reads of a replicated region at one replica. See `ReplicatedRegion`."""
 
-    def join(self, uint32_t region, unsigned seat):
+    @property
+    def _seat(self):
+        return self.seat
+
+    def _join_group(self, uint32_t region, unsigned seat):
         """Bind this handle to a region's replica group, with replica `seat` as its home."""
         cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
@@ -118,11 +122,11 @@ cdef class ReplicaReader(RegionReader):
         return self.group.level == DSM_LEVEL_SEQUENTIAL
 
     @property
-    def number(self):
+    def _number(self):
         """The index of the region itself, not that of a replica."""
         return self.group.region
 
-    def nodes(self):
+    def _member_nodes(self):
         """Return the node of each replica."""
         handle_ready(self.handle)
         return [dsm_group_node(self.handle.space, &self.group, seat)
@@ -252,7 +256,7 @@ cdef class ReplicaReader(RegionReader):
 
     def _behind_error(self, subject, unsigned seat, limit, what, holder=0):
         """Return the error for a lagging replica. `holder` is the pid that has locked it."""
-        node = self.nodes()[seat]
+        node = self._member_nodes()[seat]
         records, seconds, lost = self._lags()[seat]
         state = ("it awaits a repair from a replica that is cut off or still sending" if lost else
                  f"{records:,} records are missing, the oldest for {seconds:.3g} s")
@@ -298,7 +302,7 @@ cdef class ReplicaReader(RegionReader):
             if (dsm_os_monotonic_ns() - start) * 1e-9 >= limit:
                 raise UnreachableError(
                     f"cannot read region {self.name!r}: no majority of its members answered node "
-                    f"{self.nodes()[self.seat]} within {limit:.3g} s; use "
+                    f"{self._member_nodes()[self.seat]} within {limit:.3g} s; use "
                     "consistency=\"sequential\" to read that node's replica"
                 )
             PyErr_CheckSignals()
@@ -342,7 +346,7 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         raise_for(dsm_ends(&call, &self.group, self.seat, stamps, &behind), &call, self.name)
-        nodes = self.nodes()
+        nodes = self._member_nodes()
         found = []
         for log in range(self.group.log_count):
             origin = nodes[0 if self.group.level == DSM_LEVEL_SEQUENTIAL else log]
@@ -423,7 +427,7 @@ cdef class ReplicaReader(RegionReader):
         ready_to_read(self, consistency)
         return RegionReader.view(self, key)
 
-    def stripe_keys(self, stripe):
+    def _keys_in_stripe(self, stripe):
         """Return the keys of one stripe in the home replica."""
         ready_to_read(self, None)
-        return RegionReader.stripe_keys(self, stripe)
+        return RegionReader._keys_in_stripe(self, stripe)

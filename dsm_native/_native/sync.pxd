@@ -167,7 +167,7 @@ cdef inline Attempt attempt_at(int action, uint32_t number) noexcept:
 
 # A record in this process; what all kinds have in common.
 cdef class SyncCore:
-    cdef readonly Handle handle
+    cdef Handle handle
     cdef readonly str name
     cdef dsm_sync sync
     cdef object __weakref__

@@ -196,6 +196,10 @@ cdef class SyncCore:
         handle.dropped.append(self.sync.index)
         close_dropped(handle)
 
+    @property
+    def _handle(self):
+        return self.handle
+
     def delete(self):
         """Release the name, so that the next process that opens it gets a new object.
 
@@ -210,7 +214,7 @@ cdef class SyncCore:
         call.check(status, self.name)
 
     @property
-    def index(self):
+    def _index(self):
         """Number of the record in the control segment."""
         return self.sync.index
 

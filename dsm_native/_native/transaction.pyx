@@ -393,8 +393,8 @@ cdef class TransactionCore:
 cdef class TransactionView:
     """A transaction's view of one region. See `dsm_native.TransactionRegion`."""
 
-    cdef readonly TransactionCore core
-    cdef readonly object region_handle
+    cdef TransactionCore core
+    cdef object region_handle
     cdef dict accesses
     cdef uint16_t index
     cdef uint32_t replicas
@@ -402,10 +402,10 @@ cdef class TransactionView:
 
     def __init__(self, region, timeout=None, TransactionCore core=None):
         if core is None:
-            core = TransactionCore(region.handle, timeout)
+            core = TransactionCore(region._handle, timeout)
         self.core = core
         self.region_handle = region
-        self.index = region.index
+        self.index = region._index
         self.replicas = region.replication_factor
         self.allow_pickle = region.allow_pickle
         found = core.views.get(self.index)
@@ -449,6 +449,10 @@ cdef class TransactionView:
         if access.raw.kind == DSM_ACCESS_PUT:
             return access.written()
         return MISSING
+
+    @property
+    def _core(self):
+        return self.core
 
     def get(self, key, default=None):
         """Read a key in the transaction.

@@ -105,11 +105,11 @@ cdef class Patience(Call):
 
 def version_of(region, key):
     """The version of the key, 0 if it is absent."""
-    cdef Handle handle = region.handle
+    cdef Handle handle = region._handle
     cdef dsm_key encoded
     cdef unsigned char scratch[8]
     handle_ready(handle)
-    _keep = encode_sought_key(key, scratch, handle, region.index, &encoded)
+    _keep = encode_sought_key(key, scratch, handle, region._index, &encoded)
     cdef dsm_call call = dsm_call_make(handle.space, 0)
     cdef uint64_t version = 0
     cdef dsm_status status = dsm_read_version(&call, &encoded, &version)
@@ -126,7 +126,7 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
     A key that is absent is "gone" if newer_than is above 0, and else waited for. once: returns
     None at any ring too, for who waits for a death as well.
     """
-    cdef Handle handle = region.handle
+    cdef Handle handle = region._handle
     cdef dsm_key encoded
     cdef unsigned char scratch[8]
     cdef dsm_status status
@@ -137,7 +137,7 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
     cdef double left
     cdef bint slept = False
     handle_ready(handle)
-    _keep = encode_key(key, scratch, handle, region.index, &encoded)
+    _keep = encode_key(key, scratch, handle, region._index, &encoded)
     stripe = dsm_key_stripe(handle.space, encoded.hash)
     while True:
         handle_ready(handle)
@@ -178,9 +178,9 @@ cdef class Awaited:
     def __cinit__(self, region, key):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
-        self.handle = region.handle
+        self.handle = region._handle
         handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle, region.index, &encoded)
+        _keep = encode_key(key, scratch, self.handle, region._index, &encoded)
         self.index = <uint32_t>1 << 31 | <uint32_t>encoded.hash >> 2
 
     def __enter__(self):

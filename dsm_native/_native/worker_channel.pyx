@@ -83,7 +83,7 @@ cdef class Task(Outcome):
     """
 
     cdef public Function function
-    cdef public object receiver       # .complete(task) takes it, answered; None: nobody wants it
+    cdef public object receiver       # ._complete(task) takes it, answered; None: nobody wants it
     cdef public Py_ssize_t index  # the receiver's; how many there were here, if it has none
     cdef public object body       # bytes, or with codec 0 the plain argument itself
     cdef public uint8_t codec
@@ -707,7 +707,7 @@ cdef class MapResults:
             self.unfinished.discard(self)
         return 0
 
-    def complete(self, Task task):
+    def _complete(self, Task task):
         """Takes an answered task."""
         self.take(task)
         return True

@@ -112,7 +112,7 @@ class Array(ArrayCore):
         return self._opened
 
     def _find(self) -> tuple[ArrayMap, np.ndarray[Any, Any]] | None:
-        found = find_array(self.handle, self.name)
+        found = find_array(self._handle, self.name)
         return None if found is None else self._remember(found)
 
     def _build(self) -> tuple[ArrayMap, np.ndarray[Any, Any]]:
@@ -383,11 +383,11 @@ class Array(ArrayCore):
         rows, step, count = rows_of(mapping.shape, self.order), self.tile_rows, mapping.tile_count
         living = [
             entry["node"]
-            for entry in self.handle.participants()
+            for entry in self._handle.participants()
             if entry["node"] is not None
             and entry["alive"]
-            and node_state(self.handle, entry["node"]) == "up"
-        ] or list(node_table(self.handle))
+            and node_state(self._handle, entry["node"]) == "up"
+        ] or list(node_table(self._handle))
         for number in range(count):
             part = slice(number * step, min((number + 1) * step, rows))
             index = (part,) if self.order == "C" else (..., part)
@@ -518,10 +518,10 @@ class Array(ArrayCore):
         Returns:
             The number of problems, the number repaired, and their descriptions.
         """
-        return check_array(self.handle, self.name, repair)[:3]
+        return check_array(self._handle, self.name, repair)[:3]
 
     def __repr__(self) -> str:
-        return f"<Array {self.name!r} of cluster {self.handle.name!r}>"
+        return f"<Array {self.name!r} of cluster {self._handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_array, (self.handle.name, self.name)
+        return reattach_array, (self._handle.name, self.name)

@@ -104,10 +104,10 @@ def await_batch(cache: Cache[Any, Any], key: Any = NO_VALUE) -> bool:
     Raises:
         LockTimeoutError: If the batch did not finish in time.
     """
-    batches = kept_region(cache.handle, _BATCHES)
-    if not batches.get(cache.index, 0) & 1:
+    batches = kept_region(cache._handle, _BATCHES)
+    if not batches.get(cache._index, 0) & 1:
         return False
-    if key is not NO_VALUE and key not in batches.get((cache.index, "keys"), ()):
+    if key is not NO_VALUE and key not in batches.get((cache._index, "keys"), ()):
         return False
     _run_exclusively(cache, lambda: None)
     return True
@@ -184,10 +184,10 @@ def read_batch(cache: Cache[Any, Any], keys: list[Any]) -> dict[Any, Any]:
         values = zip(keys, cache.get_many(keys, NO_VALUE), strict=True)
         await_batch(cache, only_key)
         return {key: value for key, value in values if value is not NO_VALUE}
-    batches = kept_region(cache.handle, _BATCHES)
-    sequence = batches.get(cache.index, 0)
+    batches = kept_region(cache._handle, _BATCHES)
+    sequence = batches.get(cache._index, 0)
     entries = [] if sequence & 1 else _stable_entries(cache, keys)
-    if not entries or batches.get(cache.index, 0) != sequence:
+    if not entries or batches.get(cache._index, 0) != sequence:
         entries.clear()
         _run_exclusively(cache, lambda: entries.extend(_stable_entries(cache, keys)))
     found = {}
@@ -216,7 +216,7 @@ def _write(
     record: tuple[float, bytes] | None,
     write: Callable[[], object],
 ) -> None:
-    batches, number = kept_region(cache.handle, _BATCHES), cache.index
+    batches, number = kept_region(cache._handle, _BATCHES), cache._index
 
     def write_with_odd_sequence() -> None:
         batches[number, "keys"] = keys
@@ -246,25 +246,25 @@ def _discard(batches: RegionCore, key: tuple[int, str]) -> None:
 
 def _complete(cache: Cache[Any, Any], batches: RegionCore) -> None:
     """Complete the batch of a writer that was killed or interrupted."""
-    keys = batches.get((cache.index, "keys"), ())
+    keys = batches.get((cache._index, "keys"), ())
     try:
-        expires, pickled = batches[cache.index, "values"]
+        expires, pickled = batches[cache._index, "values"]
         for key, value in zip(keys, pickle.loads(pickled), strict=True):
             cache.put(key, value, ttl=max(expires - cache._now(), 1e-9))
     except LockTimeoutError:
         raise
     except Exception:  # there are no values, or this process cannot unpickle or store them
         cache.invalidate(*keys)
-    _finish(batches, cache.index)
+    _finish(batches, cache._index)
 
 
 def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None:
     """Call work() with the cache's batch lock held and no batch pending."""
-    handle, name = cache.handle, f"{_BATCHES}{cache.index}"
+    handle, name = cache._handle, f"{_BATCHES}{cache._index}"
     batches = kept_region(handle, _BATCHES)
 
     def complete_and_work() -> None:
-        if batches.get(cache.index, 0) & 1:
+        if batches.get(cache._index, 0) & 1:
             _complete(cache, batches)
         work()
 

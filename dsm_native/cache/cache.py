@@ -549,7 +549,7 @@ class Cache(CacheBase, Region[Key, Value]):
 
     def cache_info(self) -> CacheInfo:
         """Return this process's hits and misses, and the cache's bound and number of entries."""
-        bound = lookup(self.handle, BOUNDS, self.name)
+        bound = lookup(self._handle, BOUNDS, self.name)
         limit = SizeLimit(*bound).limit if bound else None
         return CacheInfo(self._hits, self._misses, limit, self._stored_count())
 
@@ -566,10 +566,10 @@ class Cache(CacheBase, Region[Key, Value]):
         self._notifier.stop()
 
     def __repr__(self) -> str:
-        return f"<Cache {self.name!r} of cluster {self.handle.name!r}>"
+        return f"<Cache {self.name!r} of cluster {self._handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_cache, (self.handle.name, self.name, self._settings._asdict())
+        return reattach_cache, (self._handle.name, self.name, self._settings._asdict())
 
 
 def reattach_cache(cluster: str, name: str, settings: dict[str, Any]) -> Any:

@@ -67,7 +67,7 @@ class Entries(CacheCore):
         super().__init__(
             handle,
             name,
-            self._objects.index,
+            self._objects._index,
             self._objects.replication_factor,
             disposable=as_region is None and FAILURES + name not in known,
             yields=as_region is None or as_region["max_bytes"] is not None,

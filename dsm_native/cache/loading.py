@@ -91,7 +91,7 @@ class Request:
         ):
             return False
         self._awaited = holders[0]
-        watch_holder(self.cache.handle, holders[0][PID])
+        watch_holder(self.cache._handle, holders[0][PID])
         return True
 
     def finish(self, loaded: Any) -> None:

@@ -98,7 +98,7 @@ class Maintenance:
     def needed(self) -> bool:
         """Return whether the cache is still open."""
         caches = self._served()
-        return not self._stopped and bool(caches) and not caches[-1].handle.closed
+        return not self._stopped and bool(caches) and not caches[-1]._handle.closed
 
     def run(self, now: float) -> None:
         """Do one round of work."""
@@ -129,7 +129,7 @@ class Maintenance:
         busy_at = time.monotonic()
         while not self._stopped and time.monotonic() - busy_at < _SAVER_LINGER_S:
             caches = self._served()
-            if not caches or caches[-1].handle.closed:
+            if not caches or caches[-1]._handle.closed:
                 return
             with contextlib.suppress(DSMError):
                 if caches[-1]._dirty_count():

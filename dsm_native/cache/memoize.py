@@ -54,7 +54,7 @@ class _Place:
         return _Place, (self.name, self.cluster, self.settings)
 
     def open(self) -> Cache[str, Any]:
-        if self.cache is None or self.cache.handle.closed:
+        if self.cache is None or self.cache._handle.closed:
             cluster = attached.only(self.cluster, f"memoize({self.name!r})")
             self.cache = open_cache(cluster._handle, self.name, self.settings)
         return self.cache

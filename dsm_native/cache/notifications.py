@@ -50,7 +50,7 @@ class Notifier:
         """Return a reader of the messages that are sent from now on."""
         from dsm_native.sync.channels import open_channel
 
-        channel = open_channel(self._cache.handle, f"cache:{self._cache.name}", None, None)
+        channel = open_channel(self._cache._handle, f"cache:{self._cache.name}", None, None)
         self._cache._listen()
         return channel
 
@@ -85,7 +85,7 @@ class Notifier:
                 continue
 
     def _refresh(self, reader: Channel) -> None:
-        if not self._cache.handle.closed:
+        if not self._cache._handle.closed:
             kind, key = reader.get(timeout=_SLICE_S)
             if kind == "update" and self._cache._has_copy(key):
                 self._cache._refresh_copy(key)

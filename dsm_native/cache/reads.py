@@ -27,7 +27,7 @@ def publish_reads(cache: CacheBase) -> None:
         for index, count in enumerate((cache._hits, cache._misses)):
             # `cache_clear` of a memoized function resets the counts.
             if new := count - published[index] if count >= published[index] else count:
-                kept_region(cache.handle, _REGION).add((cache.name, index), new, timeout=0)
+                kept_region(cache._handle, _REGION).add((cache.name, index), new, timeout=0)
             published[index] = count
 
 

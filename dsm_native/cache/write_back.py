@@ -110,7 +110,7 @@ class WriteBackCache(Cache[Key, Value]):
     def _save_backlog(self, timeout: float | None, store_is_full: bool) -> None:
         """Slow a writer down to the pace of the backing store."""
         if store_is_full or self._dirty_count() > BACKLOG_MAX:
-            limit = self.handle.lock_timeout if timeout is None else timeout
+            limit = self._handle.lock_timeout if timeout is None else timeout
             most = None if store_is_full else BATCH
             run_locked(self._saving, limit, lambda: self._save(self._dirty_tickets(0, most)))
 
@@ -166,7 +166,7 @@ class WriteBackCache(Cache[Key, Value]):
 
     def _ensure_standby(self) -> None:
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
-        if STANDBY + self.name in self.handle.kept or isinstance(self._settings.store, dict):
+        if STANDBY + self.name in self._handle.kept or isinstance(self._settings.store, dict):
             return
         from dsm_native.nodes.lifetimes import start_standby
         from dsm_native.tasks.pickling import pickled
@@ -174,7 +174,7 @@ class WriteBackCache(Cache[Key, Value]):
         program = os.path.join(os.path.dirname(__file__), "standby.py")
         try:
             settings = pickled(self._settings._asdict())
-            standby = start_standby(self.handle, program, settings, self.name)
+            standby = start_standby(self._handle, program, settings, self.name)
         except Exception as error:  # from pickling the user's objects, or from the kernel
             need = "a new process" if isinstance(error, OSError) else "a picklable backing store"
             warnings.warn(
@@ -184,7 +184,7 @@ class WriteBackCache(Cache[Key, Value]):
                 stacklevel=6,
             )
         else:
-            self.handle.kept[STANDBY + self.name] = standby
+            self._handle.kept[STANDBY + self.name] = standby
 
     def _suspend(self) -> None:
         """Stop saving until this process uses the cache again, unless entries are dirty."""
@@ -200,15 +200,15 @@ class WriteBackCache(Cache[Key, Value]):
         try:
             self._save_last()
         finally:
-            standby = self.handle.kept.pop(STANDBY + self.name, None)
-            if standby is not None and self.handle.owner and self._maintenance.pid == os.getpid():
+            standby = self._handle.kept.pop(STANDBY + self.name, None)
+            if standby is not None and self._handle.owner and self._maintenance.pid == os.getpid():
                 standby.kill()
                 standby.wait()
 
     def _save_last(self) -> None:
         """A child that has only inherited the cache leaves its parent's backing store alone."""
         inherited = self._idle and self._maintenance.pid != os.getpid()
-        if inherited or self.handle.closed or not self._dirty_count():
+        if inherited or self._handle.closed or not self._dirty_count():
             return
         if unsaved := self.flush(FLUSH_S):
             key, problem = next(iter(unsaved.items()))

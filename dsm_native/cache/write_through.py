@@ -53,7 +53,7 @@ class WriteThroughCache(Cache[Key, Value]):
         self, key: Any, holder: Holder, if_version: int | None, timeout: float | None
     ) -> tuple[int, bool]:
         """Return the version at which the key is held, and whether it has no other writer."""
-        limit = self.handle.lock_timeout if timeout is None else timeout
+        limit = self._handle.lock_timeout if timeout is None else timeout
         end = time.monotonic() + limit
         while True:
             entry = self._entry(key)
@@ -66,7 +66,7 @@ class WriteThroughCache(Cache[Key, Value]):
                         f"cannot write {key!r} of cache {self.name!r}: pid {pids[0]} has been "
                         f"writing it to the backing store for {limit:g} s; nothing was changed"
                     )
-                watch_holder(self.handle, pids[0])
+                watch_holder(self._handle, pids[0])
                 await_change(self, key, entry.version)
                 continue
             with contextlib.suppress(VersionConflictError):

@@ -87,7 +87,7 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
             entry |= {"level": level, "copies": copies, "conflict": choice}
             entry |= {"protocol": protocol, "learners": learners}
             replica = ReplicaCore(handle, name, number, replicas, bool(pickles))
-            replica.join(number, 0)
+            replica._join_group(number, 0)
             entry["anti_entropy_us"] = read_interval(replica) or 0
             entry["clock"] = clock_now(handle)
         table.append(entry)
@@ -101,7 +101,7 @@ def catch_up(handle: Handle) -> list[ReplicaCore]:
         _, replicas, pickles, level, *_ = open_group(handle, name, 1, True, 0, (), 0, "")
         if level:
             replica = ReplicaCore(handle, name, number, replicas, bool(pickles))
-            replica.join(number, 0)
+            replica._join_group(number, 0)
             replica.catch_up()
             if not replica._is_ordered and read_totals(replica)["updates_dropped"]:
                 run_round(replica, False, handle.lock_timeout)  # catch_up cannot see such a gap

@@ -76,7 +76,7 @@ class CacheOfFramework:
         if adapter is None:
             return self  # type: ignore[return-value]
         found: Cache[Any, Any] | None = vars(adapter).get("_shared_cache")
-        if found is None or found.handle.closed:
+        if found is None or found._handle.closed:
             found = vars(adapter)["_shared_cache"] = self._open_cache(adapter)
         return found
 
@@ -130,7 +130,7 @@ def open_cache_of(
     values = ((key, one if isinstance(one, plain) else (id(one),)) for key, one in options.items())
     identity = (name, cache, frozenset(values))
     known = _opened.get(identity)
-    if known is not None and not known[0].handle.closed:
+    if known is not None and not known[0]._handle.closed:
         return known[0]
     keywords = {*CacheSettings._fields, "copies"} - {"replication_factor"}  # that is the cluster's
     settings = {key: value for key, value in options.items() if key in keywords}
@@ -147,8 +147,8 @@ def open_cache_of(
             if any(one.cache not in kept_region(cluster._handle, _PREPARED) for one in origins):
                 run_locked(lock, None, partial(_prepare, cluster, origins))
         opened = cluster.cache(cache, **settings)
-        if "linger" not in options and sizes(opened.handle)["linger"] == 0:
-            ClusterSettings(linger=LINGER_S).apply(opened.handle, quiet=True)
+        if "linger" not in options and sizes(opened._handle)["linger"] == 0:
+            ClusterSettings(linger=LINGER_S).apply(opened._handle, quiet=True)
     except BaseException:
         cluster.close()
         raise
@@ -181,7 +181,10 @@ def _open_cluster(name: str, options: dict[str, Any], check: Callable[[Handle], 
                     "cluster %r has the segment layout of another dsm_native release, so this "
                     "release starts the empty cluster %r instead. Old workers keep using %r; if it "
                     "outlives them, remove it with `dsm stop %s`",
-                    *(name, fallback, name, name),
+                    name,
+                    fallback,
+                    name,
+                    name,
                 )
         return open_checked(fallback)
 

@@ -147,10 +147,10 @@ class NamedObjects(ClusterState):
             name = lock.name
         if lock is None:
             lock = self.lock(name, True)
-        if lock.handle is not self._handle and lock.handle.name != self._handle.name:
+        if lock._handle is not self._handle and lock._handle.name != self._handle.name:
             raise UsageError(
                 f"cannot open condition {name!r}: lock {lock.name!r} belongs to cluster "
-                f"{lock.handle.name!r}; use a lock of this cluster"
+                f"{lock._handle.name!r}; use a lock of this cluster"
             )
         return Condition(self._handle, check_object_name(name), lock)
 

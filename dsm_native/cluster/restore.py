@@ -179,7 +179,7 @@ class Loader:
         )
         entry = {"anti_entropy_us": DEFAULT_INTERVAL_US} | entry
         replica = ReplicaReader(self._handle, name, group[0], replicas, pickles)
-        replica.join(group[0], 0)
+        replica._join_group(group[0], 0)
         set_interval(replica, reader.field(entry, "anti_entropy_us", int, 0, 1 << 63) or None)
         remake_copies(self._handle, group[0], reader.field(entry, "clock", int, 0, 1 << 63))
         return group[0]

@@ -172,10 +172,10 @@ class Application:
         """Return a handle that reads the region from this host's replica."""
         key = name, consistency, allow_pickle
         region = self._near.get(key)
-        if region is None or region.handle.closed:
+        if region is None or region._handle.closed:
             follower = self._following()
             number, copies, _ = follower.opened(name)
-            region = NearRegion(follower.mark.handle, name, number, copies, allow_pickle)
+            region = NearRegion(follower.mark._handle, name, number, copies, allow_pickle)
             region._join(self, name, allow_pickle)
             region._level = consistency
             region.follow(follower.mark, name, consistency == "eventual")
@@ -226,7 +226,7 @@ class Application:
         """The latest revision of which this process may have seen something."""
         follower = self._follower
         return (
-            self._seen if follower is None or follower.mark.handle.closed else follower.mark.begun
+            self._seen if follower is None or follower.mark._handle.closed else follower.mark.begun
         )
 
     def session(self, *, after: bytes | None = None) -> EtcdSession:
@@ -262,7 +262,7 @@ class Application:
     def _following(self) -> Follower:
         with self._making:
             host, follower = self.host, self._follower
-            if follower is None or follower.mark.handle.closed:
+            if follower is None or follower.mark._handle.closed:
                 follower = Follower(self.gateway, self.name, self.prefix, host)
                 follower.mark.see(self._seen, own=True)
                 self._follower = follower

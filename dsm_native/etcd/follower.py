@@ -79,7 +79,7 @@ class _Revisions:
     consistency = "sequential"
 
     def __init__(self, mark: Watermark, number: int) -> None:
-        self._mark, self.number = mark, number
+        self._mark, self._number = mark, number
 
     def _observed(self) -> tuple[int, ...]:
         return (self._mark.begun,)

@@ -146,32 +146,32 @@ class EtcdView(TransactionSteps):
     """One region as a transaction sees it; as `TransactionRegion`."""
 
     def __init__(self, region: EtcdRegion, core: _Core) -> None:
-        self._region, self.core = region, core
+        self._region, self._core = region, core
 
     def _named(self, key: Any) -> str:
         place = place_of(self._region._prefix, key)
-        self.core.names[place] = (self._region.name, key)
+        self._core.names[place] = (self._region.name, key)
         return place
 
     def get(self, key: Any, default: Any = None) -> Any:
         """The value of the key as the transaction has it, or `default`."""
-        data = self.core.look(self._named(key))
+        data = self._core.look(self._named(key))
         return default if data is None else value_from(data, self._region.allow_pickle)
 
     def __contains__(self, key: object) -> bool:
-        return self.core.look(self._named(key)) is not None
+        return self._core.look(self._named(key)) is not None
 
     def put(self, key: Any, value: Any) -> None:
         """Writes it, when the transaction commits."""
-        self.core.ready()
-        self.core.written[self._named(key)] = value_bytes(key, value, self._region.allow_pickle)
+        self._core.ready()
+        self._core.written[self._named(key)] = value_bytes(key, value, self._region.allow_pickle)
 
     def delete(self, key: Any) -> None:
         """Removes the key, when the transaction commits; KeyNotFoundError."""
         place = self._named(key)
-        if self.core.look(place) is None:
+        if self._core.look(place) is None:
             raise KeyNotFoundError(key)
-        self.core.written[place] = None
+        self._core.written[place] = None
 
 
 class EtcdTransaction(TransactionBlock, EtcdView):
@@ -185,9 +185,9 @@ class EtcdTransaction(TransactionBlock, EtcdView):
 
     def region(self, region: EtcdRegion) -> EtcdView:
         """The view of another region of the same application within this transaction."""
-        if getattr(region, "_application", None) is not self.core.application:
+        if getattr(region, "_application", None) is not self._core.application:
             raise UsageError(
                 f"cannot add {region!r} to the transaction: it does not belong to "
-                f"{redact(self.core.application.url)}"
+                f"{redact(self._core.application.url)}"
             )
-        return EtcdView(region, self.core)
+        return EtcdView(region, self._core)

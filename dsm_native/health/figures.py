@@ -33,7 +33,7 @@ def shared_by_name(region: Region, participants: list[Any]) -> dict[str, Any]:
             waiting.setdefault(index, []).append(entry["pid"])
     queues: dict[str, Any] = {}
     locks: list[dict[str, Any]] = []
-    for index, (kind, name, state) in named_objects(region.handle).items():
+    for index, (kind, name, state) in named_objects(region._handle).items():
         if name.startswith(OWN_REGIONS):
             continue
         waiters = waiting.get(index, [])

@@ -213,7 +213,7 @@ class Faults:
 
     def _place(self, region: Region, key: Any) -> tuple[int, int, int]:
         self._check_enabled()
-        place = place_of(self._handle, region.index, key)
+        place = place_of(self._handle, region._index, key)
         if place[0] < 0:
             raise KeyNotFoundError(key)
         return place
@@ -237,7 +237,7 @@ class Faults:
         from dsm_native.regions.replicated import ReplicatedRegion
 
         self._check_enabled()
-        if not isinstance(region, ReplicatedRegion) or region.handle.name != self._handle.name:
+        if not isinstance(region, ReplicatedRegion) or region._handle.name != self._handle.name:
             raise UsageError(
                 f"drop_updates() takes a replicated region of cluster {self._handle.name!r}, not "
                 f"{region!r}"

@@ -146,7 +146,10 @@ class LogSettings:
         loggers = {**logging.root.manager.loggerDict, "": logging.root}
         self._loggers = {
             name: (
-                *(one.level, one.propagate, one.disabled, _try_pickle(one.filters)),
+                one.level,
+                one.propagate,
+                one.disabled,
+                _try_pickle(one.filters),
                 [_describe(handler, server) for handler in one.handlers],
             )
             for name, one in loggers.items()

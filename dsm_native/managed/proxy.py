@@ -73,10 +73,10 @@ class Proxy:
         return repr(self._getvalue())
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of cluster {self._region.handle.name!r}: {self}>"
+        return f"<{type(self).__name__} of cluster {self._region._handle.name!r}: {self}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrive, (type(self), self._region.handle.name, self._number)
+        return _arrive, (type(self), self._region._handle.name, self._number)
 
 
 def _arrive(kind: type[Proxy], cluster: str, number: int) -> Any:

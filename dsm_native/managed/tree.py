@@ -119,7 +119,7 @@ class Tree:
         try:
             # UsageError: this thread holds the lock, and has called us from a signal handler.
             with suppress(UsageError, StoreFullError):
-                locked = lock.acquire(timeout=self.region.handle.lock_timeout)
+                locked = lock.acquire(timeout=self.region._handle.lock_timeout)
             return self._run_reserved(operation)
         finally:
             if locked:

@@ -130,7 +130,7 @@ class _Metric(SeriesCore):
         child._labelnames = self._labelnames
         child = self._children.setdefault(values, child)
         region = self._family.region
-        if region is not None and not region.handle.closed:
+        if region is not None and not region._handle.closed:
             child._start_at_zero()
             return child
         self._family.unstored.append(child)
@@ -195,7 +195,7 @@ class _Metric(SeriesCore):
 
     def _open_region(self) -> RegionCore:
         region = self._family.region
-        if region is None or region.handle.closed:
+        if region is None or region._handle.closed:
             region = store.open_region(
                 attached.only(self._cluster, f"metric {self.name!r}")._handle
             )
@@ -227,7 +227,7 @@ class _Metric(SeriesCore):
 
     def collect(self) -> list[Metric]:
         """Return the metric's family with the current samples of all processes."""
-        handle = self._open_region().handle
+        handle = self._open_region()._handle
         registries.publish_local_state(attached.only(handle.name, f"metric {self.name!r}"))
         return list(store.collect(handle, {self.name}))
 

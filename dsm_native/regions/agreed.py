@@ -74,13 +74,13 @@ class ConsensusRegion(ReplicatedRegion):
     @property
     def protocol(self) -> str:
         """The protocol: "raft", "paxos", "two_phase_commit", or a "module:Class"."""
-        *_, choice, number = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
+        *_, choice, number = open_group(self._handle, self.name, 1, True, 0, (), 0, "")
         return protocol_name(number, choice)
 
     @property
     def voters(self) -> tuple[int, ...]:
         """The `members` that count toward a majority. The others are learners."""
-        *_, seats, learners, _, _ = open_group(self.handle, self.name, 1, True, 0, (), 0, "")
+        *_, seats, learners, _, _ = open_group(self._handle, self.name, 1, True, 0, (), 0, "")
         return self.members[: seats - learners]
 
     def put_many(
@@ -104,7 +104,7 @@ class ConsensusRegion(ReplicatedRegion):
             StoreFullError: If the store has no space for a value.
         """
         batch = type(self)(
-            self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
+            self._handle, self.name, self._number, self.replication_factor, self.allow_pickle
         )
         batch._start_posting(self)
         try:
@@ -181,7 +181,7 @@ class ConsensusRegion(ReplicatedRegion):
         Raises:
             UsageError: If that transaction is not undecided.
         """
-        words = decisions(self.handle)
+        words = decisions(self._handle)
         try:
             word, version = words.get_versioned(transaction)
             if word == 0:
@@ -206,7 +206,7 @@ class ConsensusRegion(ReplicatedRegion):
             An iterator of messages. A slow caller misses some.
         """
         seconds = None if seconds is None else parse_seconds("seconds", seconds)
-        return listen(self.handle, self, seconds)
+        return listen(self._handle, self, seconds)
 
     def transfer(self, node: int, timeout: float | None = None) -> None:
         """Make a node's member the Raft leader, and wait until it leads.
@@ -257,7 +257,7 @@ class ConsensusRegion(ReplicatedRegion):
         self, timeout: float | None, operation: str, cause: str
     ) -> Iterator[ConsensusStatus]:
         timeout = optional_timeout(timeout)
-        limit = self.handle.lock_timeout if timeout is None else timeout
+        limit = self._handle.lock_timeout if timeout is None else timeout
         end = time.monotonic() + limit
         while True:
             yield (status := self.status())
@@ -270,7 +270,7 @@ class ConsensusRegion(ReplicatedRegion):
 
     def status(self) -> ConsensusStatus:
         """Return the leader, the unresponsive members and the region's progress."""
-        nodes, members = self.nodes(), self._member_views()
+        nodes, members = self._member_nodes(), self._member_views()
         term = max(term for term, *_ in members)
         leaders = {leader for at, leader, *_ in members if at == term and leader is not None}
         return ConsensusStatus(

@@ -62,9 +62,9 @@ class TwoPhaseCommit:
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
         return {
-            (view.target.name, read.key): read.version
+            (view._target.name, read.key): read.version
             for view in self.views.values()
-            for read in view.known.values()
+            for read in view._known.values()
         }
 
     def ready(self) -> None:
@@ -84,10 +84,10 @@ class TwoPhaseCommit:
     def revalidate(self) -> None:
         """Abort the transaction if its reads no longer form one consistent state."""
         for view in self.views.values():
-            if (end := view.target._log_progress()[0]) != view.seen:
-                view.target.catch_up()
-                view.compare()
-                view.seen = end
+            if (end := view._target._log_progress()[0]) != view._seen:
+                view._target.catch_up()
+                view._compare()
+                view._seen = end
 
     def commit(self) -> None:
         self.ready()
@@ -118,24 +118,24 @@ class TwoPhaseCommit:
         end = time.monotonic() + self.timeout
         for place, (_, view) in enumerate(sorted(self.views.items())):
             left = max(0.0, end - time.monotonic())
-            writes = b"".join(write for _, write in view.writes.values())
+            writes = b"".join(write for _, write in view._writes.values())
             try:
-                stamp = view.target._prepare_commit(
-                    writes, number, words.number, place, self.blocking, left
+                stamp = view._target._prepare_commit(
+                    writes, number, words._number, place, self.blocking, left
                 )
             except ReplicaBehindError as error:
-                late = f"region {view.target.name!r} was not ready within {self.timeout:.3g} s"
+                late = f"region {view._target.name!r} was not ready within {self.timeout:.3g} s"
                 raise ReplicaBehindError(
                     f"{late}. Nothing was changed; see cluster.links and region.lag()",
                     seat=error.seat,
                     node=error.node,
                     records=error.records,
                 ) from None
-            stamps.append((view.target, stamp))
-            view.compare()
-            for name, (key, write) in view.writes.items():
+            stamps.append((view._target, stamp))
+            view._compare()
+            for name, (key, write) in view._writes.items():
                 if write != name:
-                    self.versions[view.target.name, key] = stamp
+                    self.versions[view._target.name, key] = stamp
         return stamps
 
 
@@ -147,26 +147,26 @@ class ConsensusView(TransactionSteps):
     """
 
     def __init__(self, target: ReplicaCore, core: TwoPhaseCommit) -> None:
-        self.target = target
-        self.core = core
-        self.seen = target._log_progress()[0]  # the end of the log at the last validation
+        self._target = target
+        self._core = core
+        self._seen = target._log_progress()[0]  # the end of the log at the last validation
         # Indexed by the encoded delete of the key, which identifies it.
-        self.known: dict[bytes, _Read] = {}
-        self.writes: dict[bytes, tuple[Any, bytes]] = {}
+        self._known: dict[bytes, _Read] = {}
+        self._writes: dict[bytes, tuple[Any, bytes]] = {}
 
-    def compare(self) -> None:
+    def _compare(self) -> None:
         """Abort the transaction if a key that it has read in this region has changed."""
-        for key, local, version in self.known.values():
-            if version_of(self.target, key) != local:
+        for key, local, version in self._known.values():
+            if version_of(self._target, key) != local:
                 self._changed(key, version)
 
     def _changed(self, key: Any, expected: int) -> None:
-        name = self.target.name
+        name = self._target.name
         try:  # read the home replica directly: the region may be waiting for this transaction
-            found = self.target.get_versioned(key, consistency="sequential")[1]
+            found = self._target.get_versioned(key, consistency="sequential")[1]
         except KeyNotFoundError:
             found = 0
-        self.core.fail(
+        self._core.fail(
             TransactionAbortedError(
                 f"the transaction was aborted: {key!r} of region {name!r} was changed after the "
                 f"transaction had read it. Nothing was changed; transact() retries",
@@ -179,16 +179,16 @@ class ConsensusView(TransactionSteps):
 
     def _read(self, name: bytes, key: Any) -> Any:
         while True:
-            local = version_of(self.target, key)
+            local = version_of(self._target, key)
             try:
-                value, version = self.target.get_versioned(key, consistency="strong")
+                value, version = self._target.get_versioned(key, consistency="strong")
             except KeyNotFoundError:
                 value, version = _MISSING, 0
-            if version_of(self.target, key) == local:
+            if version_of(self._target, key) == local:
                 break
-        if self.known.setdefault(name, _Read(key, local, version)).local != local:
-            self._changed(key, self.known[name].version)
-        self.core.revalidate()
+        if self._known.setdefault(name, _Read(key, local, version)).local != local:
+            self._changed(key, self._known[name].version)
+        self._core.revalidate()
         return value
 
     def get(self, key: Any, default: Any = None) -> Any:
@@ -204,12 +204,12 @@ class ConsensusView(TransactionSteps):
         Raises:
             TransactionAbortedError: If a key that the transaction read earlier has changed.
         """
-        self.core.ready()
-        name = self.target._encode_write(key, None, True)
-        _, write = self.writes.get(name, (key, b""))
+        self._core.ready()
+        name = self._target._encode_write(key, None, True)
+        _, write = self._writes.get(name, (key, b""))
         if write == name:
             return default
-        value = self.target._decode_write(write) if write else self._read(name, key)
+        value = self._target._decode_write(write) if write else self._read(name, key)
         return default if value is _MISSING else value
 
     def put(self, key: Any, value: Any) -> None:
@@ -219,9 +219,9 @@ class ConsensusView(TransactionSteps):
             key: The key.
             value: The value, which is encoded now.
         """
-        self.core.ready()
-        name = self.target._encode_write(key, None, True)
-        self.writes[name] = key, self.target._encode_write(key, value)
+        self._core.ready()
+        name = self._target._encode_write(key, None, True)
+        self._writes[name] = key, self._target._encode_write(key, value)
 
     def delete(self, key: Any) -> None:
         """Delete a key when the transaction commits.
@@ -233,8 +233,8 @@ class ConsensusView(TransactionSteps):
             KeyNotFoundError: If the key is missing.
         """
         self[key]
-        name = self.target._encode_write(key, None, True)
-        self.writes[name] = key, name
+        name = self._target._encode_write(key, None, True)
+        self._writes[name] = key, name
 
 
 class ConsensusTransaction(TransactionBlock, ConsensusView):
@@ -247,8 +247,8 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
     def __init__(
         self, region: ReplicaCore, timeout: float | None = None, *, blocking: bool = False
     ) -> None:
-        super().__init__(region, TwoPhaseCommit(region.handle, timeout, blocking))
-        self.core.views[region.number] = self
+        super().__init__(region, TwoPhaseCommit(region._handle, timeout, blocking))
+        self._core.views[region._number] = self
 
     def region(self, region: ReplicaCore) -> ConsensusView:
         """Add another region to the transaction.
@@ -263,18 +263,18 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
             UsageError: If the region cannot take part, or the transaction has 48 regions already.
         """
         ordered = isinstance(region, ReplicaCore) and region._is_ordered
-        if not ordered or region.handle is not self.core.handle:
+        if not ordered or region._handle is not self._core.handle:
             raise UsageError(
                 f"{region!r} cannot take part: a transaction is over sequential and consensus "
                 f"regions of one handle, or over strong regions"
             )
-        if self.core.blocking and region.consistency == "sequential":
+        if self._core.blocking and region.consistency == "sequential":
             raise UsageError(f"{region!r} has no abort(); begin the transaction without blocking=")
-        if region.number not in self.core.views:
-            if len(self.core.views) == REGIONS_MAX:
+        if region._number not in self._core.views:
+            if len(self._core.views) == REGIONS_MAX:
                 raise UsageError(f"a transaction can span at most {REGIONS_MAX} regions")
-            self.core.views[region.number] = ConsensusView(region, self.core)
-        view: ConsensusView = self.core.views[region.number]
+            self._core.views[region._number] = ConsensusView(region, self._core)
+        view: ConsensusView = self._core.views[region._number]
         return view
 
 
@@ -301,7 +301,7 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
     undecided = words.put(number, 0, if_version=0)
     try:
         for place, region in enumerate(regions):
-            region._prepare_commit(b"", number, words.number, place, False, None)
+            region._prepare_commit(b"", number, words._number, place, False, None)
         yield
         if number not in words:
             raise LockTimeoutError(

@@ -17,7 +17,7 @@ async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: fl
     """Store the value in one batch with the concurrent puts of this event loop."""
     region._encode_write(key, value)  # an invalid item must not fail the whole batch
     loop = asyncio.get_running_loop()
-    place = loop, region.handle, region.number, region.home, timeout
+    place = loop, region._handle, region._number, region.home, timeout
     done = loop.create_future()
     if place not in _waiting:
         _waiting[place] = []

@@ -62,11 +62,11 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
 
     Each entry is (region name, key, (pid, process state), index that its waiters await).
     """
-    names = region.handle.region_names()
+    names = region._handle.region_names()
     held: list[tuple[str, Any, tuple[int, str], int]] = []
     if _REGION not in names:
         return held
-    locks = kept_region(region.handle, _REGION)
+    locks = kept_region(region._handle, _REGION)
     for index, key in locks:
         holder = locks.get((index, key))
         if holder is None:
@@ -140,7 +140,7 @@ class KeyLock(Taken):
             True if the lock was acquired.
         """
         timeout = optional_timeout(timeout)
-        locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
+        locks, name = kept_region(self._region._handle, _REGION), (self._region._number, self._key)
         deadline = deadline_after(timeout)
         while self._acquire(0.0, among_tasks=True) is not None:
             remaining, (_, version) = deadline - time.monotonic(), versioned(locks, name)
@@ -160,7 +160,7 @@ class KeyLock(Taken):
 
     def _acquire(self, deadline: float, among_tasks: bool = False) -> bytes | None:
         """Acquire the lock and return None, or return its holder's record after the deadline."""
-        locks, name = kept_region(self._region.handle, _REGION), (self._region.number, self._key)
+        locks, name = kept_region(self._region._handle, _REGION), (self._region._number, self._key)
         thread = threading.get_ident()
         own_record = _HOLDER.pack(*process_self(), thread)
         while True:
@@ -177,7 +177,7 @@ class KeyLock(Taken):
                     remaining = deadline - time.monotonic()
                     if remaining <= 0:
                         return bytes(holder)
-                    watch_holder(locks.handle, pid)
+                    watch_holder(locks._handle, pid)
                     with Awaited(locks, name):
                         wait_version(locks, name, version, min(remaining, SLICE_S), True)
                     continue
@@ -186,7 +186,7 @@ class KeyLock(Taken):
                 taken = locks.put(name, own_record, if_version=version)
                 self._held[thread] = (os.getpid(), taken)
                 self.owner_died = dead_pid
-                take_by(self._region.handle, dead_pid is not None, "key", *name)
+                take_by(self._region._handle, dead_pid is not None, "key", *name)
                 return None
             except VersionConflictError:
                 continue
@@ -221,15 +221,15 @@ class KeyLock(Taken):
                 f"cannot release the lock of {self._key!r} in a forked child: it is held by the "
                 f"parent process {held[0]}"
             )
-        locks = kept_region(self._region.handle, _REGION)
+        locks = kept_region(self._region._handle, _REGION)
         try:
-            give_by(self._region.handle, "key", self._region.number, self._key)
+            give_by(self._region._handle, "key", self._region._number, self._key)
         finally:
             self._release(locks, thread, held[1])
 
     def _release(self, locks: RegionCore, thread: int, version: int) -> None:
         try:
-            locks.delete((self._region.number, self._key), if_version=version)
+            locks.delete((self._region._number, self._key), if_version=version)
             del self._held[thread]
         except (VersionConflictError, KeyNotFoundError) as error:
             del self._held[thread]
@@ -240,8 +240,8 @@ class KeyLock(Taken):
 
     def locked(self) -> bool:
         """Return whether a live process holds the lock."""
-        locks = kept_region(self._region.handle, _REGION)
-        holder, _version = versioned(locks, (self._region.number, self._key))
+        locks = kept_region(self._region._handle, _REGION)
+        holder, _version = versioned(locks, (self._region._number, self._key))
         if holder is None:
             return False
         pid, start, _thread = _HOLDER.unpack(holder)

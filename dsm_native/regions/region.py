@@ -104,13 +104,13 @@ class Region(MutableMapping[Key, Value]):
     if TYPE_CHECKING:
 
         @property
-        def handle(self) -> Handle: ...
+        def _handle(self) -> Handle: ...
         @property
         def name(self) -> str: ...
         @property
-        def index(self) -> int: ...
+        def _index(self) -> int: ...
         @property
-        def number(self) -> int: ...
+        def _number(self) -> int: ...
         @property
         def replication_factor(self) -> int: ...
         @property
@@ -569,13 +569,13 @@ class Region(MutableMapping[Key, Value]):
             KeyTypeError: If the key's type is not supported.
             UsageError: If the region is stored in etcd.
         """
-        return locate_key(self.handle, self.index, key)[1][: self.replication_factor]
+        return locate_key(self._handle, self._index, key)[1][: self.replication_factor]
 
     def __repr__(self) -> str:
-        return f"<Region {self.name!r} of cluster {self.handle.name!r}>"
+        return f"<Region {self.name!r} of cluster {self._handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_region, (self.handle.name, self.name)
+        return reattach_region, (self._handle.name, self.name)
 
 
 class DirectRegion(RegionCore, Region):

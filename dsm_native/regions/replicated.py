@@ -134,12 +134,12 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
     @property
     def members(self) -> tuple[int, ...]:
         """The node of each replica. Another node takes the place of one that was removed."""
-        return tuple(self.nodes())
+        return tuple(self._member_nodes())
 
     @property
     def home(self) -> int:
         """The node whose replica this handle reads and writes."""
-        return int(self.nodes()[self.seat])
+        return int(self._member_nodes()[self._seat])
 
     def nodes_for(self, key: Any) -> list[int]:
         """Return the members, which all hold every key. The home node comes first."""
@@ -158,12 +158,12 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         Raises:
             UsageError: If the cluster has no such node.
         """
-        return self._from_node(check_node(self.handle, node))
+        return self._from_node(check_node(self._handle, node))
 
     def _from_node(self, node: int) -> ReplicatedRegion:
         """Return the handle that `at` would, even if the node has been removed."""
         region = type(self)(
-            self.handle, self.name, self.number, self.replication_factor, self.allow_pickle
+            self._handle, self.name, self._number, self.replication_factor, self.allow_pickle
         )
         region._share_group(self, self._home_of(node))
         if isinstance(region, ResolvingRegion) and isinstance(self, ResolvingRegion):
@@ -172,15 +172,17 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     def _replica_regions(self) -> list[RegionCore]:
         """Return the hidden strong regions that hold the replicas, for use in repairs."""
-        first, factor = self.number + FIRST_COPY, self.replication_factor
+        first, factor = self._number + FIRST_COPY, self.replication_factor
         return [
-            RegionCore(self.handle, self.name, first + seat, factor, True)
+            RegionCore(self._handle, self.name, first + seat, factor, True)
             for seat in range(len(self.members))
         ]
 
     def lag(self) -> list[Lag]:
         """Return how far each replica is behind, in the order of `members`."""
-        return [Lag(node, *lag) for node, lag in zip(self.nodes(), self._lags(), strict=True)]
+        return [
+            Lag(node, *lag) for node, lag in zip(self._member_nodes(), self._lags(), strict=True)
+        ]
 
     @property
     def anti_entropy_interval(self) -> float | None:
@@ -209,7 +211,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             StoreFullError: If a replica has no space for a key. The same holds.
         """
         check_flag("recompute", recompute)
-        limit = self.handle.lock_timeout
+        limit = self._handle.lock_timeout
         if timeout is not None:
             limit = check_lock_timeout(timeout, "timeout")
         before = read_totals(self)
@@ -372,7 +374,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     def __repr__(self) -> str:
         return (
-            f"<Region {self.name!r} of cluster {self.handle.name!r}, {self.consistency}, at nodes "
+            f"<Region {self.name!r} of cluster {self._handle.name!r}, {self.consistency}, at nodes "
             f"{', '.join(map(str, self.members))}>"
         )
 
@@ -529,10 +531,10 @@ def open_replicated(
     A node's home is its own replica. Any other process picks one by its pid.
     """
     region = (ResolvingRegion if choice else kind)(handle, name, number, copies, pickles)
-    region.join(number, os.getpid() % seats)
+    region._join_group(number, os.getpid() % seats)
     node = handle.participant - 1
     if 0 <= node < NODES_MAX:
-        region.join(number, region._home_of(node))
+        region._join_group(number, region._home_of(node))
     if isinstance(region, ResolvingRegion):
         region.conflict = choice
     return region

@@ -57,7 +57,7 @@ class Replica(Protocol):
     """A replica that sessions track: a `ReplicatedRegion`, or an application in etcd."""
 
     @property
-    def number(self) -> int: ...
+    def _number(self) -> int: ...
     @property
     def consistency(self) -> str: ...
     def _observed(self) -> tuple[int, ...]: ...
@@ -76,15 +76,15 @@ class Seen:
 
     def only(self, region: ReplicatedRegion) -> ReplicatedRegion:
         """Return the first handle opened for this region, which holds the pending clock."""
-        first = cast(ReplicatedRegion, self._regions.setdefault(region.number, region))
+        first = cast(ReplicatedRegion, self._regions.setdefault(region._number, region))
         if first is region:
             self.add(region)
         return first
 
     def add(self, region: Replica) -> None:
         """Track a region that was just opened."""
-        self._regions[region.number] = region
-        stamps = self._pending.pop(region.number, None)
+        self._regions[region._number] = region
+        stamps = self._pending.pop(region._number, None)
         if stamps is not None:
             region._require(stamps)
         if self._needs_all_logs and region.consistency != "eventual":
@@ -334,7 +334,7 @@ def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
 def _sweep(handle: Handle) -> None:
     """Delete the handover records of one stripe that every replica covers."""
     region = kept_region(handle, REGION)
-    for by in region.stripe_keys(chance.randrange(handle.stripes)):
+    for by in region._keys_in_stripe(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
             found, version = region.get_versioned(by)
             if seen_by(handle).is_everywhere(handle, _decode_token(handle, found)):

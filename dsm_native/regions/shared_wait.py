@@ -94,7 +94,7 @@ async def wait_version_async(
     version = wait_version(region, key, newer_than, 0.0)
     if version is not None or seconds <= 0:
         return version
-    name = region.handle, region.index, repr(key), newer_than
+    name = region._handle, region._index, repr(key), newer_than
     with _lock:
         change = _changes.get(name)
         known = change is not None

@@ -65,7 +65,7 @@ class StampedWait(Region):
 
     def _is_change(self, key: Any, base: int, found: Found) -> bool:
         _, version, parts = found
-        version_shown, parts_shown = shown.get().get((self.index, key), (0, None))
+        version_shown, parts_shown = shown.get().get((self._index, key), (0, None))
         note_shown(self, key, version, parts)
         return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 

@@ -52,7 +52,7 @@ class TracedMessage(NamedTuple):
 
 def listen(handle: Handle, region: ReplicaReader, seconds: float | None) -> Iterator[TracedMessage]:
     """Yield the messages of the region's members from now on."""
-    items = QueueCore(handle, f"{OWN_REGIONS}trace.{region.number}", SLOTS, False)
+    items = QueueCore(handle, f"{OWN_REGIONS}trace.{region._number}", SLOTS, False)
     end = None if seconds is None else time.monotonic() + seconds
     start_ns = time.monotonic_ns()
     while end is None or time.monotonic() < end:

@@ -133,30 +133,30 @@ class TransactionEnd:
 
     __slots__ = ()
 
-    core: Any
+    _core: Any
 
     @property
     def error(self) -> Exception | None:
         """The exception that aborted the transaction, or None."""
-        error: Exception | None = self.core.error
+        error: Exception | None = self._core.error
         return error
 
     @property
     def state(self) -> str:
         """The transaction's state: "open", "committed", "discarded" or "aborted"."""
-        state: str = self.core.state
+        state: str = self._core.state
         return state
 
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
         """The version of each key read so far, by (region name, key). 0 means absent."""
-        reads: dict[tuple[str, Any], int] = self.core.reads
+        reads: dict[tuple[str, Any], int] = self._core.reads
         return reads
 
     @property
     def versions(self) -> dict[tuple[str, Any], int]:
         """After the commit, the version of each written key, by (region name, key)."""
-        versions: dict[tuple[str, Any], int] = self.core.versions
+        versions: dict[tuple[str, Any], int] = self._core.versions
         return versions
 
     def commit(self) -> None:
@@ -174,14 +174,14 @@ class TransactionEnd:
             UnreachableError: If the link to a sequential or consensus region is cut.
             ReplicaBehindError: If such a region did not accept the transaction within `timeout`.
         """
-        self.core.commit()
+        self._core.commit()
 
     def discard(self) -> None:
         """End the transaction without writing anything. Calling this again does nothing."""
-        self.core.discard()
+        self._core.discard()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__}, {self.core.state}>"
+        return f"<{type(self).__name__}, {self._core.state}>"
 
 
 class TransactionBlock(TransactionEnd):
@@ -189,19 +189,19 @@ class TransactionBlock(TransactionEnd):
 
     def discard(self) -> None:
         """End the transaction without writing anything. Calling this again does nothing."""
-        if self.core.state == "open":
-            self.core.state = "discarded"
+        if self._core.state == "open":
+            self._core.state = "discarded"
 
     def __enter__(self) -> Self:
-        self.core.ready()
+        self._core.ready()
         return self
 
     def __exit__(self, kind: object, *exception: object) -> None:
         if kind is not None:
             self.discard()
-        elif self.core.error is not None:
-            raise self.core.error
-        elif self.core.state == "open":
+        elif self._core.error is not None:
+            raise self._core.error
+        elif self._core.state == "open":
             self.commit()
 
 
@@ -236,11 +236,11 @@ class Transaction(TransactionEnd, TransactionRegion):
         Raises:
             UsageError: If the region is replicated, is a cache or belongs to another handle.
         """
-        if region.handle is not self.core.handle:
+        if region._handle is not self._core.handle:
             raise UsageError(
                 f"cannot add region {region.name!r} to the transaction: it was opened through "
-                f"another handle (of cluster {region.handle.name!r}); open it through the "
-                f"transaction's handle of cluster {self.core.handle.name!r}"
+                f"another handle (of cluster {region._handle.name!r}); open it through the "
+                f"transaction's handle of cluster {self._core.handle.name!r}"
             )
         if isinstance(region, ReplicaReader):
             raise UsageError(
@@ -253,7 +253,7 @@ class Transaction(TransactionEnd, TransactionRegion):
                 f"cannot add {region.name!r} to a transaction: it is a cache and may drop values "
                 "at any time; use a region without ttl and max_bytes"
             )
-        return TransactionRegion(region, core=self.core)
+        return TransactionRegion(region, core=self._core)
 
 
 def await_commit(region: RegionCore, *keys: Any) -> None:

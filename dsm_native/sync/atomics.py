@@ -28,7 +28,7 @@ class Counter(CounterCore):
         return f"<Counter {self.name!r}, {self.get()}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (self.handle.name, "counter", self.name)
+        return reattach_object, (self._handle.name, "counter", self.name)
 
 
 class AtomicArray(AtomicCore):
@@ -40,7 +40,7 @@ class AtomicArray(AtomicCore):
         return f"<AtomicArray {self.name!r}, {self.dtype} {self.shape}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (self.handle.name, "atomic", self.name, self.dtype, self.shape)
+        return reattach_object, (self._handle.name, "atomic", self.name, self.dtype, self.shape)
 
 
 def open_atomic(

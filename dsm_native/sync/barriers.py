@@ -132,17 +132,17 @@ class Barrier(BarrierCore):
     @property
     def n_waiting(self) -> int:
         """The number of parties that are waiting."""
-        waiting_now, broken = self.state()
+        waiting_now, broken = self._state()
         return 0 if broken else int(waiting_now)
 
     @property
     def broken(self) -> bool:
         """Whether the barrier is broken."""
-        return bool(self.state()[1])
+        return bool(self._state()[1])
 
     def __repr__(self) -> str:
         return f"<Barrier {self.name!r}, {self.n_waiting} of {self.parties} wait>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        arguments = (self.handle.name, "barrier", self.name, self.parties)
+        arguments = (self._handle.name, "barrier", self.name, self.parties)
         return reattach_object, (*arguments, self.action, self.timeout)

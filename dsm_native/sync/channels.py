@@ -53,7 +53,7 @@ class Channel:
 
     def put(self, message: Any) -> int:
         """Send a message without waiting for any reader, and return its number (from 1)."""
-        message = handed(self._region.handle, message)
+        message = handed(self._region._handle, message)
 
         def change(transaction: Transaction) -> int:
             number: int = transaction.add((self.name,))
@@ -173,7 +173,7 @@ class Channel:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return reattach_object, (
-            self._region.handle.name,
+            self._region._handle.name,
             "channel",
             self.name,
             self.history,

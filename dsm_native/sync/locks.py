@@ -93,7 +93,7 @@ class Lock(LockCore):
         return f"<Lock {self.name!r}, {state}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (self.handle.name, "lock", self.name, self.reentrant)
+        return reattach_object, (self._handle.name, "lock", self.name, self.reentrant)
 
 
 class Semaphore(SemaphoreCore):
@@ -134,7 +134,7 @@ class Semaphore(SemaphoreCore):
 
     def __reduce__(self) -> tuple[Any, ...]:
         value, bounded = self._settings[:2]
-        return reattach_object, (self.handle.name, "semaphore", self.name, value, bool(bounded))
+        return reattach_object, (self._handle.name, "semaphore", self.name, value, bool(bounded))
 
 
 class Event(EventCore):
@@ -158,7 +158,7 @@ class Event(EventCore):
         return f"<Event {self.name!r}, {'set' if self.is_set() else 'not set'}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (self.handle.name, "event", self.name)
+        return reattach_object, (self._handle.name, "event", self.name)
 
 
 class Condition(Guarded):
@@ -175,8 +175,8 @@ class Condition(Guarded):
 
     def __init__(self, handle: Handle, name: str, lock: Lock) -> None:
         self.lock = lock
-        self._list = ConditionCore(handle, name, lock.index)
-        if self._list._settings[0] != lock.index:
+        self._list = ConditionCore(handle, name, lock._index)
+        if self._list._settings[0] != lock._index:
             raise UsageError(
                 f"condition {name!r} already exists with a lock other than {lock.name!r}; "
                 "open it with its original lock"
@@ -343,7 +343,7 @@ class Condition(Guarded):
         return f"<Condition {self.name!r} with {self.lock!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (self._list.handle.name, "condition", self.name, self.lock)
+        return reattach_object, (self._list._handle.name, "condition", self.name, self.lock)
 
 
 def agree(kind: str, name: str, **settings: tuple[Any, Any]) -> None:

@@ -136,17 +136,17 @@ class Queue(QueueCore, Generic[Item]):
         def get(self, block: bool = True, timeout: float | None = None) -> Item: ...
 
     def _items(self) -> RegionCore:
-        return kept_region(self.handle, REGION)
+        return kept_region(self._handle, REGION)
 
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
-        give_by(self.handle, "queue", self.name)
+        give_by(self._handle, "queue", self.name)
         if key is not None:
             self._discard_large(key)
         self._complete(place, receipt, True)
 
     def _in_use(self) -> bool:
         """Whether an item waits, or is still to be acknowledged."""
-        return self.counts()[1 if self.acknowledge else 0] > 0
+        return self._counts()[1 if self.acknowledge else 0] > 0
 
     def _remove_orphans(self) -> int:
         """Delete large items whose producer was killed before it queued them.
@@ -157,14 +157,14 @@ class Queue(QueueCore, Generic[Item]):
         Returns:
             The number of deleted items.
         """
-        if REGION not in self.handle.region_numbers():
+        if REGION not in self._handle.region_numbers():
             return 0
         region = self._items()
         if len(region) == 0 or self._in_use():
             return 0
-        alive = {entry["pid"] for entry in self.handle.participants() if entry["alive"]}
+        alive = {entry["pid"] for entry in self._handle.participants() if entry["alive"]}
         sources = ((key, *_KEY_START.unpack_from(key)) for key in region)
-        orphans = [key for key, queue, pid in sources if queue == self.index and pid not in alive]
+        orphans = [key for key, queue, pid in sources if queue == self._index and pid not in alive]
         if self._in_use():
             return 0
         for key in orphans:
@@ -240,12 +240,12 @@ class Queue(QueueCore, Generic[Item]):
 
     def qsize(self) -> int:
         """Return the number of waiting items, including those to be delivered again."""
-        return int(self.counts()[0])
+        return int(self._counts()[0])
 
     @property
     def unfinished_tasks(self) -> int:
         """The number of items that were put and are not done yet."""
-        return int(self.counts()[1])
+        return int(self._counts()[1])
 
     def empty(self) -> bool:
         """Return whether no item is waiting. Another process can change that at any time."""
@@ -350,5 +350,5 @@ class Queue(QueueCore, Generic[Item]):
         return f"<Queue {self.name!r}, {self.qsize()}{bound} items>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        arguments = (self.handle.name, "queue", self.name, self.maxsize, self.acknowledge)
+        arguments = (self._handle.name, "queue", self.name, self.maxsize, self.acknowledge)
         return reattach_object, arguments

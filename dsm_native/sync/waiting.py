@@ -22,7 +22,7 @@ os.register_at_fork(after_in_child=_sleeps.clear)
 
 
 def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Future[None]:
-    key = (id(core.handle), core.index, which, prepared)  # a running sleep keeps its handle alive
+    key = (id(core._handle), core._index, which, prepared)  # a running sleep keeps its handle alive
     known = _sleeps.get(key)
     if known is None or known.done():
         for old in [old for old, under_way in list(_sleeps.items()) if under_way.done()]:

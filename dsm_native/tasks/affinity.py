@@ -35,5 +35,5 @@ def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) 
         return -1
     if region is None:
         raise UsageError("cannot place the task: near= needs region=, the region of the key")
-    primary = int(primary_node(region.handle, region.index, near))
+    primary = int(primary_node(region._handle, region._index, near))
     return primary if node_state(handle, primary) == "up" else -1

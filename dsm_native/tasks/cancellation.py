@@ -61,7 +61,7 @@ class Cancellation:
                 self._complete(map_results, task, error)
 
     def _complete(self, receiver: Any, task: Task, error: BaseException) -> None:
-        while not receiver.complete(task.end(error)):
+        while not receiver._complete(task.end(error)):
             time.sleep(RETRY_INTERVAL_S)
 
     def _tasks_of(self, receivers: set[Any]) -> list[Task]:

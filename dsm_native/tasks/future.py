@@ -54,7 +54,7 @@ class TaskFuture(futures.Future[Result]):
         outcome = "a result" if unread.kind == RESULT else "an exception"
         return f"<{type(self).__name__} at {id(self):#x} state=finished, {outcome} not read yet>"
 
-    def complete(self, task: Task) -> bool:
+    def _complete(self, task: Task) -> bool:
         """Store the answered task. Return False if the future is locked. Safe to repeat."""
         if self._waiters:
             notifications.start()
@@ -107,7 +107,7 @@ class TaskFuture(futures.Future[Result]):
         self._executor._callbacks.start()
         super().add_done_callback(fn)
 
-    def call_back(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run the callbacks of `add_done_callback`."""
         for call in self._done_callbacks:
             guarded(call, self)

@@ -247,7 +247,7 @@ class Payloads:
             with contextlib.suppress(OSError):
                 return self._spill(self.spill, parts)
         try:
-            store(self._handle, self.region.index, key, parts)
+            store(self._handle, self.region._index, key, parts)
         except (StoreFullError, LimitError) as error:
             try:
                 if self.spill is not None:

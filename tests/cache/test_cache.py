@@ -388,7 +388,7 @@ def test_a_loaders_death_is_heard_of_in_a_cluster_without_nodes(name, monkeypatc
             loader.hears()
             waiter = threading.Thread(target=cache.get_or_load, args=(1, str))
             waiter.start()
-            eventually(lambda: (cache.handle, loader.pid) in holders._watched, "it waits")
+            eventually(lambda: (cache._handle, loader.pid) in holders._watched, "it waits")
             assert not woken
             loader.kill()
             eventually(lambda: woken, "it is woken")

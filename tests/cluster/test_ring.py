@@ -154,7 +154,7 @@ def test_a_cluster_places_its_stripes_by_its_ring(name):
             expected.append(next(node for node in ring.nodes_for(stripe) if loads[node] < 16))
             loads[expected[-1]] += 1
         for key in KEYS[:500]:
-            stripe, _ = locate_key(region.handle, region.index, key)
+            stripe, _ = locate_key(region._handle, region._index, key)
             assert region.nodes_for(key) == [expected[stripe]]
         with pytest.raises(dsm.UsageError, match="read-only"):
             ring.add_node(9)

@@ -95,7 +95,7 @@ class CountingRegion(PassingRegion):
 
 
 def reopened(proxy, kind):
-    handle = proxy._region.handle
+    handle = proxy._region._handle
     region = kind(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
     return type(proxy)._at(region, proxy._number)
 

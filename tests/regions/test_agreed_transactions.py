@@ -176,7 +176,7 @@ def die_at(step):
 
     class Words:
         def __init__(self, words):
-            self.words, self.number = words, words.number
+            self.words, self._number = words, words._number
 
         def put(self, number, word, **condition):
             version = self.words.put(number, word, **condition)
@@ -275,7 +275,7 @@ def test_a_checkpoint_has_all_of_it_or_nothing(cluster, regions, tmp_path):
 
 
 def test_decisions_go_with_their_records(regions):
-    decisions = agreed_transaction.decisions(regions[0].handle)
+    decisions = agreed_transaction.decisions(regions[0]._handle)
     left = set(decisions)  # by those who were killed before there was a record
     regions[0].transact(move(1, *regions[:2]))
     made = set(decisions) - left

@@ -174,7 +174,7 @@ def test_a_class_of_another_programs_script_is_named_with_the_way_out(region):
         "import sys, dsm_native as dsm\nclass Order: pass\n"
         "dsm.attach(sys.argv[1]).region(sys.argv[2])['order'] = Order()"
     )
-    assert run(script, region.handle.name, region.name).returncode == 0
+    assert run(script, region._handle.name, region.name).returncode == 0
     with pytest.raises(AttributeError) as caught:
         region["order"]
     assert "put the class into a module" in caught.value.__notes__[0]

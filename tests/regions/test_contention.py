@@ -31,7 +31,7 @@ def test_a_transaction_reads_a_large_value_while_its_stripe_changes(name):
 JOINER = """
 import dsm_native as dsm, sys
 region = dsm.attach(sys.argv[1]).region("feed")
-number = region.handle.region_numbers()["feed"]
+number = region._handle.region_numbers()["feed"]
 print("ready", flush=True)
 while True:
     region.join(number, 0)
@@ -40,7 +40,7 @@ while True:
 
 def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_it_says(cluster):
     region = cluster.region("feed", consistency="causal")
-    number = region.handle.region_numbers()["feed"]
+    number = region._handle.region_numbers()["feed"]
     began = []
 
     def join():
@@ -49,6 +49,6 @@ def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_it_says(c
 
     with started(JOINER, cluster.name) as holder:
         said(holder, "ready")
-        region.handle.lock_timeout = 0.5
+        region._handle.lock_timeout = 0.5
         stop_inside(holder.pid, join)
         assert time.monotonic() - began[-1] > 0.4

@@ -33,9 +33,9 @@ def region(cluster, request):
 
 def hold(region, writes=b""):
     """No copy goes beyond this transaction; returns what commits it."""
-    words = decisions(region.handle)
+    words = decisions(region._handle)
     words.put(1, 0)
-    region._prepare_commit(writes, 1, words.number, 0, True, None)
+    region._prepare_commit(writes, 1, words._number, 0, True, None)
     return lambda: words.put(1, 1)
 
 
@@ -115,8 +115,8 @@ def overtaken(region, then=lambda: None):
 
 def set_aside(region):
     """The region of payloads, and its keys but for what members keep there."""
-    hidden = RegionCore(region.handle, region.name, region.number + 1, 2, True)
-    keys = [key for stripe in range(16) for key in hidden.stripe_keys(stripe)]
+    hidden = RegionCore(region._handle, region.name, region._number + 1, 2, True)
+    keys = [key for stripe in range(16) for key in hidden._keys_in_stripe(stripe)]
     return hidden, [key for key in keys if not key.startswith(b"kept")]
 
 

@@ -79,7 +79,7 @@ def test_a_message_comes_once_its_count_is_there(open_news, monkeypatch):
     """A put has changed the count and not yet the place, or the other way round."""
     monkeypatch.setattr(channels, "await_commit", await_commit)
     news = open_news(history=2)
-    name, handle = news.name, news._region.handle
+    name, handle = news.name, news._region._handle
     region = PassingRegion(
         handle, channels.REGION, *handle.open_region(channels.REGION, handle.replicas, True, False)
     )

@@ -18,14 +18,14 @@ def test_names_that_nobody_has_open_come_back(shared):
         answer.put(number)
         assert answer.get() == number
         with shared.lock(f"lock {number}"), shared.condition(f"condition {number}"):
-            indices.add(answer.index)
+            indices.add(answer._index)
     assert len(indices) < 20
 
 
 def test_more_names_at_once_than_there_used_to_be(shared):
     locks = [shared.lock(f"user {number}") for number in range(5000)]
-    assert len({lock.index for lock in locks}) == len(locks)
-    assert shared.lock("user 4321").index == locks[4321].index
+    assert len({lock._index for lock in locks}) == len(locks)
+    assert shared.lock("user 4321")._index == locks[4321]._index
 
 
 def test_what_holds_something_is_found_again(shared):
@@ -56,7 +56,7 @@ def test_a_name_without_a_user_takes_new_settings(shared):
 def test_a_name_stays_while_another_process_has_it_and_comes_back_when_that_is_killed(shared):
     def hold(say):
         lock = shared.lock("of a child")
-        say(lock.index)
+        say(lock._index)
         forever(say)
 
     def is_free():
@@ -66,7 +66,7 @@ def test_a_name_stays_while_another_process_has_it_and_comes_back_when_that_is_k
     with Child(hold) as child:
         index = child.hears()
         others = [shared.lock(f"beside {number}") for number in range(200)]
-        assert index not in {lock.index for lock in others}
+        assert index not in {lock._index for lock in others}
         assert not is_free()
         child.kill()
         child.ends()
@@ -84,12 +84,12 @@ if child == 0:
     os.read(reader, 1)
     queue.put("from the child")
     os._exit(0)
-index = queue.index
+index = queue._index
 del queue
 others = [cluster.queue(f"after the fork {number}") for number in range(200)]
 os.write(writer, b"x")
 os.waitpid(child, 0)
-print(index in {other.index for other in others}, cluster.queue("inherited").get(timeout=20))
+print(index in {other._index for other in others}, cluster.queue("inherited").get(timeout=20))
 """
 
 
@@ -112,4 +112,4 @@ def test_a_name_that_is_given_back_leads_to_a_new_object(shared, acknowledge):
     old.put("still a queue")
     assert old.get() == "still a queue"
     old.delete()
-    assert shared.queue(name).index == new.index
+    assert shared.queue(name)._index == new._index

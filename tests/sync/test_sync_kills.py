@@ -200,9 +200,9 @@ def test_what_a_killed_producer_left_is_removed(shared, acknowledge):
             os.kill(os.getpid(), 9)
 
     def left():
-        return [key for key in region if key.startswith(struct.pack("I", queue.index))]
+        return [key for key in region if key.startswith(struct.pack("I", queue._index))]
 
-    half = Half(queue.handle, name, 4, acknowledge)
+    half = Half(queue._handle, name, 4, acknowledge)
     with Child(lambda say: half.put(bytes(10_000))) as child:
         assert child.ends() == 9
     assert len(left()) == 1
