@@ -475,7 +475,7 @@ def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, mo
     with ThreadPoolExecutor(1) as pool:
         second = []
         first = adapters.open_cache_of(site, "a", {})
-        assert first.handle.name == second[0].result().handle.name == fallback_name(site)
+        assert first._handle.name == second[0].result()._handle.name == fallback_name(site)
 
 
 def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog):
