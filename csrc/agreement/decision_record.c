@@ -2,7 +2,7 @@
 #include "decision_record.h"
 
 #define DATA_WORDS (DSM_DECISION_WORDS - 1) /* the last word is the checksum */
-#define SEAT_MASK 7u
+#define REPLICA_MASK 7u
 #define SECOND_BUFFER 8u
 #define NUMBER_SHIFT 4
 
@@ -13,8 +13,8 @@ static dsm_atomic_u64 *decision_word(const dsm_member *member) {
 }
 
 static dsm_atomic_u64 *buffer_of(const dsm_member *member, uint64_t version) {
-  unsigned seat = (version & SEAT_MASK) % member->group.seat_count;
-  return dsm_consensus_state(&member->group, seat)->decisions[(version & SECOND_BUFFER) != 0];
+  unsigned replica = (version & REPLICA_MASK) % member->group.replica_count;
+  return dsm_consensus_state(&member->group, replica)->decisions[(version & SECOND_BUFFER) != 0];
 }
 
 bool dsm_decision_read(const dsm_member *member, dsm_decision *out, uint64_t *version) {
@@ -30,7 +30,8 @@ bool dsm_decision_read(const dsm_member *member, dsm_decision *out, uint64_t *ve
 
 bool dsm_decision_replace(dsm_member *member, const dsm_decision *decision, uint64_t version) {
   uint64_t words[DSM_DECISION_WORDS];
-  uint64_t next = decision->step.number << NUMBER_SHIFT | (~version & SECOND_BUFFER) | member->seat;
+  uint64_t next =
+      decision->step.number << NUMBER_SHIFT | (~version & SECOND_BUFFER) | member->replica;
   memcpy(words, decision, sizeof *decision);
   words[DATA_WORDS] = dsm_hash64(decision, sizeof *decision, next);
   dsm_atomic_u64 *buffer = buffer_of(member, next);

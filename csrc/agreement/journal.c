@@ -20,11 +20,11 @@ _Static_assert(sizeof(record_shm) == 16, "two words");
 
 typedef struct object_name {
   char prefix[4];
-  uint32_t seat, number;
+  uint32_t replica, number;
 } object_name;
 
 static dsm_consensus_shm *state_of(const dsm_journal *self) {
-  return dsm_consensus_state(self->group, self->seat);
+  return dsm_consensus_state(self->group, self->replica);
 }
 
 static uint32_t half_bytes(const dsm_journal *self) {
@@ -85,9 +85,9 @@ static void index_record(dsm_journal *self, uint32_t number, uint32_t offset) {
 }
 
 dsm_status dsm_journal_open(dsm_journal *self, dsm_space *space, const dsm_group *group,
-                            unsigned seat) {
+                            unsigned replica) {
   uint64_t end, spilled;
-  *self = (dsm_journal){.space = space, .group = group, .seat = seat};
+  *self = (dsm_journal){.space = space, .group = group, .replica = replica};
   if (!load_word(self, &state_of(self)->journal_end, &end) || end >> 1 > half_bytes(self) ||
       !load_word(self, &state_of(self)->spilled, &spilled))
     return DSM_NO_REPLICAS;
@@ -113,7 +113,7 @@ void dsm_journal_close(dsm_journal *self) {
  */
 
 static dsm_key name_object(const dsm_journal *self, uint32_t number, object_name *name) {
-  *name = (object_name){{'k', 'e', 'p', 't'}, self->seat, number};
+  *name = (object_name){{'k', 'e', 'p', 't'}, self->replica, number};
   dsm_key key = {name, sizeof *name, DSM_KEY_BYTES, self->group->payloads, 0};
   key.hash = dsm_key_hash(self->space, key.bytes, key.length, key.kind, key.region);
   return key;
@@ -121,7 +121,7 @@ static dsm_key name_object(const dsm_journal *self, uint32_t number, object_name
 
 static dsm_status spill(dsm_journal *self) {
   dsm_call call = dsm_call_make(self->space, DSM_LOCK_SLICE_MS);
-  dsm_condition any = {self->group->replicas, DSM_ANY_VERSION};
+  dsm_condition any = {self->group->replication_factor, DSM_ANY_VERSION};
   self->spilled = self->count;
   dsm_sync_set(self->space, &state_of(self)->spilled, self->spilled);
   for (uint32_t number = 0; number < self->capacity; number++) {
@@ -158,15 +158,15 @@ static dsm_status read_spilled(const dsm_journal *self, uint32_t number, void *b
   return DSM_RETRY;
 }
 
-dsm_status dsm_journal_erase(dsm_space *space, const dsm_group *group, unsigned seat) {
-  dsm_journal self = {.space = space, .group = group, .seat = seat};
+dsm_status dsm_journal_erase(dsm_space *space, const dsm_group *group, unsigned replica) {
+  dsm_journal self = {.space = space, .group = group, .replica = replica};
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
   uint64_t spilled, version;
   load_word(&self, &state_of(&self)->spilled, &spilled);
   for (uint32_t number = 0; number < spilled; number++) {
     object_name name;
     dsm_key key = name_object(&self, number, &name);
-    dsm_condition any = {group->replicas, DSM_ANY_VERSION};
+    dsm_condition any = {group->replication_factor, DSM_ANY_VERSION};
     if (dsm_delete(&call, &key, any, &version) == DSM_LOCK_TIMEOUT) return DSM_RETRY;
   }
   dsm_sync_set(space, &state_of(&self)->spilled, 0);

@@ -21,7 +21,7 @@
 typedef struct dsm_journal {
   dsm_space *space;
   const dsm_group *group;
-  unsigned seat;
+  unsigned replica;
   uint32_t half, end;
   uint32_t spilled;
   uint32_t count;    /* 1 + the greatest number that was written */
@@ -32,10 +32,10 @@ typedef struct dsm_journal {
 /* Reads and verifies the journal of a seat. DSM_NO_REPLICAS if it is corrupt; DSM_OS. The journal
  * must be closed even after a failure. */
 dsm_status dsm_journal_open(dsm_journal *self, dsm_space *space, const dsm_group *group,
-                            unsigned seat);
+                            unsigned replica);
 void dsm_journal_close(dsm_journal *self);
 /* Removes all values of a seat whose journal is closed, spilled ones included. */
-dsm_status dsm_journal_erase(dsm_space *space, const dsm_group *group, unsigned seat);
+dsm_status dsm_journal_erase(dsm_space *space, const dsm_group *group, unsigned replica);
 
 /* Saves a value of at most 64 KiB. After a failure the earlier value remains. */
 dsm_status dsm_journal_write(dsm_journal *self, uint32_t number, const void *bytes,

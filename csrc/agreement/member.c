@@ -9,25 +9,26 @@
 
 static dsm_status join(dsm_member *member) {
   const dsm_group *group = &member->group;
-  dsm_atomic_u32 *joined = &group->seats[member->seat].state->joined;
+  dsm_atomic_u32 *joined = &group->replicas[member->replica].state->joined;
   member->epoch = dsm_member_epoch_wanted(member);
   if (dsm_load_relaxed_u32(joined) != member->epoch) {
     dsm_member_fall_silent(member);
-    DSM_TRY(dsm_journal_erase(member->space, group, member->seat));
+    DSM_TRY(dsm_journal_erase(member->space, group, member->replica));
   }
   dsm_store_release_u32(joined, member->epoch);
-  for (unsigned seat = 0; member->epoch && seat < group->seat_count; seat++)
-    if (dsm_load_acquire_u32(&group->seats[seat].state->joined) != member->epoch) return DSM_RETRY;
+  for (unsigned replica = 0; member->epoch && replica < group->replica_count; replica++)
+    if (dsm_load_acquire_u32(&group->replicas[replica].state->joined) != member->epoch)
+      return DSM_RETRY;
   /* A protocol in Python need not apply again what it has truncated. */
   if (member->epoch == 0 && group->protocol != DSM_PROTOCOL_CUSTOM) return DSM_OK;
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    member->walk[seat] = dsm_requests_decided(member->space, group, seat);
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    member->walk[replica] = dsm_requests_decided(member->space, group, replica);
   dsm_member_publish(member);
   return DSM_OK;
 }
 
 static void report_store_full(dsm_member *member, bool full) {
-  dsm_atomic_u32 *word = &dsm_consensus_state(&member->group, member->seat)->store_full;
+  dsm_atomic_u32 *word = &dsm_consensus_state(&member->group, member->replica)->store_full;
   if (dsm_load_relaxed_u32(word) != full) dsm_store_relaxed_u32(word, full);
 }
 
@@ -36,12 +37,12 @@ dsm_status dsm_member_open(dsm_member *member, uint64_t now_us) {
   dsm_member_measure_links(member);
   dsm_status status = join(member);
   if (status == DSM_OK)
-    status = dsm_journal_open(&member->journal, member->space, &member->group, member->seat);
+    status = dsm_journal_open(&member->journal, member->space, &member->group, member->replica);
   if (status == DSM_OK) status = member->protocol->open(member, now_us);
   if (status != DSM_OK)
     dsm_member_fall_silent(member);
   else if (dsm_load_relaxed_u64(&dsm_member_words(member)->view) == DSM_MEMBER_SILENT)
-    dsm_member_show(member, 0, DSM_SEATS_MAX);
+    dsm_member_show(member, 0, DSM_GROUP_SIZE_MAX);
   return status;
 }
 
@@ -61,11 +62,11 @@ void dsm_member_measure_links(dsm_member *member) {
   const dsm_group *group = &member->group;
   member->majority_trip_us = member->round_trip_us = 0;
   if (dsm_links_clean(space)) return;
-  unsigned voters = group->seat_count - group->learners, count = 0;
-  unsigned own = dsm_group_driver(space, group, member->seat);
-  uint64_t trips[DSM_SEATS_MAX]; /* in ascending order */
-  for (unsigned seat = 0; seat < voters; seat++) {
-    unsigned node = dsm_group_driver(space, group, seat), at = count;
+  unsigned voters = group->replica_count - group->learners, count = 0;
+  unsigned own = dsm_group_driver(space, group, member->replica);
+  uint64_t trips[DSM_GROUP_SIZE_MAX]; /* in ascending order */
+  for (unsigned replica = 0; replica < voters; replica++) {
+    unsigned node = dsm_group_driver(space, group, replica), at = count;
     dsm_link out = dsm_link_get(space, own, node), back = dsm_link_get(space, node, own);
     if (node != own && (out.cut || back.cut)) continue;
     uint64_t trip = node == own ? 0 : transit_us(out) + transit_us(back);
@@ -79,19 +80,20 @@ void dsm_member_measure_links(dsm_member *member) {
 }
 
 unsigned dsm_member_first(const dsm_member *member, unsigned except) {
-  unsigned seat = 0;
-  while (seat < member->seat && (seat == except || !dsm_member_is_driven(member, seat))) seat++;
-  return seat;
+  unsigned replica = 0;
+  while (replica < member->replica && (replica == except || !dsm_member_is_driven(member, replica)))
+    replica++;
+  return replica;
 }
 
 void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
                      uint32_t bytes) {
   dsm_message message;
-  if (bytes > DSM_MESSAGE_BYTES || to >= member->group.seat_count || dsm_member_stops(member))
+  if (bytes > DSM_MESSAGE_BYTES || to >= member->group.replica_count || dsm_member_stops(member))
     return;
   message = (dsm_message){.bytes = (uint32_t)DSM_MESSAGE_HEAD_BYTES + bytes,
                           .region = member->group.region,
-                          .from = (uint8_t)member->seat,
+                          .from = (uint8_t)member->replica,
                           .to = (uint8_t)to,
                           .kind = kind,
                           .epoch = member->epoch};
@@ -117,39 +119,40 @@ void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes, uin
 }
 
 void dsm_member_decide(dsm_member *member, dsm_cut cut) {
-  if (!dsm_member_has(member, cut) || cut.upto <= member->walk[cut.seat] ||
+  if (!dsm_member_has(member, cut) || cut.upto <= member->walk[cut.replica] ||
       dsm_member_stops(member))
     return;
-  member->walk[cut.seat] = cut.upto;
+  member->walk[cut.replica] = cut.upto;
   dsm_member_publish(member); /* first, so that the woken client may apply its request */
-  dsm_requests_decide(member->space, &member->group, cut.seat, cut.upto);
+  dsm_requests_decide(member->space, &member->group, cut.replica, cut.upto);
 }
 
 void dsm_member_republish(dsm_member *member) {
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (DSM_UNLIKELY(dsm_requests_decided(member->space, &member->group, seat) <
-                     member->walk[seat]))
-      dsm_requests_decide(member->space, &member->group, seat, member->walk[seat]);
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (DSM_UNLIKELY(dsm_requests_decided(member->space, &member->group, replica) <
+                     member->walk[replica]))
+      dsm_requests_decide(member->space, &member->group, replica, member->walk[replica]);
 }
 
 bool dsm_member_has(const dsm_member *member, dsm_cut cut) {
   uint64_t tail;
   dsm_call call = dsm_call_make(member->space, 0);
-  return cut.seat < member->group.seat_count &&
-         dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(cut.seat)], &tail) == DSM_OK &&
+  return cut.replica < member->group.replica_count &&
+         dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(cut.replica)], &tail) == DSM_OK &&
          cut.upto <= tail;
 }
 
 void dsm_member_decide_all(dsm_member *member, const uint64_t *walk) {
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (walk[seat] > member->walk[seat]) member->walk[seat] = walk[seat];
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (walk[replica] > member->walk[replica]) member->walk[replica] = walk[replica];
 }
 
 void dsm_member_publish(dsm_member *member) {
   uint64_t known = 0;
   bool ok;
   dsm_atomic_u64 *word = &dsm_member_words(member)->known;
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++) known += member->walk[seat];
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    known += member->walk[replica];
   uint64_t before = dsm_sync_get(member->space, word, &ok);
   if (ok && before >= known) return;
   dsm_sync_set(member->space, word, known);
@@ -159,11 +162,12 @@ void dsm_member_publish(dsm_member *member) {
 void dsm_member_answer(dsm_member *member, uint64_t upto) {
   bool ok;
   uint64_t known = dsm_sync_get(member->space, &dsm_member_words(member)->known, &ok);
-  if (ok && !dsm_member_stops(member)) dsm_read_answer(&member->group, member->seat, upto, known);
+  if (ok && !dsm_member_stops(member))
+    dsm_read_answer(&member->group, member->replica, upto, known);
 }
 
 void dsm_member_show(dsm_member *member, uint64_t term, unsigned leader) {
-  uint64_t view = term << 8 | (leader < member->group.seat_count ? leader + 1 : 0);
+  uint64_t view = term << 8 | (leader < member->group.replica_count ? leader + 1 : 0);
   dsm_atomic_u64 *word = &dsm_member_words(member)->view;
   if (dsm_load_relaxed_u64(word) != view) dsm_store_release_u64(word, view);
 }

@@ -42,7 +42,7 @@ _Static_assert(sizeof(dsm_message) <= DSM_OS_MESSAGE_BYTES, "one atomic write");
 /* A seat's requests before `upto` come next. */
 typedef struct dsm_cut {
   uint64_t upto;
-  uint8_t seat;
+  uint8_t replica;
 } dsm_cut;
 
 typedef struct dsm_member dsm_member;
@@ -62,7 +62,7 @@ typedef struct dsm_protocol {
   /* Is to call dsm_member_answer(upto) once the member knows of all that was decided by now. */
   void (*read)(dsm_member *member, uint64_t upto, uint64_t now_us);
   /* The kernel says that the process which drove that seat has ended. */
-  void (*died)(dsm_member *member, unsigned seat, uint64_t now_us);
+  void (*died)(dsm_member *member, unsigned replica, uint64_t now_us);
 } dsm_protocol;
 
 extern const dsm_protocol dsm_raft_protocol, dsm_paxos_protocol, dsm_two_phase_protocol;
@@ -80,13 +80,13 @@ struct dsm_member {
   dsm_sync trace; /* a queue, once somebody has listened */
   dsm_group group;
   dsm_journal journal;
-  unsigned seat;
+  unsigned replica;
   uint32_t epoch;
-  bool state_lost;                  /* its journal is corrupt; the driver closes it */
-  uint64_t walk[DSM_SEATS_MAX];     /* the latest cut of each seat that is decided */
-  uint64_t wake_us;                 /* when it wants to look at the clock */
-  uint64_t asked[DSM_SEATS_MAX];    /* the latest proposal for each seat, … */
-  uint64_t asked_us[DSM_SEATS_MAX]; /* … and when it was made; 0: it is to be made anew */
+  bool state_lost;                       /* its journal is corrupt; the driver closes it */
+  uint64_t walk[DSM_GROUP_SIZE_MAX];     /* the latest cut of each seat that is decided */
+  uint64_t wake_us;                      /* when it wants to look at the clock */
+  uint64_t asked[DSM_GROUP_SIZE_MAX];    /* the latest proposal for each seat, … */
+  uint64_t asked_us[DSM_GROUP_SIZE_MAX]; /* … and when it was made; 0: it is to be made anew */
   uint64_t reads_asked, reads_us;
   /* Round trips over the emulated links, which extend the protocols' timeouts: to the nearest
    * majority, and to every member that is worth waiting for. Both are 0 on clean links. */
@@ -94,7 +94,7 @@ struct dsm_member {
 };
 
 static inline dsm_member_shm *dsm_member_words(const dsm_member *member) {
-  return &member->group.seats[member->seat].state->member;
+  return &member->group.replicas[member->replica].state->member;
 }
 
 /* Whether there is something that it must find again. */
@@ -103,7 +103,7 @@ static inline bool dsm_member_has_kept(const dsm_member *member) {
 }
 
 static inline uint32_t dsm_member_epoch_wanted(const dsm_member *member) {
-  return dsm_load_acquire_u32(&member->group.seats[0].state->epoch);
+  return dsm_load_acquire_u32(&member->group.replicas[0].state->epoch);
 }
 
 /* Begins, in the epoch that is wanted; or is silent. DSM_RETRY: others are in an earlier one. */
@@ -117,8 +117,8 @@ static inline bool dsm_member_stops(const dsm_member *member) {
   return member->state_lost || dsm_load_acquire_u32(member->stopping) == 1;
 }
 
-static inline bool dsm_member_is_driven(const dsm_member *member, unsigned seat) {
-  return dsm_load_relaxed_u64(&member->group.seats[seat].state->member.driver) != 0;
+static inline bool dsm_member_is_driven(const dsm_member *member, unsigned replica) {
+  return dsm_load_relaxed_u64(&member->group.replicas[replica].state->member.driver) != 0;
 }
 
 /* The first seat that is driven, our own if there is none before; `except` is not looked at. */
@@ -151,7 +151,7 @@ void dsm_member_publish(dsm_member *member);
 /* Publishes again what this member knows, which repairs a corrupt count of decided requests. */
 void dsm_member_republish(dsm_member *member);
 void dsm_member_answer(dsm_member *member, uint64_t upto);
-/* For people: who leads, in which term or ballot; leader DSM_SEATS_MAX: nobody. */
+/* For people: who leads, in which term or ballot; leader DSM_GROUP_SIZE_MAX: nobody. */
 void dsm_member_show(dsm_member *member, uint64_t term, unsigned leader);
 
 /* It says nothing any more: what it had kept is lost, or its protocol cannot go on. */
@@ -161,7 +161,7 @@ static inline void dsm_member_fall_silent(dsm_member *member) {
 }
 
 static inline uint64_t dsm_cut_pack(dsm_cut cut) {
-  return cut.upto << 3 | cut.seat;
+  return cut.upto << 3 | cut.replica;
 }
 
 static inline dsm_cut dsm_cut_unpack(uint64_t packed) {

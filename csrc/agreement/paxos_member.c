@@ -58,9 +58,9 @@ static uint64_t accepted_number(const paxos_state *self) {
 static unsigned leader_of(const dsm_member *member) {
   const paxos_state *self = member->state;
   dsm_ballot promised = self->acceptor.promised;
-  bool is_there = promised.counter && promised.node < member->group.seat_count &&
+  bool is_there = promised.counter && promised.node < member->group.replica_count &&
                   dsm_member_is_driven(member, promised.node);
-  return is_there ? promised.node : dsm_member_first(member, DSM_SEATS_MAX);
+  return is_there ? promised.node : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
 }
 
 /* ---- said and kept -----------------------------------------------------------------------------
@@ -76,10 +76,10 @@ static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t 
   paxos_state *self = member->state;
   for (uint32_t i = 0; i < count; i++) {
     const dsm_paxos_message *message = &messages[i];
-    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-      if (message->to & dsm_seat_bit(seat) && seat != member->seat)
-        dsm_member_send(member, seat, (uint8_t)message->kind, message, sizeof *message);
-    bool own = message->to & dsm_seat_bit(member->seat) && !dsm_member_stops(member);
+    for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+      if (message->to & dsm_replica_bit(replica) && replica != member->replica)
+        dsm_member_send(member, replica, (uint8_t)message->kind, message, sizeof *message);
+    bool own = message->to & dsm_replica_bit(member->replica) && !dsm_member_stops(member);
     if (own && self->own_count < OWN_MAX) self->own[self->own_count++] = *message;
   }
 }
@@ -88,8 +88,8 @@ static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t 
 static void remind(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_paxos_message chosen = {.kind = DSM_PAXOS_CHOSEN,
-                              .from = member->seat,
-                              .to = dsm_everybody(member) & ~dsm_seat_bit(member->seat)};
+                              .from = member->replica,
+                              .to = dsm_everybody(member) & ~dsm_replica_bit(member->replica)};
   dsm_paxos_value_set(&chosen.value, &self->steps.latest, sizeof self->steps.latest);
   if (self->steps.latest.number) say(member, &chosen, 1);
   self->remind_us = now_us + REMIND_US;
@@ -143,8 +143,8 @@ static void take(dsm_member *member, const dsm_paxos_message *message, uint64_t 
     dsm_step chosen = step_of(&message->value);
     dsm_steps_learn(member, &self->steps, &chosen);
   } else if (message->kind == DSM_PAXOS_PREPARE || message->kind == DSM_PAXOS_ACCEPT) {
-    dsm_acceptor_receive(&self->acceptor, member->seat, message, &out);
-    if (self->acceptor.promised.node != member->seat) step_down(member);
+    dsm_acceptor_receive(&self->acceptor, member->replica, message, &out);
+    if (self->acceptor.promised.node != member->replica) step_down(member);
   } else {
     dsm_register_receive(&self->latest, &self->identity, message, now_us, &out);
   }
@@ -182,7 +182,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
   unsigned leader = leader_of(member);
   dsm_member_show(member, self->acceptor.promised.counter, leader);
   self->leader = leader;
-  member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
+  member->wake_us = leader == member->replica ? self->remind_us : now_us + REMIND_US;
   if (self->latest.busy && self->latest.wake_us < member->wake_us)
     member->wake_us = self->latest.wake_us;
 }
@@ -203,8 +203,8 @@ static dsm_status load(dsm_member *member, paxos_state *self) {
     status = dsm_member_kept(member, KEPT_ACCEPTOR, &kept, sizeof kept, &length);
   if (status == DSM_NOT_FOUND) status = DSM_NO_REPLICAS;
   self->acceptor = kept.acceptor;
-  self->identity =
-      (dsm_proposer_identity){.node = member->seat, .incarnation = (uint32_t)kept.incarnation + 1};
+  self->identity = (dsm_proposer_identity){.node = member->replica,
+                                           .incarnation = (uint32_t)kept.incarnation + 1};
   self->steps.asking.ticket = (kept.incarnation + 1) << 32;
   return status;
 }
@@ -214,7 +214,7 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
   paxos_state *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
   member->state = self;
-  self->leader = DSM_SEATS_MAX;
+  self->leader = DSM_GROUP_SIZE_MAX;
   dsm_status status = load(member, self);
   dsm_register_init(&self->latest, dsm_everybody(member), &options);
   if (status != DSM_OK) {
@@ -222,7 +222,7 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
     return status;
   }
   keep(member);
-  self->steps.lead = leader_of(member) == member->seat; /* finds out what was chosen last */
+  self->steps.lead = leader_of(member) == member->replica; /* finds out what was chosen last */
   go_on(member, now_us);
   return DSM_OK;
 }
@@ -232,9 +232,9 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
 static void stop_waiting(paxos_state *self, uint64_t now_us, dsm_paxos_outputs *out) {
   const dsm_round *round = &self->latest.round;
   if (!self->latest.busy || !round->refused || now_us < self->latest.wake_us) return;
-  for (unsigned seat = 0; seat < DSM_SEATS_MAX; seat++) {
-    dsm_paxos_message silent = {.kind = DSM_PAXOS_REFUSE, .from = seat, .ballot = round->ballot};
-    if (!(round->replied & dsm_seat_bit(seat)))
+  for (unsigned replica = 0; replica < DSM_GROUP_SIZE_MAX; replica++) {
+    dsm_paxos_message silent = {.kind = DSM_PAXOS_REFUSE, .from = replica, .ballot = round->ballot};
+    if (!(round->replied & dsm_replica_bit(replica)))
       dsm_register_receive(&self->latest, &self->identity, &silent, now_us, out);
   }
 }
@@ -246,7 +246,7 @@ static void paxos_tick(dsm_member *member, uint64_t now_us) {
   stop_waiting(self, now_us, &out);
   dsm_register_tick(&self->latest, &self->identity, now_us, &out);
   carry_out(member, &out, now_us);
-  if (self->leader == member->seat && now_us >= self->remind_us) remind(member, now_us);
+  if (self->leader == member->replica && now_us >= self->remind_us) remind(member, now_us);
   go_on(member, now_us);
 }
 
@@ -281,11 +281,11 @@ static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
 }
 
 /* The first of those who live leads in place of one who has ended. */
-static void paxos_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+static void paxos_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   paxos_state *self = member->state;
-  if (self->leader != seat) return;
+  if (self->leader != replica) return;
   dsm_member_ask_again(member);
-  self->steps.lead = dsm_member_first(member, seat) == member->seat;
+  self->steps.lead = dsm_member_first(member, replica) == member->replica;
   go_on(member, now_us);
 }
 

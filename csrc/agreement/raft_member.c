@@ -34,7 +34,7 @@ typedef struct raft_state {
   dsm_raft *raft;
   void *memory;
   dsm_raft_point snapshot;
-  uint64_t led_term, proposed[DSM_SEATS_MAX]; /* what this leader has proposed in its term */
+  uint64_t led_term, proposed[DSM_GROUP_SIZE_MAX]; /* what this leader has proposed in its term */
   uint64_t read_context, read_upto, read_index, read_us;
   unsigned leader;
   uint64_t lead_us; /* when to take the place of a leader that has ended; 0: never */
@@ -139,7 +139,7 @@ static void look_around(dsm_member *member, raft_state *self, uint64_t now_us) {
   dsm_raft_state state;
   dsm_raft_state_get(self->raft, &state);
   serve_reads(member, self, &state);
-  unsigned leader = state.leader == DSM_RAFT_NONE ? DSM_SEATS_MAX : state.leader;
+  unsigned leader = state.leader == DSM_RAFT_NONE ? DSM_GROUP_SIZE_MAX : state.leader;
   if (leader != self->leader) {
     self->leader = leader;
     self->lead_us = 0;
@@ -155,7 +155,7 @@ static void look_around(dsm_member *member, raft_state *self, uint64_t now_us) {
     member->wake_us = state.election_at;
   else if (member->wake_us <= now_us || member->wake_us > beat_us)
     member->wake_us = beat_us;
-  if (self->fresh && member->seat == 0) member->wake_us = now_us + FRESH_US;
+  if (self->fresh && member->replica == 0) member->wake_us = now_us + FRESH_US;
   if (self->lead_us && self->lead_us < member->wake_us) member->wake_us = self->lead_us;
 }
 
@@ -170,7 +170,7 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
     persist(member, self, out);
     for (uint32_t i = 0; i < out->send_after_persist_count; i++) {
       const dsm_raft_message *message = &out->send_after_persist[i];
-      if (message->target != member->seat)
+      if (message->target != member->replica)
         dsm_raft_message_send(member, self->raft, &self->snapshot, message);
       else if (own_count < OWN_MAX)
         own[own_count++] = *message;
@@ -186,11 +186,11 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
 /* Hands the lead over, if somebody has asked for that. */
 static void hand_over(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
-  dsm_atomic_u64 *wish = &member->group.seats[0].state->led_by;
+  dsm_atomic_u64 *wish = &member->group.replicas[0].state->led_by;
   uint64_t wanted = dsm_load_relaxed_u64(wish);
-  if (DSM_LIKELY(wanted == 0) || self->leader != member->seat) return;
+  if (DSM_LIKELY(wanted == 0) || self->leader != member->replica) return;
   dsm_cas_acq_rel_u64(wish, &wanted, 0);
-  if (wanted - 1 != member->seat && wanted <= member->group.seat_count &&
+  if (wanted - 1 != member->replica && wanted <= member->group.replica_count &&
       dsm_raft_transfer(self->raft, (uint8_t)(wanted - 1), now_us) == DSM_OK)
     carry_out(member, now_us);
 }
@@ -220,7 +220,8 @@ static void raft_close(dsm_member *member) {
 }
 
 static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
-  uint64_t seats = (1ull << member->group.seat_count) - 1, voters = seats >> member->group.learners;
+  uint64_t replicas = (1ull << member->group.replica_count) - 1,
+           voters = replicas >> member->group.learners;
   dsm_raft_config config = {.seed = dsm_os_random_u64(),
                             .election_timeout_us = ELECTION_US,
                             .heartbeat_us = HEARTBEAT_US,
@@ -232,15 +233,15 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
                             .inflight_max = 64,
                             .message_capacity = 512,
                             .read_capacity = 16,
-                            .node = (uint8_t)member->seat,
+                            .node = (uint8_t)member->replica,
                             .pre_vote = true,
                             .check_quorum = true,
                             .voters = voters,
-                            .learners = seats & ~voters};
+                            .learners = replicas & ~voters};
   raft_state *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
   member->state = self;
-  self->leader = DSM_SEATS_MAX;
+  self->leader = DSM_GROUP_SIZE_MAX;
   self->read_context = dsm_os_random_u64();
   self->memory = malloc(dsm_raft_bytes(&config));
   dsm_status status = self->memory ? DSM_OK : DSM_OS;
@@ -262,8 +263,8 @@ static void take_the_lead(dsm_member *member, uint64_t now_us) {
   dsm_raft_state state;
   dsm_raft_state_get(self->raft, &state);
   dsm_raft_message now = {.kind = DSM_RAFT_TIMEOUT_NOW,
-                          .source = (uint8_t)member->seat,
-                          .target = (uint8_t)member->seat,
+                          .source = (uint8_t)member->replica,
+                          .target = (uint8_t)member->replica,
                           .term = state.term ? state.term : 1};
   if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) carry_out(member, now_us);
 }
@@ -272,17 +273,17 @@ static void take_the_lead(dsm_member *member, uint64_t now_us) {
 static void adapt_to_links(dsm_member *member) {
   raft_state *self = member->state;
   uint64_t trip_us = member->round_trip_us;
-  dsm_raft_extend_timeouts(self->raft, trip_us + trip_us / 4, member->seat * trip_us);
+  dsm_raft_extend_timeouts(self->raft, trip_us + trip_us / 4, member->replica * trip_us);
 }
 
 static void raft_tick(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->fresh &&
-      member->seat == 0) { /* a new region: its first leader need not be waited for */
+      member->replica == 0) { /* a new region: its first leader need not be waited for */
     unsigned driven = 0;
-    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-      driven += dsm_member_is_driven(member, seat);
-    if (driven == member->group.seat_count) {
+    for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+      driven += dsm_member_is_driven(member, replica);
+    if (driven == member->group.replica_count) {
       self->fresh = false;
       take_the_lead(member, now_us);
       return;
@@ -312,10 +313,10 @@ static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
     self->led_term = state.term;
     memset(self->proposed, 0, sizeof self->proposed);
   }
-  if (!dsm_member_has(member, cut) || cut.upto <= self->proposed[cut.seat]) return;
+  if (!dsm_member_has(member, cut) || cut.upto <= self->proposed[cut.replica]) return;
   dsm_raft_entry entry = dsm_raft_cut_entry(0, 0, DSM_RAFT_COMMAND, &packed);
   if (dsm_raft_propose(self->raft, &entry, 1, now_us) != DSM_OK) return;
-  self->proposed[cut.seat] = cut.upto;
+  self->proposed[cut.replica] = cut.upto;
   carry_out(member, now_us);
 }
 
@@ -360,12 +361,12 @@ static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
 
 /* Those who live try to take the place of a leader that has ended, one after the other: the first
  * may lack an entry, and then gets no vote. */
-static void raft_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+static void raft_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   raft_state *self = member->state;
-  if (self->leader != seat) return;
+  if (self->leader != replica) return;
   unsigned before = 0;
-  for (unsigned other = 0; other < member->seat; other++)
-    before += other != seat && dsm_member_is_driven(member, other);
+  for (unsigned other = 0; other < member->replica; other++)
+    before += other != replica && dsm_member_is_driven(member, other);
   self->lead_us = now_us + before * (TURN_US + member->round_trip_us);
   if (before == 0)
     raft_tick(member, now_us);

@@ -10,7 +10,7 @@
 /* What a snapshot holds: the latest cuts, as of an entry. The copies themselves lie in the cluster.
  */
 typedef struct dsm_raft_point {
-  uint64_t index, term, walk[DSM_SEATS_MAX];
+  uint64_t index, term, walk[DSM_GROUP_SIZE_MAX];
 } dsm_raft_point;
 
 /* A message that has come, with all that it points to. */

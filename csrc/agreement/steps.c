@@ -16,25 +16,25 @@ typedef struct question {
 void dsm_steps_learn(dsm_member *member, dsm_steps *self, const dsm_step *decided) {
   if (decided->number <= self->latest.number) return;
   self->latest = *decided;
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++) {
-    if (self->latest.walk[seat] <= member->walk[seat]) continue;
-    dsm_member_decide(member, (dsm_cut){self->latest.walk[seat], (uint8_t)seat});
-    if (self->since_us[seat]) self->tries = 0;
-    self->since_us[seat] = 0;
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++) {
+    if (self->latest.walk[replica] <= member->walk[replica]) continue;
+    dsm_member_decide(member, (dsm_cut){self->latest.walk[replica], (uint8_t)replica});
+    if (self->since_us[replica]) self->tries = 0;
+    self->since_us[replica] = 0;
   }
 }
 
 bool dsm_steps_wanted(const dsm_member *member, const dsm_steps *self) {
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (self->wanted[seat] > self->latest.walk[seat]) return true;
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (self->wanted[replica] > self->latest.walk[replica]) return true;
   return self->lead;
 }
 
 dsm_step dsm_steps_next(const dsm_member *member, const dsm_steps *self) {
   dsm_step next = self->latest;
   next.number++;
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (self->wanted[seat] > next.walk[seat]) next.walk[seat] = self->wanted[seat];
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (self->wanted[replica] > next.walk[replica]) next.walk[replica] = self->wanted[replica];
   return next;
 }
 
@@ -55,14 +55,15 @@ bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_u
 }
 
 static void want(const dsm_member *member, dsm_steps *self, dsm_cut cut) {
-  if (dsm_member_has(member, cut) && cut.upto > self->wanted[cut.seat])
-    self->wanted[cut.seat] = cut.upto;
+  if (dsm_member_has(member, cut) && cut.upto > self->wanted[cut.replica])
+    self->wanted[cut.replica] = cut.upto;
 }
 
 void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigned leader,
                        uint64_t now_us) {
   uint64_t packed = dsm_cut_pack(cut);
-  if (leader == member->seat || dsm_steps_late(member, self, &self->since_us[cut.seat], now_us))
+  if (leader == member->replica ||
+      dsm_steps_late(member, self, &self->since_us[cut.replica], now_us))
     want(member, self, cut);
   else
     dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
@@ -74,7 +75,7 @@ static void receive_cut(dsm_member *member, dsm_steps *self, const dsm_message *
   uint64_t packed;
   memcpy(&packed, message->body, sizeof packed);
   dsm_cut cut = dsm_cut_unpack(packed);
-  if (leader == member->seat || message->from != cut.seat)
+  if (leader == member->replica || message->from != cut.replica)
     want(member, self, cut);
   else
     dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
@@ -86,13 +87,13 @@ void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t 
   if (asking->upto == 0)
     *asking = (dsm_asking){.ticket = asking->ticket + 1,
                            .upto = upto,
-                           .told = dsm_seat_bit(member->seat),
+                           .told = dsm_replica_bit(member->replica),
                            .number = number,
                            .since_us = now_us};
   question asked = {.ticket = asking->ticket};
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (!(asking->told & dsm_seat_bit(seat)))
-      dsm_member_send(member, seat, DSM_MESSAGE_ASK, &asked, sizeof asked);
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (!(asking->told & dsm_replica_bit(replica)))
+      dsm_member_send(member, replica, DSM_MESSAGE_ASK, &asked, sizeof asked);
 }
 
 bool dsm_steps_told(const dsm_member *member, const dsm_steps *self) {
@@ -121,7 +122,7 @@ bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *m
     said.number = number;
     dsm_member_send(member, message->from, DSM_MESSAGE_TELL, &said, sizeof said);
   } else if (said.ticket == self->asking.ticket) {
-    self->asking.told |= dsm_seat_bit(message->from);
+    self->asking.told |= dsm_replica_bit(message->from);
     if (said.number > self->asking.number) self->asking.number = said.number;
   }
   return true;

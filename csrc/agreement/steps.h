@@ -18,7 +18,7 @@
 #define DSM_MESSAGE_TELL 254u
 
 typedef struct dsm_step {
-  uint64_t number, walk[DSM_SEATS_MAX];
+  uint64_t number, walk[DSM_GROUP_SIZE_MAX];
 } dsm_step;
 
 /* A round of asking; upto 0: there is none. */
@@ -27,24 +27,24 @@ typedef struct dsm_asking {
 } dsm_asking;
 
 typedef struct dsm_steps {
-  dsm_step latest;                  /* that is known to be decided */
-  uint64_t wanted[DSM_SEATS_MAX];   /* cuts that we are to propose */
-  bool lead;                        /* propose a step though no cut is wanted */
-  unsigned tries;                   /* to lead, in vain */
-  uint64_t since_us[DSM_SEATS_MAX]; /* that a seat's requests have waited; 0: none do */
+  dsm_step latest;                       /* that is known to be decided */
+  uint64_t wanted[DSM_GROUP_SIZE_MAX];   /* cuts that we are to propose */
+  bool lead;                             /* propose a step though no cut is wanted */
+  unsigned tries;                        /* to lead, in vain */
+  uint64_t since_us[DSM_GROUP_SIZE_MAX]; /* that a seat's requests have waited; 0: none do */
   dsm_asking asking;
 } dsm_steps;
 
-static inline uint64_t dsm_seat_bit(unsigned seat) {
-  return UINT64_C(1) << seat;
+static inline uint64_t dsm_replica_bit(unsigned replica) {
+  return UINT64_C(1) << replica;
 }
 
 static inline uint64_t dsm_everybody(const dsm_member *member) {
-  return dsm_seat_bit(member->group.seat_count) - 1;
+  return dsm_replica_bit(member->group.replica_count) - 1;
 }
 
-static inline bool dsm_is_majority(const dsm_member *member, uint64_t seats) {
-  return (unsigned)__builtin_popcountll(seats) > member->group.seat_count / 2;
+static inline bool dsm_is_majority(const dsm_member *member, uint64_t replicas) {
+  return (unsigned)__builtin_popcountll(replicas) > member->group.replica_count / 2;
 }
 
 /* Moves the step's requests, if it is a later one than we know. */

@@ -34,7 +34,7 @@ void dsm_trace_write(dsm_member *member, const dsm_message *message, uint64_t re
     memcpy(&packed, message->body, sizeof packed);
     dsm_cut cut = dsm_cut_unpack(packed);
     length = snprintf(item + DSM_TRACE_HEAD_BYTES, sizeof item - DSM_TRACE_HEAD_BYTES,
-                      "propose replica %u up to %llu", cut.seat, (unsigned long long)cut.upto);
+                      "propose replica %u up to %llu", cut.replica, (unsigned long long)cut.upto);
   } else {
     length = member->protocol->describe(message, item + DSM_TRACE_HEAD_BYTES,
                                         sizeof item - DSM_TRACE_HEAD_BYTES);

@@ -22,7 +22,8 @@ typedef struct dsm_trace_item {
 void dsm_trace_write(dsm_member *member, const dsm_message *message, uint64_t received_ns);
 
 static inline void dsm_trace(dsm_member *member, const dsm_message *message, uint64_t received_ns) {
-  if (DSM_UNLIKELY(dsm_load_relaxed_u64(&member->group.seats[0].state->traced) > message->sent_ns))
+  if (DSM_UNLIKELY(dsm_load_relaxed_u64(&member->group.replicas[0].state->traced) >
+                   message->sent_ns))
     dsm_trace_write(member, message, received_ns);
 }
 

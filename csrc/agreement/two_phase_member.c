@@ -58,8 +58,8 @@ static unsigned leader_of(const dsm_member *member) {
   const two_phase_state *self = member->state;
   unsigned last = self->transaction & 7;
   bool is_there =
-      self->transaction && last < member->group.seat_count && dsm_member_is_driven(member, last);
-  return is_there ? last : dsm_member_first(member, DSM_SEATS_MAX);
+      self->transaction && last < member->group.replica_count && dsm_member_is_driven(member, last);
+  return is_there ? last : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
 }
 
 static void learn(dsm_member *member, const dsm_decision *decided) {
@@ -67,7 +67,7 @@ static void learn(dsm_member *member, const dsm_decision *decided) {
   if (decided->step.number <= self->steps.latest.number) return;
   self->transaction = decided->transaction;
   /* What we observed as the coordinator is stale by the time that we take over again. */
-  if ((self->transaction & 7) != member->seat) self->missed = self->doublings = 0;
+  if ((self->transaction & 7) != member->replica) self->missed = self->doublings = 0;
   dsm_steps_learn(member, &self->steps, &decided->step);
 }
 
@@ -75,7 +75,7 @@ static void say(dsm_member *member, const dsm_two_phase_message *messages, uint3
   two_phase_state *self = member->state;
   for (uint32_t i = 0; i < count; i++) {
     wire_message wire = {messages[i], {self->steps.latest, self->transaction}};
-    if (messages[i].to != member->seat)
+    if (messages[i].to != member->replica)
       dsm_member_send(member, messages[i].to, (uint8_t)messages[i].kind, &wire, sizeof wire);
     else if (self->own_count < OWN_MAX)
       self->own[self->own_count++] = messages[i];
@@ -94,9 +94,9 @@ static uint64_t read_record(dsm_member *member) {
     learn(member, &held);
     return version;
   }
-  for (uint8_t seat = 0; seat < member->group.seat_count; seat++)
-    dsm_member_decide(member,
-                      (dsm_cut){dsm_requests_decided(member->space, &member->group, seat), seat});
+  for (uint8_t replica = 0; replica < member->group.replica_count; replica++)
+    dsm_member_decide(
+        member, (dsm_cut){dsm_requests_decided(member->space, &member->group, replica), replica});
   return version;
 }
 
@@ -129,7 +129,7 @@ static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
   }
   bool taken =
       out->outcome == DSM_OUTCOME_ABORTED && self->steps.latest.number >= self->proposed.number;
-  if (taken && leader_of(member) != member->seat) dsm_steps_yield(member, &self->steps);
+  if (taken && leader_of(member) != member->replica) dsm_steps_yield(member, &self->steps);
 }
 
 static void take_part(dsm_member *member, const dsm_two_phase_message *message) {
@@ -139,7 +139,7 @@ static void take_part(dsm_member *member, const dsm_two_phase_message *message) 
   dsm_two_phase_outputs out;
   dsm_two_phase_outputs_clear(&out);
   if (side->transaction != transaction) {
-    dsm_participant_init(side, transaction, member->seat, message->from);
+    dsm_participant_init(side, transaction, member->replica, message->from);
     if (message->kind == DSM_TWO_PHASE_COMMIT) dsm_participant_recover(side);
   }
   dsm_participant_receive(side, message, &out);
@@ -155,7 +155,7 @@ static void take(dsm_member *member, const dsm_two_phase_message *message, uint6
   dsm_two_phase_outputs out;
   if (message->kind == DSM_TWO_PHASE_ACKNOWLEDGE) {
     bool in_time = now_us + REMIND_US - self->remind_us < VOTE_US;
-    if (in_time) self->missed &= ~dsm_seat_bit(message->from);
+    if (in_time) self->missed &= ~dsm_replica_bit(message->from);
   } else if (message->kind == DSM_TWO_PHASE_VOTE) {
     dsm_two_phase_outputs_clear(&out);
     dsm_coordinator_receive(&self->coordinator, message, &out);
@@ -167,21 +167,22 @@ static void take(dsm_member *member, const dsm_two_phase_message *message, uint6
 
 static void begin(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
-  uint64_t seats = 0;
+  uint64_t replicas = 0;
   dsm_two_phase_outputs out;
-  for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-    if (dsm_member_is_driven(member, seat)) seats |= dsm_seat_bit(seat);
-  seats &= ~self->missed | dsm_seat_bit(member->seat);
-  if (!dsm_is_majority(member, seats)) seats = dsm_everybody(member);
+  for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+    if (dsm_member_is_driven(member, replica)) replicas |= dsm_replica_bit(replica);
+  replicas &= ~self->missed | dsm_replica_bit(member->replica);
+  if (!dsm_is_majority(member, replicas)) replicas = dsm_everybody(member);
   self->steps.lead = false;
   self->proposed = dsm_steps_next(member, &self->steps);
-  uint64_t transaction = self->proposed.number << 19 | (uint64_t)++self->serial << 3 | member->seat;
+  uint64_t transaction =
+      self->proposed.number << 19 | (uint64_t)++self->serial << 3 | member->replica;
   dsm_two_phase_outputs_clear(&out);
   /* At first only the nearest majority is awaited. */
   uint64_t trip_us = self->doublings ? member->round_trip_us : member->majority_trip_us;
   dsm_two_phase_options options = {(VOTE_US << self->doublings) + trip_us + trip_us / 4,
                                    RESEND_US + trip_us / 4};
-  dsm_coordinator_init(&self->coordinator, transaction, member->seat, seats, &options);
+  dsm_coordinator_init(&self->coordinator, transaction, member->replica, replicas, &options);
   dsm_coordinator_begin(&self->coordinator, now_us, &out);
   coordinate(member, &out);
 }
@@ -189,12 +190,13 @@ static void begin(dsm_member *member, uint64_t now_us) {
 static void remind(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
   self->remind_us = now_us + REMIND_US;
-  for (unsigned seat = 0; self->transaction && seat < member->group.seat_count; seat++) {
+  for (unsigned replica = 0; self->transaction && replica < member->group.replica_count;
+       replica++) {
     dsm_two_phase_message commit = {.transaction = self->transaction,
                                     .kind = DSM_TWO_PHASE_COMMIT,
-                                    .from = member->seat,
-                                    .to = seat};
-    if (seat != member->seat) say(member, &commit, 1);
+                                    .from = member->replica,
+                                    .to = replica};
+    if (replica != member->replica) say(member, &commit, 1);
   }
 }
 
@@ -217,7 +219,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
   unsigned leader = leader_of(member);
   dsm_member_show(member, self->steps.latest.number, leader);
   self->leader = leader;
-  member->wake_us = leader == member->seat ? self->remind_us : now_us + REMIND_US;
+  member->wake_us = leader == member->replica ? self->remind_us : now_us + REMIND_US;
   if (is_preparing(self) && self->coordinator.resend_at_us < member->wake_us)
     member->wake_us = self->coordinator.resend_at_us;
 }
@@ -234,7 +236,7 @@ static dsm_status two_phase_open(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
   member->state = self;
-  self->leader = DSM_SEATS_MAX;
+  self->leader = DSM_GROUP_SIZE_MAX;
   self->serial = (uint16_t)dsm_os_random_u64();
   self->steps.asking.ticket = dsm_os_random_u64();
   self->steps.lead = true; /* whoever knows of a later step votes no, and tells it */
@@ -256,7 +258,7 @@ static void two_phase_tick(dsm_member *member, uint64_t now_us) {
     }
     coordinate(member, &out);
   }
-  if (self->leader == member->seat && now_us >= self->remind_us) remind(member, now_us);
+  if (self->leader == member->replica && now_us >= self->remind_us) remind(member, now_us);
   go_on(member, now_us);
 }
 
@@ -286,18 +288,18 @@ static void two_phase_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
 }
 
 /* A transaction that waits for its vote begins anew without it; if it led, the first one leads. */
-static void two_phase_died(dsm_member *member, unsigned seat, uint64_t now_us) {
+static void two_phase_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   two_phase_state *self = member->state;
   dsm_two_phase_outputs out;
   dsm_two_phase_outputs_clear(&out);
-  self->missed |= dsm_seat_bit(seat);
-  if (is_preparing(self) && self->coordinator.participants & dsm_seat_bit(seat)) {
+  self->missed |= dsm_replica_bit(replica);
+  if (is_preparing(self) && self->coordinator.participants & dsm_replica_bit(replica)) {
     dsm_coordinator_abort(&self->coordinator, &out);
     coordinate(member, &out);
   }
-  if (self->leader == seat) {
+  if (self->leader == replica) {
     dsm_member_ask_again(member);
-    self->steps.lead = dsm_member_first(member, seat) == member->seat;
+    self->steps.lead = dsm_member_first(member, replica) == member->replica;
   }
   go_on(member, now_us);
 }

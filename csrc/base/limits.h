@@ -18,7 +18,7 @@
 #define DSM_REGIONS_MIN 512u          /* namespaces that every cluster can have, copies included */
 #define DSM_REGIONS_MAX 65536u        /* 16 bits in the object header; with segments of 1 GiB */
 #define DSM_FIRST_COPY 2u             /* from a replicated region to that of its first copy */
-#define DSM_SEATS_MAX 5u              /* copies of a replicated region that follow its logs */
+#define DSM_GROUP_SIZE_MAX 5u         /* copies of a replicated region that follow its logs */
 #define DSM_ARRAYS_MAX 1024u          /* names in the directory of arrays */
 #define DSM_PINS_MAX 131072u          /* pinned extents of one process */
 #define DSM_PINS_BLOCK 16u            /* of them that are there from the start: two lines */

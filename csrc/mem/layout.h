@@ -161,8 +161,8 @@ typedef struct dsm_region_shm {
   uint32_t name_bytes;
   char name[DSM_REGION_NAME_BYTES];
   /* Of a replicated one (replica/group.h); all zeros: it is strong. */
-  uint8_t level, seat_count, conflict, chooser_bytes;
-  uint8_t seat_nodes[DSM_SEATS_MAX];
+  uint8_t level, replica_count, conflict, chooser_bytes;
+  uint8_t replica_nodes[DSM_GROUP_SIZE_MAX];
   uint8_t protocol; /* dsm_protocol_id (replica/group.h): how the seats agree on the order */
   uint8_t learners; /* so many of the seats, the last ones, have no vote */
   uint8_t reserved_byte;
@@ -188,7 +188,7 @@ typedef enum dsm_sync_kind {
   DSM_SYNC_QUEUE = 6,
   DSM_SYNC_COUNTER = 7,
   DSM_SYNC_ATOMIC = 8,
-  DSM_SYNC_SEAT = 9, /* of a replicated region */
+  DSM_SYNC_REPLICA = 9, /* of a replicated region */
 } dsm_sync_kind;
 
 #define DSM_SYNC_SETTINGS 6u

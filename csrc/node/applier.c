@@ -27,7 +27,7 @@ typedef struct watched_group {
   dsm_group group;
   dsm_tombstones tombstones;
   dsm_background_repair repair;
-  backlog requests, seats[DSM_SEATS_MAX];
+  backlog requests, replicas[DSM_GROUP_SIZE_MAX];
 } watched_group;
 
 struct dsm_applier {
@@ -69,16 +69,17 @@ static bool is_abandoned(dsm_applier *self, backlog *work, bool pending, uint64_
   return now_ns - work->since_ns >= GRACE_US * 1000ull || !dsm_links_clean(&self->cluster->space);
 }
 
-static void complete_seat(dsm_applier *self, watched_group *watched, unsigned seat, uint64_t tail) {
+static void complete_replica(dsm_applier *self, watched_group *watched, unsigned replica,
+                             uint64_t tail) {
   const dsm_group *group = &watched->group;
   dsm_call call = dsm_call_make(&self->cluster->space, 0);
-  backlog *work = &watched->seats[seat];
+  backlog *work = &watched->replicas[replica];
   uint64_t position;
-  if (dsm_seat_position(&call, group, seat, 0, &position) != DSM_OK) return;
-  bool pending = position != tail || !dsm_seat_is_whole(call.space, &group->seats[seat]);
+  if (dsm_replica_position(&call, group, replica, 0, &position) != DSM_OK) return;
+  bool pending = position != tail || !dsm_replica_is_usable(call.space, &group->replicas[replica]);
   if (!is_abandoned(self, work, pending, position)) return;
   dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX};
-  dsm_seat_follow(&call, group, seat, &some);
+  dsm_replica_follow(&call, group, replica, &some);
   if (some.applied < BATCH) return;
   work->position += BATCH; /* our own progress does not restart the grace period */
   self->wait_us = 0;
@@ -94,10 +95,10 @@ static void complete_group(dsm_applier *self, watched_group *watched, bool colle
     dsm_requests_advance(&patient, group);
     dsm_oplog_tail(&call, &group->logs[0], &tail);
   }
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    complete_seat(self, watched, seat, tail);
-    if (!dsm_digest_complete(&group->seats[seat]) &&
-        dsm_digest_rebuild_step(&call, group, seat) == DSM_OK)
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    complete_replica(self, watched, replica, tail);
+    if (!dsm_digest_complete(&group->replicas[replica]) &&
+        dsm_digest_rebuild_step(&call, group, replica) == DSM_OK)
       self->wait_us = 0;
   }
   if (dsm_background_repair_step(call.space, group, &watched->repair, &self->wait_us))

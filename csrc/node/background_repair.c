@@ -42,8 +42,9 @@ bool dsm_background_repair_step(dsm_space *space, const dsm_group *group,
   dsm_call call = dsm_call_make(space, REPAIR_WAIT_MS);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (!self->audit_ns) self->audit_ns = now_ns;
-  for (unsigned seat = 0; self->resync.phase == DSM_REPAIR_DONE && seat < group->seat_count; seat++)
-    dsm_repair_start_resync(&call, group, seat, false, &self->resync);
+  for (unsigned replica = 0;
+       self->resync.phase == DSM_REPAIR_DONE && replica < group->replica_count; replica++)
+    dsm_repair_start_resync(&call, group, replica, false, &self->resync);
   if (self->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
     dsm_repair_start_round(&self->round, false);
     self->audits = AUDIT_BLOCKS;

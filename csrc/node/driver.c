@@ -60,9 +60,9 @@ static bool post(void *context, dsm_member *member, dsm_message *message) {
   return dsm_post_send(((dsm_driver *)context)->post, member, message);
 }
 
-static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned seat) {
+static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned replica) {
   for (uint32_t i = 0; i < self->member_count; i++)
-    if (self->members[i]->group.region == region && self->members[i]->seat == seat)
+    if (self->members[i]->group.region == region && self->members[i]->replica == replica)
       return self->members[i];
   return NULL;
 }
@@ -70,7 +70,7 @@ static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned seat) {
 static void deliver(dsm_driver *self, const dsm_message *message) {
   dsm_member *member = member_at(self, message->region, message->to);
   if (!member || !member->state || message->epoch != member->epoch ||
-      message->from >= member->group.seat_count)
+      message->from >= member->group.replica_count)
     return;
   dsm_trace(member, message, dsm_os_monotonic_ns());
   member->protocol->receive(member, message, now_us());
@@ -119,8 +119,8 @@ static void resign(dsm_driver *self, uint32_t index) {
   free(member);
 }
 
-static void take_seat(dsm_driver *self, const dsm_group *group, unsigned seat) {
-  dsm_member_shm *words = &group->seats[seat].state->member;
+static void start_member(dsm_driver *self, const dsm_group *group, unsigned replica) {
+  dsm_member_shm *words = &group->replicas[replica].state->member;
   uint64_t before = dsm_load_acquire_u64(&words->driver);
   const dsm_protocol *protocol = protocol_of(self, group->protocol);
   if (!protocol || before == self->self || self->member_count == MEMBERS_MAX ||
@@ -138,7 +138,7 @@ static void take_seat(dsm_driver *self, const dsm_group *group, unsigned seat) {
                          .driver = self,
                          .stopping = &self->background.stop,
                          .group = *group,
-                         .seat = seat};
+                         .replica = replica};
   self->members[self->member_count++] = member;
   dsm_status status = dsm_member_open(member, now_us());
   if (status == DSM_RETRY)
@@ -148,14 +148,14 @@ static void take_seat(dsm_driver *self, const dsm_group *group, unsigned seat) {
 }
 
 static bool is_over(const dsm_driver *self, const dsm_member *member) {
-  uint32_t joined = dsm_load_relaxed_u32(&member->group.seats[member->seat].state->joined);
-  return dsm_group_driver(self->space, &member->group, member->seat) != self->node ||
+  uint32_t joined = dsm_load_relaxed_u32(&member->group.replicas[member->replica].state->joined);
+  return dsm_group_driver(self->space, &member->group, member->replica) != self->node ||
          member->epoch != dsm_member_epoch_wanted(member) || member->epoch != joined ||
          (!member->state && !self->custom && now_us() > member->wake_us);
 }
 
 /* Takes the seats that have come to our node, and gives back those that have left it. */
-static void look_at_seats(dsm_driver *self) {
+static void update_members(dsm_driver *self) {
   const dsm_space *space = self->space;
   dsm_call call = dsm_call_make(self->space, DSM_LOCK_SLICE_MS);
   uint64_t count;
@@ -170,60 +170,62 @@ static void look_at_seats(dsm_driver *self) {
     const dsm_region_shm *record = dsm_region_record(space, region);
     dsm_group group = {0};
     if (!is_for(record, self->custom)) continue;
-    for (unsigned seat = 0; seat < record->seat_count; seat++) {
-      group.seat_count = record->seat_count;
-      memcpy(group.nodes, record->seat_nodes, sizeof group.nodes);
-      if (dsm_group_driver(space, &group, seat) != self->node ||
-          member_at(self, (uint16_t)region, seat))
+    for (unsigned replica = 0; replica < record->replica_count; replica++) {
+      group.replica_count = record->replica_count;
+      memcpy(group.nodes, record->replica_nodes, sizeof group.nodes);
+      if (dsm_group_driver(space, &group, replica) != self->node ||
+          member_at(self, (uint16_t)region, replica))
         continue;
       dsm_group whole;
       self->alert_us = now_us() + ALERT_US;
-      if (dsm_group_open(&call, (uint16_t)region, &whole) == DSM_OK) take_seat(self, &whole, seat);
+      if (dsm_group_open(&call, (uint16_t)region, &whole) == DSM_OK)
+        start_member(self, &whole, replica);
     }
   }
 }
 
 /* Whether the next request of that seat waits although it could have been decided. */
-static bool is_left_alone(const dsm_member *member, unsigned seat) {
+static bool is_left_alone(const dsm_member *member, unsigned replica) {
   dsm_op next;
-  const dsm_member_shm *words = &member->group.seats[seat].state->member;
-  return !dsm_member_is_driven(member, seat) ||
+  const dsm_member_shm *words = &member->group.replicas[replica].state->member;
+  return !dsm_member_is_driven(member, replica) ||
          dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_SILENT ||
-         (dsm_oplog_read(&member->group, DSM_REQUESTS(seat), member->walk[seat], &next) == DSM_OK &&
+         (dsm_oplog_read(&member->group, DSM_REQUESTS(replica), member->walk[replica], &next) ==
+              DSM_OK &&
           dsm_os_monotonic_ns() >
               next.written_ns + HUNG_NS + HUNG_TRIPS * member->round_trip_us * 1000);
 }
 
 /* Whether this member looks after the requests of that seat: its own, and those that are left alone
  * and that it can reach. */
-static bool looks_after(const dsm_member *member, unsigned seat) {
-  if (seat == member->seat) return true;
-  if (!is_left_alone(member, seat)) return false;
+static bool looks_after(const dsm_member *member, unsigned replica) {
+  if (replica == member->replica) return true;
+  if (!is_left_alone(member, replica)) return false;
   const dsm_space *space = member->space;
   return dsm_links_clean(space) ||
-         !dsm_link_get(space, dsm_group_driver(space, &member->group, seat),
-                       dsm_group_driver(space, &member->group, member->seat))
+         !dsm_link_get(space, dsm_group_driver(space, &member->group, replica),
+                       dsm_group_driver(space, &member->group, member->replica))
               .cut;
 }
 
 /* Proposes what clients have left. True if there was something new. */
 static bool propose(dsm_member *member, uint64_t now) {
   bool news = false;
-  for (unsigned seat = 0; seat < member->group.seat_count && member->state; seat++) {
+  for (unsigned replica = 0; replica < member->group.replica_count && member->state; replica++) {
     uint64_t tail = 0;
     dsm_call call = dsm_call_make(member->space, 0);
-    if (dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(seat)], &tail) != DSM_OK ||
-        tail <= member->walk[seat] ||
-        (tail <= member->asked[seat] && now <= member->asked_us[seat] + AGAIN_US))
+    if (dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(replica)], &tail) != DSM_OK ||
+        tail <= member->walk[replica] ||
+        (tail <= member->asked[replica] && now <= member->asked_us[replica] + AGAIN_US))
       continue;
-    if (!looks_after(member, seat)) {
-      member->asked[seat] = 0;
+    if (!looks_after(member, replica)) {
+      member->asked[replica] = 0;
       continue;
     }
-    news |= tail > member->asked[seat];
-    member->asked[seat] = tail;
-    member->asked_us[seat] = now;
-    member->protocol->propose(member, (dsm_cut){tail, (uint8_t)seat}, now);
+    news |= tail > member->asked[replica];
+    member->asked[replica] = tail;
+    member->asked_us[replica] = now;
+    member->protocol->propose(member, (dsm_cut){tail, (uint8_t)replica}, now);
   }
   return news;
 }
@@ -265,11 +267,11 @@ static void report_death(dsm_driver *self, uint32_t participant) {
   self->look_us = now_us() + TAKE_OVER_US;
   for (uint32_t i = 0; i < self->member_count; i++) {
     dsm_member *member = self->members[i];
-    for (unsigned seat = 0; member->state && seat < member->group.seat_count; seat++) {
-      dsm_member_shm *words = &member->group.seats[seat].state->member;
+    for (unsigned replica = 0; member->state && replica < member->group.replica_count; replica++) {
+      dsm_member_shm *words = &member->group.replicas[replica].state->member;
       uint64_t driver = ended;
-      if (seat == member->seat || dsm_load_acquire_u64(&words->driver) != ended) continue;
-      member->protocol->died(member, seat, now_us());
+      if (replica == member->replica || dsm_load_acquire_u64(&words->driver) != ended) continue;
+      member->protocol->died(member, replica, now_us());
       dsm_cas_acq_rel_u64(&words->driver, &driver, 0);
     }
   }
@@ -282,9 +284,10 @@ static uint32_t sleep_ms(const dsm_driver *self) {
     const dsm_member *member = self->members[i];
     if (!member->state) continue;
     if (member->wake_us < until) until = member->wake_us;
-    for (unsigned seat = 0; seat < member->group.seat_count; seat++)
-      if (member->asked[seat] > member->walk[seat] && member->asked_us[seat] + AGAIN_US < until)
-        until = member->asked_us[seat] + AGAIN_US;
+    for (unsigned replica = 0; replica < member->group.replica_count; replica++)
+      if (member->asked[replica] > member->walk[replica] &&
+          member->asked_us[replica] + AGAIN_US < until)
+        until = member->asked_us[replica] + AGAIN_US;
   }
   uint64_t due = dsm_post_due_ns(self->post) / 1000;
   if (due < until) until = due;
@@ -297,7 +300,7 @@ static void run(void *argument) {
   dsm_os_thread_prompt();
   while (!dsm_background_stopping(&self->background)) {
     bool busy = false;
-    if (now_us() >= self->look_us && dsm_cluster_running(self->cluster)) look_at_seats(self);
+    if (now_us() >= self->look_us && dsm_cluster_running(self->cluster)) update_members(self);
     for (uint32_t i = 0; i < BUSY_ROUNDS; i++) {
       busy = read_messages(self);
       for (uint32_t at = 0; at < self->member_count; at++) busy |= serve(self->members[at]);

@@ -63,12 +63,12 @@ static void find_groups(dsm_follower *self) {
 }
 
 /* Without any lock: whether the seat has everything. */
-static bool is_behind(dsm_call *call, const dsm_group *group, unsigned seat) {
-  if (!dsm_seat_is_whole(call->space, &group->seats[seat])) return true;
+static bool is_behind(dsm_call *call, const dsm_group *group, unsigned replica) {
+  if (!dsm_replica_is_usable(call->space, &group->replicas[replica])) return true;
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t tail, position;
     if (dsm_oplog_tail(call, &group->logs[log], &tail) == DSM_OK &&
-        dsm_seat_position(call, group, seat, log, &position) == DSM_OK && position != tail)
+        dsm_replica_position(call, group, replica, log, &position) == DSM_OK && position != tail)
       return true;
   }
   return false;
@@ -79,11 +79,11 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
   bool progress = false;
   for (uint32_t i = 0; i < self->count; i++) {
     const dsm_group *group = &self->groups[i].group;
-    for (unsigned seat = 0; seat < group->seat_count; seat++) {
+    for (unsigned replica = 0; replica < group->replica_count; replica++) {
       dsm_call call = dsm_call_make(&self->cluster->space, 0);
-      if (!is_behind(&call, group, seat)) continue;
+      if (!is_behind(&call, group, replica)) continue;
       dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX, .patient = true};
-      dsm_status status = dsm_seat_follow(&call, group, seat, &some);
+      dsm_status status = dsm_replica_follow(&call, group, replica, &some);
       progress |= some.applied > 0;
       if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;
       if ((status != DSM_OK || some.behind) && *wait_us > HELD_US) *wait_us = HELD_US;
@@ -96,11 +96,12 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
 /* Only the follower at the seat's node rebuilds its digest ahead of need. */
 static bool rebuild(dsm_call *call, followed *self, uint64_t now_ns) {
   const dsm_group *group = &self->group;
-  for (unsigned seat = 0; now_ns >= self->rebuild_ns && seat < group->seat_count; seat++) {
-    if (dsm_digest_complete(&group->seats[seat]) ||
-        dsm_group_driver(call->space, group, seat) + 1 != call->space->participant)
+  for (unsigned replica = 0; now_ns >= self->rebuild_ns && replica < group->replica_count;
+       replica++) {
+    if (dsm_digest_complete(&group->replicas[replica]) ||
+        dsm_group_driver(call->space, group, replica) + 1 != call->space->participant)
       continue;
-    if (dsm_digest_rebuild_step(call, group, seat) == DSM_OK) return true;
+    if (dsm_digest_rebuild_step(call, group, replica) == DSM_OK) return true;
     self->rebuild_ns = now_ns + HELD_US * 1000ull;
   }
   return false;
@@ -133,8 +134,8 @@ static bool writers_go_on(dsm_follower *self) {
   for (int round = 0; round < SPIN_ROUNDS; round++) {
     const dsm_group *group = &self->groups[(uint32_t)round % self->count].group;
     dsm_call call = dsm_call_make(&self->cluster->space, 0);
-    for (unsigned seat = 0; seat < group->seat_count; seat++)
-      if (is_behind(&call, group, seat)) return true;
+    for (unsigned replica = 0; replica < group->replica_count; replica++)
+      if (is_behind(&call, group, replica)) return true;
     dsm_cpu_relax();
   }
   return false;

@@ -46,8 +46,8 @@ uint64_t dsm_post_forget(dsm_post *post, uint32_t participant) {
 }
 
 /* The pipe of who drives that seat; -1 if there is none, or it cannot be reached. */
-static int pipe_to(dsm_post *post, const dsm_member_shm *seat) {
-  uint64_t address = dsm_load_acquire_u64(&seat->driver);
+static int pipe_to(dsm_post *post, const dsm_member_shm *words) {
+  uint64_t address = dsm_load_acquire_u64(&words->driver);
   uint32_t participant = dsm_sync_party_participant(dsm_driver_party(address));
   if (!address || participant > DSM_NODES_MAX) return -1;
   peer *other = &post->peers[participant];
@@ -85,7 +85,7 @@ bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_message *message) {
     copies += happens(link.repeat);
     dsm_link_used(post->space, post->node, to, message->bytes);
   }
-  int pipe = pipe_to(post, &member->group.seats[message->to].state->member);
+  int pipe = pipe_to(post, &member->group.replicas[message->to].state->member);
   if (pipe < 0) return lose(member, message);
   while (copies--)
     if (!dsm_os_pipe_write(pipe, message, message->bytes)) return lose(member, message);

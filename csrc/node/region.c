@@ -44,13 +44,13 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
                              .allow_pickle = settings->allow_pickle,
                              .name_bytes = name_bytes,
                              .level = settings->level,
-                             .seat_count = settings->seat_count,
+                             .replica_count = settings->replica_count,
                              .conflict = settings->conflict,
                              .protocol = settings->protocol,
                              .learners = settings->learners,
                              .chooser_bytes = settings->chooser_bytes};
   memcpy(record->name, name, name_bytes);
-  memcpy(record->seat_nodes, settings->seat_nodes, sizeof record->seat_nodes);
+  memcpy(record->replica_nodes, settings->replica_nodes, sizeof record->replica_nodes);
   memcpy(record->chooser, settings->chooser, sizeof record->chooser);
   record->check = dsm_region_checksum(record);
   dsm_region_record_copy(space, region);
@@ -64,7 +64,7 @@ static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint
                          const dsm_region_settings *settings) {
   const dsm_space *space = call->space;
   dsm_region_settings own = {.replicas = settings->replicas, .allow_pickle = 1};
-  uint32_t behind = settings->level ? 1u + settings->seat_count : 0;
+  uint32_t behind = settings->level ? 1u + settings->replica_count : 0;
   for (uint32_t i = behind; i > 0; i--) {
     char hidden[DSM_REGION_NAME_BYTES] = {0}; /* names of our own regions begin with a zero */
     int bytes = snprintf(hidden + 1, sizeof hidden - 1, "replica.%u.%u", region, i);
@@ -93,12 +93,12 @@ static dsm_status open_locked(dsm_call *call, const char *name, uint32_t name_by
   *actual = (dsm_region_settings){.replicas = record->replicas,
                                   .allow_pickle = record->allow_pickle,
                                   .level = record->level,
-                                  .seat_count = record->seat_count,
+                                  .replica_count = record->replica_count,
                                   .conflict = record->conflict,
                                   .protocol = record->protocol,
                                   .learners = record->learners,
                                   .chooser_bytes = record->chooser_bytes};
-  memcpy(actual->seat_nodes, record->seat_nodes, sizeof actual->seat_nodes);
+  memcpy(actual->replica_nodes, record->replica_nodes, sizeof actual->replica_nodes);
   memcpy(actual->chooser, record->chooser, sizeof actual->chooser);
   if (match && actual->replicas != settings->replicas)
     return dsm_fail(call, DSM_USAGE, "replication_factor", -1, -1, settings->replicas,

@@ -58,8 +58,8 @@ uint64_t dsm_node_objects(const dsm_space *space, unsigned node);
 
 typedef struct dsm_region_settings {
   uint32_t replicas, allow_pickle;
-  uint8_t level, seat_count, conflict, chooser_bytes; /* as in dsm_region_shm */
-  uint8_t seat_nodes[DSM_SEATS_MAX];
+  uint8_t level, replica_count, conflict, chooser_bytes; /* as in dsm_region_shm */
+  uint8_t replica_nodes[DSM_GROUP_SIZE_MAX];
   uint8_t protocol, learners;
   char chooser[DSM_CHOOSER_BYTES];
   uint32_t first; /* the caller knows that the regions before this one have other names */

@@ -31,28 +31,28 @@ void dsm_repair_stop(dsm_repair_run *run) {
 /* In this order, a kill never leaves `followed` beyond a gap that `rejoined` does not cover. */
 static void rejoin_log(const dsm_space *space, const dsm_group *group, const dsm_repair_run *run,
                        unsigned log) {
-  dsm_digest_shm *digest = group->seats[run->target].digest;
-  dsm_seat_lose(space, group, run->target, log);
+  dsm_digest_shm *digest = group->replicas[run->target].digest;
+  dsm_replica_lose(space, group, run->target, log);
   dsm_store_release_u64(&digest->followed[log], 0);
   dsm_store_release_u64(&digest->rejoined[log], run->places.stamps[log]);
   dsm_store_release_u32(&digest->resyncing, dsm_load_relaxed_u32(&digest->resyncing) | 1u << log);
-  dsm_seat_move(space, group, run->target, log, run->places.stamps[log],
-                run->places.positions[log]);
+  dsm_replica_move(space, group, run->target, log, run->places.stamps[log],
+                   run->places.positions[log]);
   DSM_CRASH_POINT("repair.rejoined");
 }
 
 static bool covers_gap(const dsm_group *group, const dsm_repair_run *run, unsigned log) {
   return run->places.stamps[log] >=
-         dsm_load_relaxed_u64(&group->seats[run->target].digest->rejoined[log]);
+         dsm_load_relaxed_u64(&group->replicas[run->target].digest->rejoined[log]);
 }
 
 static dsm_status rejoin_logs(dsm_call *call, const dsm_group *group, const dsm_repair_run *run) {
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
     if (log == run->target || run->places.positions[log] == DSM_PLACE_LOST) continue;
-    DSM_TRY(dsm_seat_position(call, group, run->target, log, &position));
+    DSM_TRY(dsm_replica_position(call, group, run->target, log, &position));
     if (position == DSM_PLACE_LOST ||
-        (dsm_seat_resyncing(&group->seats[run->target], log) && !covers_gap(group, run, log)))
+        (dsm_replica_resyncing(&group->replicas[run->target], log) && !covers_gap(group, run, log)))
       rejoin_log(call->space, group, run, log);
   }
   return DSM_OK;
@@ -60,24 +60,24 @@ static dsm_status rejoin_logs(dsm_call *call, const dsm_group *group, const dsm_
 
 /* The target now has everything up to the source's places. */
 static dsm_status advance_logs(dsm_call *call, const dsm_group *group, const dsm_repair_run *run) {
-  const dsm_seat *target = &group->seats[run->target];
+  const dsm_replica *target = &group->replicas[run->target];
   dsm_digest_shm *digest = target->digest;
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
     if (log == run->target || run->places.positions[log] == DSM_PLACE_LOST) continue;
-    if (dsm_seat_resyncing(target, log)) {
+    if (dsm_replica_resyncing(target, log)) {
       if (!covers_gap(group, run, log)) continue;
       uint64_t followed = dsm_load_relaxed_u64(&digest->followed[log]);
-      if (followed > dsm_seat_applied(target, log))
+      if (followed > dsm_replica_applied(target, log))
         dsm_store_release_u64(&target->state->applied[log].stamp, followed);
       DSM_CRASH_POINT("repair.published");
       dsm_store_release_u32(&digest->resyncing,
                             dsm_load_relaxed_u32(&digest->resyncing) & ~(1u << log));
     }
-    DSM_TRY(dsm_seat_position(call, group, run->target, log, &position));
+    DSM_TRY(dsm_replica_position(call, group, run->target, log, &position));
     if (position < run->places.positions[log])
-      dsm_seat_move(call->space, group, run->target, log, run->places.stamps[log],
-                    run->places.positions[log]);
+      dsm_replica_move(call->space, group, run->target, log, run->places.stamps[log],
+                       run->places.positions[log]);
   }
   return DSM_OK;
 }
@@ -90,9 +90,9 @@ typedef dsm_status locked_step(dsm_call *call, const dsm_group *group, const dsm
 static dsm_status change_places(dsm_call *call, const dsm_group *group, const dsm_repair_run *run,
                                 locked_step *step) {
   if (group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
-  DSM_TRY(dsm_seat_take(call, group, run->target));
+  DSM_TRY(dsm_replica_lock(call, group, run->target));
   dsm_status status = step(call, group, run);
-  dsm_seat_drop(group, run->target);
+  dsm_replica_unlock(group, run->target);
   return status;
 }
 
@@ -100,12 +100,12 @@ static dsm_status change_places(dsm_call *call, const dsm_group *group, const ds
 static dsm_status end_pull(const dsm_group *group, dsm_repair_run *run) {
   dsm_repair_stop(run);
   if (!run->is_round) {
-    dsm_store_relaxed_u64(&group->seats[run->target].digest->claimed_ns, 0);
-  } else if (++run->source == group->seat_count) {
+    dsm_store_relaxed_u64(&group->replicas[run->target].digest->claimed_ns, 0);
+  } else if (++run->source == group->replica_count) {
     run->source = 0;
     run->target++;
   }
-  if (run->is_round && run->target < group->seat_count)
+  if (run->is_round && run->target < group->replica_count)
     run->phase = DSM_REPAIR_COMPARE;
   else
     dsm_fetch_add_relaxed_u64(&group->rounds->rounds, 1);
@@ -114,40 +114,41 @@ static dsm_status end_pull(const dsm_group *group, dsm_repair_run *run) {
 
 static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_repair_run *run) {
   dsm_follow lap = one_lap(group);
-  DSM_TRY(dsm_seat_take(call, group, run->target));
-  dsm_status status = dsm_seat_go_on(call, group, run->target, &lap);
-  if (status == DSM_OK && run->recompute) dsm_digest_discard(&group->seats[run->target]);
-  dsm_seat_drop(group, run->target);
+  DSM_TRY(dsm_replica_lock(call, group, run->target));
+  dsm_status status = dsm_replica_apply_pending(call, group, run->target, &lap);
+  if (status == DSM_OK && run->recompute) dsm_digest_discard(&group->replicas[run->target]);
+  dsm_replica_unlock(group, run->target);
   DSM_TRY(status);
   DSM_TRY(dsm_digest_check_totals(call, group, run->target));
-  if (++run->target < group->seat_count) return DSM_OK;
+  if (++run->target < group->replica_count) return DSM_OK;
   run->target = 0;
   run->phase = DSM_REPAIR_COMPARE;
   return DSM_OK;
 }
 
 /* A closed replica opens when its lock is taken. */
-static dsm_status open_seat(dsm_call *call, const dsm_group *group, unsigned seat) {
-  DSM_TRY(dsm_seat_take(call, group, seat));
-  dsm_seat_drop(group, seat);
+static dsm_status open_replica(dsm_call *call, const dsm_group *group, unsigned replica) {
+  DSM_TRY(dsm_replica_lock(call, group, replica));
+  dsm_replica_unlock(group, replica);
   return DSM_OK;
 }
 
 static dsm_status compare(dsm_call *call, const dsm_group *group, dsm_repair_run *run) {
-  const dsm_seat *source = &group->seats[run->source];
+  const dsm_replica *source = &group->replicas[run->source];
   for (unsigned i = 0; i < 2; i++) {
-    unsigned seat = i ? run->target : run->source;
-    if (!dsm_seat_is_whole(call->space, &group->seats[seat])) return open_seat(call, group, seat);
-    if (!dsm_digest_complete(&group->seats[seat]))
-      return dsm_digest_rebuild_step(call, group, seat);
+    unsigned replica = i ? run->target : run->source;
+    if (!dsm_replica_is_usable(call->space, &group->replicas[replica]))
+      return open_replica(call, group, replica);
+    if (!dsm_digest_complete(&group->replicas[replica]))
+      return dsm_digest_rebuild_step(call, group, replica);
   }
   dsm_follow lap = one_lap(group);
   lap.patient = false;
-  DSM_TRY(dsm_seat_follow(call, group, run->target, &lap));
-  DSM_TRY(dsm_seat_source_places(call, group, run->source, &run->places));
-  if (!dsm_seat_is_whole(call->space, source)) return DSM_OK;
+  DSM_TRY(dsm_replica_follow(call, group, run->target, &lap));
+  DSM_TRY(dsm_replica_source_places(call, group, run->source, &run->places));
+  if (!dsm_replica_is_usable(call->space, source)) return DSM_OK;
   if (group->level != DSM_LEVEL_EVENTUAL &&
-      !dsm_seat_covers(group, run->target, run->places.stamps))
+      !dsm_replica_covers(group, run->target, run->places.stamps))
     return end_pull(group, run); /* the logs deliver the rest in its order */
   DSM_TRY(change_places(call, group, run, rejoin_logs));
   dsm_difference_free(&run->difference);
@@ -171,10 +172,10 @@ static bool has_arrived(const dsm_space *space, const dsm_group *group, dsm_repa
 static dsm_status apply_batch(dsm_call *call, const dsm_group *group, dsm_repair_run *run) {
   dsm_follow lap = one_lap(group);
   lap.limit = 2 * BATCH_KEYS;
-  DSM_TRY(dsm_seat_take(call, group, run->target));
-  dsm_status status = dsm_seat_go_on(call, group, run->target, &lap);
+  DSM_TRY(dsm_replica_lock(call, group, run->target));
+  dsm_status status = dsm_replica_apply_pending(call, group, run->target, &lap);
   if (status == DSM_OK) status = dsm_difference_apply(call, &run->difference, BATCH_KEYS);
-  dsm_seat_drop(group, run->target);
+  dsm_replica_unlock(group, run->target);
   return status;
 }
 
@@ -200,7 +201,7 @@ dsm_status dsm_repair_step(dsm_call *call, const dsm_group *group, dsm_repair_ru
     return end_pull(group, run);
   }
   if (!run->is_round)
-    dsm_store_relaxed_u64(&group->seats[run->target].digest->claimed_ns, dsm_os_monotonic_ns());
+    dsm_store_relaxed_u64(&group->replicas[run->target].digest->claimed_ns, dsm_os_monotonic_ns());
   return run->phase == DSM_REPAIR_COMPARE ? compare(call, group, run) : transfer(call, group, run);
 }
 
@@ -210,32 +211,33 @@ void dsm_repair_start_round(dsm_repair_run *run, bool recompute) {
   *run = (dsm_repair_run){.phase = DSM_REPAIR_PREPARE, .is_round = true, .recompute = recompute};
 }
 
-static bool is_claimed(const dsm_seat *seat) {
-  uint64_t claimed_ns = dsm_load_relaxed_u64(&seat->digest->claimed_ns);
+static bool is_claimed(const dsm_replica *replica) {
+  uint64_t claimed_ns = dsm_load_relaxed_u64(&replica->digest->claimed_ns);
   return claimed_ns && dsm_os_monotonic_ns() - claimed_ns < CLAIM_NS;
 }
 
-bool dsm_repair_start_resync(dsm_call *call, const dsm_group *group, unsigned seat, bool insist,
+bool dsm_repair_start_resync(dsm_call *call, const dsm_group *group, unsigned replica, bool insist,
                              dsm_repair_run *run) {
-  const dsm_seat *target = &group->seats[seat];
+  const dsm_replica *target = &group->replicas[replica];
   for (unsigned log = 0; group->level == DSM_LEVEL_EVENTUAL && log < group->log_count; log++) {
     uint64_t position;
     int source;
-    if (log == seat || dsm_seat_position(call, group, seat, log, &position) != DSM_OK ||
-        (position != DSM_PLACE_LOST && !dsm_seat_resyncing(target, log)))
+    if (log == replica || dsm_replica_position(call, group, replica, log, &position) != DSM_OK ||
+        (position != DSM_PLACE_LOST && !dsm_replica_resyncing(target, log)))
       continue;
     if (!insist && is_claimed(target)) return false;
-    if (dsm_join_find_source(call, group, seat, log, &source) != DSM_OK || source < 0) continue;
-    *run =
-        (dsm_repair_run){.phase = DSM_REPAIR_COMPARE, .source = (unsigned)source, .target = seat};
+    if (dsm_join_find_source(call, group, replica, log, &source) != DSM_OK || source < 0) continue;
+    *run = (dsm_repair_run){
+        .phase = DSM_REPAIR_COMPARE, .source = (unsigned)source, .target = replica};
     return true;
   }
   return false;
 }
 
-dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned seat, bool insist) {
+dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned replica,
+                             bool insist) {
   dsm_repair_run run;
-  if (!dsm_repair_start_resync(call, group, seat, insist, &run)) return DSM_OK;
+  if (!dsm_repair_start_resync(call, group, replica, insist, &run)) return DSM_OK;
   dsm_link link = link_of(call->space, group, &run);
   if (link.delay_us || link.jitter_us || link.kib_per_s) return DSM_OK;
   dsm_status status = DSM_OK;
@@ -245,13 +247,13 @@ dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned se
   return status;
 }
 
-dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned seat,
+dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
                                    uint64_t count) {
   dsm_follow lap = one_lap(group);
-  DSM_TRY(dsm_seat_take(call, group, seat));
-  dsm_status status = dsm_seat_go_on(call, group, seat, &lap);
-  if (status == DSM_OK) dsm_store_release_u64(&group->seats[seat].digest->drops, count);
-  dsm_seat_drop(group, seat);
+  DSM_TRY(dsm_replica_lock(call, group, replica));
+  dsm_status status = dsm_replica_apply_pending(call, group, replica, &lap);
+  if (status == DSM_OK) dsm_store_release_u64(&group->replicas[replica].digest->drops, count);
+  dsm_replica_unlock(group, replica);
   return status;
 }
 
@@ -280,7 +282,7 @@ void dsm_repair_set_interval(const dsm_group *group, uint64_t interval_us) {
 bool dsm_repair_claim_round(const dsm_group *group, uint64_t now_ns) {
   dsm_atomic_u64 *scheduled = &group->rounds->scheduled_ns;
   uint64_t interval_us = dsm_repair_interval_us(group), last_ns = dsm_load_relaxed_u64(scheduled);
-  if (interval_us == DSM_INTERVAL_NEVER || group->seat_count < 2) return false;
+  if (interval_us == DSM_INTERVAL_NEVER || group->replica_count < 2) return false;
   /* Another thread may have read the clock just after this one. Further ahead means corruption. */
   if (last_ns > now_ns && last_ns - now_ns < 10 * CLAIM_NS) return false;
   if (last_ns && last_ns <= now_ns && (now_ns - last_ns) / 1000 < interval_us) return false;

@@ -22,7 +22,7 @@
 #define DSM_REPLICA_ANTI_ENTROPY_H
 
 #include "difference.h"
-#include "seat.h"
+#include "apply.h"
 
 typedef enum dsm_repair_phase {
   DSM_REPAIR_DONE = 0,
@@ -46,7 +46,7 @@ typedef struct dsm_repair_run {
 void dsm_repair_start_round(dsm_repair_run *run, bool recompute);
 /* Starts to resynchronize the seat. False if it needs none, or no source can be reached. Unless
  * `insist` is set, also false if another process is at work on it. */
-bool dsm_repair_start_resync(dsm_call *call, const dsm_group *group, unsigned seat, bool insist,
+bool dsm_repair_start_resync(dsm_call *call, const dsm_group *group, unsigned replica, bool insist,
                              dsm_repair_run *run);
 /* Does a bounded amount of work. DSM_RETRY: a slow link or a closed replica holds it back. After
  * any error the step may be repeated. Blocks for a lock, at most call->wait_ms. */
@@ -55,7 +55,7 @@ dsm_status dsm_repair_step(dsm_call *call, const dsm_group *group, dsm_repair_ru
 void dsm_repair_stop(dsm_repair_run *run);
 
 /* Resynchronizes the seat in one call, if it needs that. Slow links are left to the followers. */
-dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned seat, bool insist);
+dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned replica, bool insist);
 
 /* The time between background rounds, or DSM_INTERVAL_NEVER. */
 uint64_t dsm_repair_interval_us(const dsm_group *group);
@@ -71,8 +71,8 @@ typedef struct dsm_repair_totals {
 dsm_repair_totals dsm_repair_read_totals(const dsm_group *group);
 
 /* Injects a fault: the seat applies what has arrived, and drops the next `count` remote updates
- * (seat.h). */
-dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned seat,
+ * (apply.h). */
+dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
                                    uint64_t count);
 
 #endif

@@ -9,7 +9,7 @@
 #include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
-#include "seat.h"
+#include "apply.h"
 
 #define LOOK_EVERY 64u
 #define SPARE_BYTES (4u << 20)
@@ -20,12 +20,12 @@
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                              uint64_t *position, unsigned *who) {
   *position = tail;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
     uint64_t at;
-    DSM_TRY(dsm_seat_position(call, group, seat, log, &at));
+    DSM_TRY(dsm_replica_position(call, group, replica, log, &at));
     if (at == DSM_PLACE_LOST || at >= *position) continue;
     *position = at;
-    *who = seat;
+    *who = replica;
   }
   return DSM_OK;
 }
@@ -33,7 +33,7 @@ dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned lo
 /* DSM_RETRY if the log is full. What everybody had applied when we looked last is kept beside the
  * tail, so that most changes look at one word. */
 dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
-  dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_SEAT_APPLIED];
+  dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
   uint64_t position;
   unsigned who;
   if (DSM_LIKELY(tail - dsm_load_relaxed_u64(known) < DSM_OPLOG_SLOTS)) return DSM_OK;
@@ -55,7 +55,7 @@ static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
       bytes += MERGED_BYTES + (payload ? dsm_payload_bytes(call, group, payload) : 0);
     }
   }
-  return bytes * group->seat_count * group->replicas;
+  return bytes * group->replica_count * group->replication_factor;
 }
 
 /* Whether the kernel and the arenas together have so many bytes, and to spare. Asking the kernel
@@ -63,7 +63,7 @@ static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
  * Writers of other logs may overwrite each other's count: that is what the other half is for. */
 static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t bytes,
                               uint64_t spare, uint64_t free_bytes) {
-  dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_SEAT_CREDIT];
+  dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_CREDIT];
   uint64_t left = dsm_load_relaxed_u64(credit);
   if (DSM_LIKELY(bytes <= left && left <= CREDIT_BYTES_MAX)) {
     dsm_store_relaxed_u64(credit, left - bytes);
@@ -90,7 +90,7 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     bytes_more += MERGED_BYTES; /* each becomes an object */
   if (record->operation == DSM_OP_DELETE || (dsm_op_fits(record) && tail % LOOK_EVERY != 0))
     return DSM_OK;
-  uint64_t spare = space->layout.node_bytes / 16, copies = group->seat_count + 1u;
+  uint64_t spare = space->layout.node_bytes / 16, copies = group->replica_count + 1u;
   if (spare > SPARE_BYTES) spare = SPARE_BYTES;
   spare += waiting * copies;
   uint64_t wanted = spare + copies * (record->value.length + bytes_more + DSM_ARENA_PAGE_BYTES);
@@ -106,13 +106,13 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
   }
   uint64_t each = record->key.length + record->value.length + bytes_more + MERGED_BYTES;
   if (dsm_op_fits(record)) each *= LOOK_EVERY;
-  return has_backing(call, group, each * copies * group->replicas, spare, free_bytes);
+  return has_backing(call, group, each * copies * group->replication_factor, spare, free_bytes);
 }
 
 /* Whether the record can become an object of every copy. What is in the log has to be applied, so
  * what a copy would refuse is refused before. */
 static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const dsm_op *record) {
-  uint64_t writes = group->conflict == DSM_CONFLICT_SIBLINGS ? group->seat_count : 1;
+  uint64_t writes = group->conflict == DSM_CONFLICT_SIBLINGS ? group->replica_count : 1;
   dsm_value largest = {.length = writes * (record->value.length + MERGED_BYTES)};
   dsm_new_object object;
   if (record->operation == DSM_OP_DELETE) return DSM_OK;

@@ -47,8 +47,9 @@ static inline uint64_t dsm_consensus_slots(uint8_t protocol) {
   return (sizeof(dsm_consensus_shm) + 2 * dsm_journal_half_bytes(protocol)) / DSM_OPLOG_SLOT_BYTES;
 }
 
-static inline dsm_consensus_shm *dsm_consensus_state(const dsm_group *group, unsigned seat) {
-  return (dsm_consensus_shm *)(void *)(group->logs[DSM_REQUESTS(seat)].records + DSM_OPLOG_SLOTS);
+static inline dsm_consensus_shm *dsm_consensus_state(const dsm_group *group, unsigned replica) {
+  return (dsm_consensus_shm *)(void *)(group->logs[DSM_REQUESTS(replica)].records +
+                                       DSM_OPLOG_SLOTS);
 }
 
 #endif

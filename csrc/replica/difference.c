@@ -7,7 +7,7 @@
 #include "../object/scan.h"
 #include "digest.h"
 #include "residue.h"
-#include "seat.h"
+#include "apply.h"
 
 static dsm_status no_memory(dsm_call *call, uint64_t bytes) {
   return dsm_fail(call, DSM_OS, "no memory for a replica repair", -1, -1, bytes, 0);
@@ -52,7 +52,7 @@ void dsm_difference_free(dsm_difference *self) {
 /* ---- decoding ---- */
 
 static uint64_t *cell_at(const dsm_difference *self, uint32_t index) {
-  return self->cells + index * dsm_digest_cell_words(self->group->seat_count);
+  return self->cells + index * dsm_digest_cell_words(self->group->replica_count);
 }
 
 static bool is_empty(const dsm_difference *self, uint32_t index) {
@@ -63,26 +63,26 @@ static bool is_empty(const dsm_difference *self, uint32_t index) {
 typedef struct search {
   dsm_difference *difference;
   dsm_key_id id;
-  unsigned seat;
+  unsigned replica;
   bool found;
 } search;
 
 static dsm_status match_key(dsm_call *call, dsm_key *key, void *context) {
   search *self = context;
   const dsm_group *group = self->difference->group;
-  dsm_key_for_seat(call->space, &group->seats[self->seat], key);
+  dsm_key_for_replica(call->space, &group->replicas[self->replica], key);
   dsm_key_id id = dsm_digest_key_id(call->space, group, key);
   if (memcmp(&id, &self->id, sizeof id) != 0) return DSM_OK;
   self->found = true;
-  return self->seat == self->difference->source ? enqueue(call, self->difference, key) : DSM_OK;
+  return self->replica == self->difference->source ? enqueue(call, self->difference, key) : DSM_OK;
 }
 
-static dsm_status search_seat(dsm_call *call, search *self, unsigned seat) {
+static dsm_status search_replica(dsm_call *call, search *self, unsigned replica) {
   uint64_t first, last;
-  self->seat = seat;
-  dsm_digest_key_hashes(call->space, self->id, seat, &first, &last);
-  return dsm_scan_hashes(call, self->difference->group->seats[seat].copy, first, last, match_key,
-                         self);
+  self->replica = replica;
+  dsm_digest_key_hashes(call->space, self->id, replica, &first, &last);
+  return dsm_scan_hashes(call, self->difference->group->replicas[replica].copy, first, last,
+                         match_key, self);
 }
 
 /* If the cell holds one key, finds it. A quotient counts only if a replica has such a key. */
@@ -91,11 +91,11 @@ static dsm_status decode_cell(dsm_call *call, dsm_difference *self, uint32_t ind
   *out = (search){.difference = self};
   if (cell[0] == 0) return DSM_OK;
   uint64_t inverse = dsm_residue_invert(cell[0]);
-  for (unsigned word = 1; word < dsm_digest_cell_words(self->group->seat_count); word++)
+  for (unsigned word = 1; word < dsm_digest_cell_words(self->group->replica_count); word++)
     out->id.words[word - 1] = dsm_residue_multiply(cell[word], inverse);
   if (dsm_digest_cell(out->id, index / DSM_DIGEST_TABLE_CELLS) != index) return DSM_OK;
-  DSM_TRY(search_seat(call, out, self->source));
-  return out->found ? DSM_OK : search_seat(call, out, self->target);
+  DSM_TRY(search_replica(call, out, self->source));
+  return out->found ? DSM_OK : search_replica(call, out, self->target);
 }
 
 /* Each cell gives at most one key, so that the loop also ends on a torn or corrupt digest. */
@@ -130,7 +130,7 @@ static uint32_t count_cells(const dsm_difference *self) {
 
 dsm_status dsm_difference_find(dsm_call *call, dsm_difference *self) {
   const dsm_group *group = self->group;
-  uint64_t bytes = dsm_digest_cell_bytes(group->seat_count), words = bytes / sizeof(uint64_t);
+  uint64_t bytes = dsm_digest_cell_bytes(group->replica_count), words = bytes / sizeof(uint64_t);
   self->next = self->end = 0;
   self->stripe = call->space->stripe_count;
   self->digested = dsm_digest_equal(call->space, group, self->source, self->target);
@@ -157,7 +157,7 @@ static dsm_status consider_key(dsm_call *call, dsm_key *key, void *context) {
   const dsm_group *group = self->group;
   uint64_t theirs, ours;
   if (self->digested) {
-    dsm_key_for_seat(call->space, &group->seats[self->source], key);
+    dsm_key_for_replica(call->space, &group->replicas[self->source], key);
     dsm_key_id id = dsm_digest_key_id(call->space, group, key);
     for (unsigned table = 0; table < DSM_DIGEST_TABLES; table++)
       if (is_empty(self, dsm_digest_cell(id, table))) return DSM_OK;
@@ -174,8 +174,8 @@ static dsm_status consider_key(dsm_call *call, dsm_key *key, void *context) {
 
 dsm_status dsm_difference_scan(dsm_call *call, dsm_difference *self) {
   self->next = self->end = 0;
-  DSM_TRY(dsm_scan_stripes(call, self->group->seats[self->source].copy, DSM_SCAN_ALL, self->stripe,
-                           1, consider_key, self));
+  DSM_TRY(dsm_scan_stripes(call, self->group->replicas[self->source].copy, DSM_SCAN_ALL,
+                           self->stripe, 1, consider_key, self));
   self->stripe++;
   return DSM_OK;
 }
@@ -184,7 +184,7 @@ dsm_status dsm_difference_scan(dsm_call *call, dsm_difference *self) {
 
 static const dsm_value *copy_object(void *context, const dsm_present *object) {
   dsm_fetched *self = context;
-  object = dsm_seat_unless_forgotten(self->group, object);
+  object = dsm_replica_unless_forgotten(self->group, object);
   self->found = object != NULL;
   if (!object) return NULL;
   if (object->length >= self->capacity) {
@@ -197,9 +197,9 @@ static const dsm_value *copy_object(void *context, const dsm_present *object) {
   return NULL;
 }
 
-dsm_status dsm_fetch_object(dsm_call *call, unsigned seat, dsm_key *key, dsm_fetched *out) {
-  dsm_key_for_seat(call->space, &out->group->seats[seat], key);
-  DSM_TRY(dsm_put_decided(call, key, out->group->replicas, copy_object, out));
+dsm_status dsm_fetch_object(dsm_call *call, unsigned replica, dsm_key *key, dsm_fetched *out) {
+  dsm_key_for_replica(call->space, &out->group->replicas[replica], key);
+  DSM_TRY(dsm_put_decided(call, key, out->group->replication_factor, copy_object, out));
   return out->found && !out->buffer ? no_memory(call, out->object.length) : DSM_OK;
 }
 
@@ -219,14 +219,14 @@ static const dsm_value *check_value(void *context, const dsm_present *object) {
   return NULL;
 }
 
-dsm_status dsm_tombstone_is_needed(dsm_call *call, unsigned seat, dsm_key *key,
+dsm_status dsm_tombstone_is_needed(dsm_call *call, unsigned replica, dsm_key *key,
                                    const dsm_fetched *tombstone, bool *needed) {
   const dsm_group *group = tombstone->group;
   tombstone_check check = {.tombstone = tombstone};
-  for (unsigned other = 0; tombstone->found && other < group->seat_count; other++) {
-    if (other == seat) continue;
-    dsm_key_for_seat(call->space, &group->seats[other], key);
-    DSM_TRY(dsm_put_decided(call, key, group->replicas, check_value, &check));
+  for (unsigned other = 0; tombstone->found && other < group->replica_count; other++) {
+    if (other == replica) continue;
+    dsm_key_for_replica(call->space, &group->replicas[other], key);
+    DSM_TRY(dsm_put_decided(call, key, group->replication_factor, check_value, &check));
   }
   *needed = check.needed;
   return DSM_OK;
@@ -254,7 +254,7 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
   const dsm_group *group = self->difference->group;
   free(self->merged.siblings); /* set if the stripe was repaired in between */
   self->merged.siblings = NULL;
-  old = dsm_seat_unless_forgotten(group, old);
+  old = dsm_replica_unless_forgotten(group, old);
   self->changes =
       (old || self->wanted) && dsm_merge_object(group, &self->theirs.object, old, &self->merged);
   return self->changes ? &self->merged.value : NULL;
@@ -264,21 +264,22 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
  * replica may only take writes that it should have already. */
 static bool admit(const dsm_space *space, const dsm_difference *self) {
   const dsm_group *group = self->group;
-  const dsm_seat *source = &group->seats[self->source];
-  uint64_t begun[DSM_SEATS_MAX];
+  const dsm_replica *source = &group->replicas[self->source];
+  uint64_t begun[DSM_GROUP_SIZE_MAX];
   if (self->closed) return true;
-  bool whole = dsm_seat_is_whole(space, source);
-  for (unsigned log = 0; log < group->log_count; log++) begun[log] = dsm_seat_begun(source, log);
-  if (group->level != DSM_LEVEL_EVENTUAL)
-    return whole && dsm_seat_covers(group, self->target, begun);
+  bool whole = dsm_replica_is_usable(space, source);
   for (unsigned log = 0; log < group->log_count; log++)
-    dsm_seat_begin(&group->seats[self->target], log, begun[log]);
+    begun[log] = dsm_replica_started(source, log);
+  if (group->level != DSM_LEVEL_EVENTUAL)
+    return whole && dsm_replica_covers(group, self->target, begun);
+  for (unsigned log = 0; log < group->log_count; log++)
+    dsm_replica_start(&group->replicas[self->target], log, begun[log]);
   return true;
 }
 
 static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *merge, dsm_key *key) {
   const dsm_group *group = self->group;
-  const dsm_seat *target = &group->seats[self->target];
+  const dsm_replica *target = &group->replicas[self->target];
   dsm_sums_shm sums;
   DSM_TRY(dsm_fetch_object(call, self->source, key, &merge->theirs));
   if (!merge->theirs.found || !admit(call->space, self)) return DSM_OK;
@@ -288,7 +289,7 @@ static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *mer
   merge->wanted = !was_swept(merge);
   if (!merge->wanted && group->level == DSM_LEVEL_EVENTUAL)
     DSM_TRY(dsm_tombstone_is_needed(call, self->source, key, &merge->theirs, &merge->wanted));
-  dsm_key_for_seat(call->space, target, key);
+  dsm_key_for_replica(call->space, target, key);
   merge->merged.outcome = DSM_OK;
   dsm_status status =
       dsm_digest_put(call, group, self->target, key, decide_merge, merge, &merge->merged);

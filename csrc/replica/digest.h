@@ -27,7 +27,7 @@ typedef struct dsm_key_id {
 
 dsm_key_id dsm_digest_key_id(const dsm_space *space, const dsm_group *group, const dsm_key *key);
 /* The range of hashes in which the key is stored in a seat's replica. */
-void dsm_digest_key_hashes(const dsm_space *space, dsm_key_id id, unsigned seat, uint64_t *first,
+void dsm_digest_key_hashes(const dsm_space *space, dsm_key_id id, unsigned replica, uint64_t *first,
                            uint64_t *last);
 /* The index of the key's cell in one table, counted over all tables. */
 uint32_t dsm_digest_cell(dsm_key_id id, unsigned table);
@@ -35,50 +35,52 @@ uint32_t dsm_digest_cell(dsm_key_id id, unsigned table);
 void dsm_digest_add(const dsm_group *group, uint64_t *cells, dsm_key_id id, uint64_t change);
 
 /* Points the key at a seat's replica. */
-static inline void dsm_key_for_seat(const dsm_space *space, const dsm_seat *seat, dsm_key *key) {
-  key->region = seat->copy;
+static inline void dsm_key_for_replica(const dsm_space *space, const dsm_replica *replica,
+                                       dsm_key *key) {
+  key->region = replica->copy;
   key->hash = dsm_key_hash(space, key->bytes, key->length, key->kind, key->region);
 }
 
 /* The fingerprint of a key in a seat's replica; 0 if it has no object. Takes the stripe's lock. */
-dsm_status dsm_digest_read_key(dsm_call *call, const dsm_group *group, unsigned seat, dsm_key *key,
-                               uint64_t *fingerprint);
+dsm_status dsm_digest_read_key(dsm_call *call, const dsm_group *group, unsigned replica,
+                               dsm_key *key, uint64_t *fingerprint);
 
 /* ---- with the seat's lock held ---- */
 
 /* dsm_put_decided and dsm_delete_if for a replica. `decide` returns NULL or &merged->value. */
-dsm_status dsm_digest_put(dsm_call *call, const dsm_group *group, unsigned seat, const dsm_key *key,
-                          dsm_decide *decide, void *context, const dsm_merged *merged);
-dsm_status dsm_digest_delete_if(dsm_call *call, const dsm_group *group, unsigned seat,
+dsm_status dsm_digest_put(dsm_call *call, const dsm_group *group, unsigned replica,
+                          const dsm_key *key, dsm_decide *decide, void *context,
+                          const dsm_merged *merged);
+dsm_status dsm_digest_delete_if(dsm_call *call, const dsm_group *group, unsigned replica,
                                 const dsm_key *key, dsm_is_over *is_over, void *context);
 /* Discards the cells, because objects have changed behind them. */
-void dsm_digest_discard(const dsm_seat *seat);
+void dsm_digest_discard(const dsm_replica *replica);
 
 /* Discards the cells if the previous holder of the lock was killed in a change. */
-static inline void dsm_digest_settle(const dsm_seat *seat) {
-  if (DSM_UNLIKELY(dsm_load_relaxed_u32(&seat->digest->changing))) dsm_digest_discard(seat);
+static inline void dsm_digest_settle(const dsm_replica *replica) {
+  if (DSM_UNLIKELY(dsm_load_relaxed_u32(&replica->digest->changing))) dsm_digest_discard(replica);
 }
 
 /* ---- without it ---- */
 
-static inline bool dsm_digest_complete(const dsm_seat *seat) {
-  return dsm_load_acquire_u32(&seat->digest->missing) == 0;
+static inline bool dsm_digest_complete(const dsm_replica *replica) {
+  return dsm_load_acquire_u32(&replica->digest->missing) == 0;
 }
 
 /* Whether both digests are complete and their cells are equal. Takes no lock. */
-bool dsm_digest_equal(const dsm_space *space, const dsm_group *group, unsigned seat,
+bool dsm_digest_equal(const dsm_space *space, const dsm_group *group, unsigned replica,
                       unsigned other);
 
 /* Copies the cells; false if they are incomplete. Unless `locked` says that the caller holds the
  * seat's lock, this tries briefly to take it. A copy made without the lock may be torn, but each of
  * its cells is at least as new as the call. */
-bool dsm_digest_copy(dsm_space *space, const dsm_group *group, unsigned seat, bool locked,
+bool dsm_digest_copy(dsm_space *space, const dsm_group *group, unsigned replica, bool locked,
                      uint64_t *cells);
 
 /* Adds one missing block to the cells. DSM_RETRY while the replica is closed. */
-dsm_status dsm_digest_rebuild_step(dsm_call *call, const dsm_group *group, unsigned seat);
+dsm_status dsm_digest_rebuild_step(dsm_call *call, const dsm_group *group, unsigned replica);
 /* Discards the cells unless all tables and the blocks have the same total. */
-dsm_status dsm_digest_check_totals(dsm_call *call, const dsm_group *group, unsigned seat);
+dsm_status dsm_digest_check_totals(dsm_call *call, const dsm_group *group, unsigned replica);
 /* Checks the group's next block against its objects, and discards the cells if it is wrong. */
 dsm_status dsm_digest_audit_step(dsm_call *call, const dsm_group *group);
 

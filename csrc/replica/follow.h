@@ -9,16 +9,17 @@
 #ifndef DSM_REPLICA_FOLLOW_H
 #define DSM_REPLICA_FOLLOW_H
 
-#include "seat.h"
+#include "apply.h"
 
 /* Takes the seat's lock, and goes on with making its copy up, if somebody has begun. */
-dsm_status dsm_seat_take(dsm_call *call, const dsm_group *group, unsigned seat);
-void dsm_seat_drop(const dsm_group *group, unsigned seat);
+dsm_status dsm_replica_lock(dsm_call *call, const dsm_group *group, unsigned replica);
+void dsm_replica_unlock(const dsm_group *group, unsigned replica);
 
 /* Applies what can be applied, and makes the copy up if it has lost its place. Needs the lock; the
  * second one takes and drops it. */
-dsm_status dsm_seat_follow_locked(dsm_call *call, const dsm_group *group, unsigned seat,
-                                  dsm_follow *self);
-dsm_status dsm_seat_follow(dsm_call *call, const dsm_group *group, unsigned seat, dsm_follow *self);
+dsm_status dsm_replica_follow_locked(dsm_call *call, const dsm_group *group, unsigned replica,
+                                     dsm_follow *self);
+dsm_status dsm_replica_follow(dsm_call *call, const dsm_group *group, unsigned replica,
+                              dsm_follow *self);
 
 #endif

@@ -7,60 +7,62 @@
 
 /* A seat's record of synchronisation is named by the region's number and its own; the ordered log
  * has one behind the seats'. */
-static dsm_status open_seat(dsm_call *call, uint16_t region, unsigned number, uint64_t records,
-                            dsm_sync *out) {
+static dsm_status open_replica(dsm_call *call, uint16_t region, unsigned number, uint64_t records,
+                               dsm_sync *out) {
   char name[] = {'s', 'e', 'a', 't', (char)(region >> 8), (char)region, (char)number};
-  dsm_sync_request request = {.kind = DSM_SYNC_SEAT, .name = name, .name_bytes = sizeof name};
-  request.settings[DSM_SYNC_SEAT_RECORDS] = records;
-  request.heap_bytes = sizeof(dsm_seat_shm) + records * sizeof(dsm_op_shm);
+  dsm_sync_request request = {.kind = DSM_SYNC_REPLICA, .name = name, .name_bytes = sizeof name};
+  request.settings[DSM_SYNC_REPLICA_RECORDS] = records;
+  request.heap_bytes = sizeof(dsm_replica_state_shm) + records * sizeof(dsm_op_shm);
   return dsm_sync_open(call, &request, out);
 }
 
 static void place_log(dsm_group *group, unsigned log, const dsm_sync *sync) {
-  group->logs[log] = (dsm_oplog){*sync, dsm_sync_seat_log(sync)};
+  group->logs[log] = (dsm_oplog){*sync, dsm_sync_replica_log(sync)};
 }
 
 /* The state of anti-entropy takes the place of the log in one more record. */
 static dsm_status open_repair_state(dsm_call *call, dsm_group *group) {
-  uint64_t digest_bytes = sizeof(dsm_digest_shm) + dsm_digest_cell_bytes(group->seat_count);
-  uint64_t bytes = sizeof(dsm_rounds_shm) + group->seat_count * digest_bytes;
+  uint64_t digest_bytes = sizeof(dsm_digest_shm) + dsm_digest_cell_bytes(group->replica_count);
+  uint64_t bytes = sizeof(dsm_rounds_shm) + group->replica_count * digest_bytes;
   dsm_sync sync;
-  DSM_TRY(open_seat(call, group->region, DSM_SEATS_MAX + 1, bytes / sizeof(dsm_op_shm) + 1, &sync));
-  group->rounds = dsm_sync_seat_log(&sync);
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    group->seats[seat].digest = (void *)((uint8_t *)(group->rounds + 1) + seat * digest_bytes);
+  DSM_TRY(open_replica(call, group->region, DSM_GROUP_SIZE_MAX + 1, bytes / sizeof(dsm_op_shm) + 1,
+                       &sync));
+  group->rounds = dsm_sync_replica_log(&sync);
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    group->replicas[replica].digest =
+        (void *)((uint8_t *)(group->rounds + 1) + replica * digest_bytes);
   return DSM_OK;
 }
 
 dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
   const dsm_region_shm *record = dsm_region_record(call->space, region);
-  if (!record || record->level == DSM_LEVEL_STRONG || record->seat_count > DSM_SEATS_MAX)
+  if (!record || record->level == DSM_LEVEL_STRONG || record->replica_count > DSM_GROUP_SIZE_MAX)
     return dsm_fail(call, DSM_USAGE, "region number {left} is not a valid replicated region", -1,
                     -1, region, 0);
   *out = (dsm_group){.region = region,
                      .payloads = (uint16_t)(region + 1),
                      .level = record->level,
-                     .seat_count = record->seat_count,
+                     .replica_count = record->replica_count,
                      .conflict = record->conflict,
                      .protocol = record->protocol,
                      .learners = record->learners,
-                     .replicas = record->replicas};
+                     .replication_factor = record->replicas};
   bool ordered = dsm_group_ordered(out), agreed = dsm_group_agreed(out);
   uint64_t records = ordered && !agreed ? 0 : DSM_OPLOG_SLOTS;
   if (agreed) records += dsm_consensus_slots(out->protocol);
-  out->log_count = ordered ? 1 : out->seat_count;
-  memcpy(out->nodes, record->seat_nodes, sizeof out->nodes);
-  for (unsigned seat = 0; seat < out->seat_count; seat++) {
-    dsm_seat *self = &out->seats[seat];
-    DSM_TRY(open_seat(call, region, seat, records, &self->sync));
-    self->state = dsm_sync_seat(&self->sync);
-    self->copy = (uint16_t)(region + DSM_FIRST_COPY + seat);
-    if (records) place_log(out, ordered ? DSM_REQUESTS(seat) : seat, &self->sync);
+  out->log_count = ordered ? 1 : out->replica_count;
+  memcpy(out->nodes, record->replica_nodes, sizeof out->nodes);
+  for (unsigned replica = 0; replica < out->replica_count; replica++) {
+    dsm_replica *self = &out->replicas[replica];
+    DSM_TRY(open_replica(call, region, replica, records, &self->sync));
+    self->state = dsm_sync_replica(&self->sync);
+    self->copy = (uint16_t)(region + DSM_FIRST_COPY + replica);
+    if (records) place_log(out, ordered ? DSM_REQUESTS(replica) : replica, &self->sync);
   }
   DSM_TRY(open_repair_state(call, out));
   if (!ordered) return DSM_OK;
   dsm_sync log;
-  DSM_TRY(open_seat(call, region, out->seat_count, DSM_OPLOG_SLOTS, &log));
+  DSM_TRY(open_replica(call, region, out->replica_count, DSM_OPLOG_SLOTS, &log));
   place_log(out, 0, &log);
   return DSM_OK;
 }
@@ -87,14 +89,15 @@ static unsigned next_node(const dsm_space *space, unsigned first, uint64_t taken
 
 /* Every process computes the same from the tables, so a seat whose node goes needs no store. Seats
  * whose nodes are up stay where they are, the others go where there is none, if they can. */
-static unsigned place(const dsm_space *space, const dsm_group *group, unsigned seat, bool living) {
+static unsigned place(const dsm_space *space, const dsm_group *group, unsigned replica,
+                      bool living) {
   uint64_t taken = 0;
-  unsigned node = group->nodes[seat] % DSM_NODES_MAX;
+  unsigned node = group->nodes[replica] % DSM_NODES_MAX;
   if (DSM_LIKELY(is_up(space, node, living))) return node;
-  for (unsigned other = 0; other < group->seat_count; other++)
+  for (unsigned other = 0; other < group->replica_count; other++)
     if (is_up(space, group->nodes[other] % DSM_NODES_MAX, living))
       taken |= 1ull << group->nodes[other] % DSM_NODES_MAX;
-  for (unsigned other = 0; other <= seat; other++) {
+  for (unsigned other = 0; other <= replica; other++) {
     unsigned first = group->nodes[other] % DSM_NODES_MAX;
     if (is_up(space, first, living)) continue;
     node = next_node(space, first, taken, living);
@@ -103,16 +106,16 @@ static unsigned place(const dsm_space *space, const dsm_group *group, unsigned s
   return node;
 }
 
-unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned seat) {
-  return place(space, group, seat, false);
+unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned replica) {
+  return place(space, group, replica, false);
 }
 
-unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsigned seat) {
-  return place(space, group, seat, true);
+unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsigned replica) {
+  return place(space, group, replica, true);
 }
 
 unsigned dsm_group_home(const dsm_space *space, const dsm_group *group, unsigned node) {
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    if (dsm_group_node(space, group, seat) == node) return seat;
-  return node % group->seat_count;
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    if (dsm_group_node(space, group, replica) == node) return replica;
+  return node % group->replica_count;
 }

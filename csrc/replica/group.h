@@ -12,7 +12,7 @@
  * use it as their home.
  *
  *   I  the log is the write: one store of the log's tail commits a record. Every replica, the
- *      home included, applies each log in order (seat.h). A kill leaves the record or nothing
+ *      home included, applies each log in order (apply.h). A kill leaves the record or nothing
  *   I  timestamps are drawn from the cluster's clock under the log's lock, so they are unique, grow
  *      within a log and name the log. A replica's vector clock holds one timestamp per log
  *   I  a seat's lock covers its replica, digest and positions, and the tail of its own log.
@@ -22,7 +22,7 @@
 #ifndef DSM_REPLICA_GROUP_H
 #define DSM_REPLICA_GROUP_H
 
-#include "../sync/sync_seat.h"
+#include "../sync/sync_replica.h"
 #include "repair_state.h"
 
 typedef enum dsm_level {
@@ -41,12 +41,12 @@ typedef enum dsm_protocol_id {
   DSM_PROTOCOL_CUSTOM = 4, /* a Python class that the record names */
 } dsm_protocol_id;
 
-typedef struct dsm_seat {
+typedef struct dsm_replica {
   dsm_sync sync;
-  dsm_seat_shm *state;
+  dsm_replica_state_shm *state;
   dsm_digest_shm *digest;
   uint16_t copy; /* the hidden region */
-} dsm_seat;
+} dsm_replica;
 
 /* A log of the group: where its tail and its records are. */
 typedef struct dsm_oplog {
@@ -56,24 +56,24 @@ typedef struct dsm_oplog {
 
 typedef struct dsm_group {
   uint16_t region, payloads; /* itself, which holds locks of keys, and where long records are */
-  uint8_t level, seat_count, log_count, conflict, protocol, learners;
-  uint8_t nodes[DSM_SEATS_MAX]; /* at which the seats were put */
-  uint32_t replicas;            /* physical copies of each seat's copy */
+  uint8_t level, replica_count, log_count, conflict, protocol, learners;
+  uint8_t nodes[DSM_GROUP_SIZE_MAX]; /* at which the seats were put */
+  uint32_t replication_factor;       /* physical copies of each seat's copy */
   dsm_rounds_shm *rounds;
-  dsm_seat seats[DSM_SEATS_MAX];
-  dsm_oplog logs[DSM_SEATS_MAX + 1];
+  dsm_replica replicas[DSM_GROUP_SIZE_MAX];
+  dsm_oplog logs[DSM_GROUP_SIZE_MAX + 1];
 } dsm_group;
 
 /* The log of an agreed group that has the requests of a seat; log 0 is the ordered one. */
-#define DSM_REQUESTS(seat) (1u + (seat))
+#define DSM_REQUESTS(replica) (1u + (replica))
 
 /* The group of a region that has one. */
 dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out);
 
 /* The node at which a seat sits now: where it was put, or the next one after it that is up. */
-unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned seat);
+unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned replica);
 /* The node that is to drive the seat's member: another one while that one's process is replaced. */
-unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsigned seat);
+unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsigned replica);
 /* The seat that a process calls home whose node is that one. */
 unsigned dsm_group_home(const dsm_space *space, const dsm_group *group, unsigned node);
 
@@ -86,24 +86,24 @@ static inline bool dsm_group_agreed(const dsm_group *group) {
 }
 
 /* Whether the cluster has lost no object since the replica was last repaired. */
-static inline bool dsm_seat_lost_nothing(const dsm_space *space, const dsm_seat *seat) {
-  return dsm_load_relaxed_u64(&seat->state->losses) ==
+static inline bool dsm_replica_lost_nothing(const dsm_space *space, const dsm_replica *replica) {
+  return dsm_load_relaxed_u64(&replica->state->losses) ==
          dsm_load_relaxed_u64(&dsm_space_repair_counts(space)->objects_lost);
 }
 
 /* Whether the replica can be read and changed: it is not closed for a repair, and needs none. */
-static inline bool dsm_seat_is_whole(const dsm_space *space, const dsm_seat *seat) {
-  return DSM_LIKELY(dsm_load_acquire_u32(&seat->state->closed) == 0 &&
-                    dsm_seat_lost_nothing(space, seat));
+static inline bool dsm_replica_is_usable(const dsm_space *space, const dsm_replica *replica) {
+  return DSM_LIKELY(dsm_load_acquire_u32(&replica->state->closed) == 0 &&
+                    dsm_replica_lost_nothing(space, replica));
 }
 
 /* Whether the seat follows the log, but still lacks earlier records of it (anti_entropy.h). */
-static inline bool dsm_seat_resyncing(const dsm_seat *seat, unsigned log) {
-  return DSM_UNLIKELY(dsm_load_acquire_u32(&seat->digest->resyncing) >> log & 1);
+static inline bool dsm_replica_resyncing(const dsm_replica *replica, unsigned log) {
+  return DSM_UNLIKELY(dsm_load_acquire_u32(&replica->digest->resyncing) >> log & 1);
 }
 
-static inline uint64_t dsm_seat_applied(const dsm_seat *seat, unsigned log) {
-  return dsm_load_acquire_u64(&seat->state->applied[log].stamp);
+static inline uint64_t dsm_replica_applied(const dsm_replica *replica, unsigned log) {
+  return dsm_load_acquire_u64(&replica->state->applied[log].stamp);
 }
 
 #endif

@@ -8,7 +8,7 @@
 #include "difference.h"
 #include "digest.h"
 #include "link.h"
-#include "seat.h"
+#include "apply.h"
 #include "tombstones.h"
 
 #define ROUNDS 64u /* then the caller checks its timeout, and the next call continues */
@@ -32,10 +32,10 @@ static bool has_lost(const dsm_places *self, unsigned log) {
 static dsm_status caught_up(dsm_call *call, const dsm_group *group, unsigned from, unsigned to,
                             bool *done) {
   dsm_places theirs;
-  DSM_TRY(dsm_seat_source_places(call, group, from, &theirs));
+  DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t ours;
-    DSM_TRY(dsm_seat_position(call, group, to, log, &ours));
+    DSM_TRY(dsm_replica_position(call, group, to, log, &ours));
     if (!has_lost(&theirs, log) && (ours == DSM_PLACE_LOST || ours < theirs.positions[log]))
       *done = false;
   }
@@ -44,13 +44,14 @@ static dsm_status caught_up(dsm_call *call, const dsm_group *group, unsigned fro
 
 static dsm_status take_places(dsm_call *call, const dsm_group *group, unsigned from, unsigned to) {
   dsm_places theirs;
-  DSM_TRY(dsm_seat_source_places(call, group, from, &theirs));
+  DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t ours;
-    DSM_TRY(dsm_seat_position(call, group, to, log, &ours));
+    DSM_TRY(dsm_replica_position(call, group, to, log, &ours));
     if (ours == DSM_PLACE_LOST &&
-        (!has_lost(&theirs, log) || theirs.stamps[log] > dsm_seat_applied(&group->seats[to], log)))
-      dsm_seat_move(call->space, group, to, log, theirs.stamps[log], theirs.positions[log]);
+        (!has_lost(&theirs, log) ||
+         theirs.stamps[log] > dsm_replica_applied(&group->replicas[to], log)))
+      dsm_replica_move(call->space, group, to, log, theirs.stamps[log], theirs.positions[log]);
   }
   return DSM_OK;
 }
@@ -58,47 +59,48 @@ static dsm_status take_places(dsm_call *call, const dsm_group *group, unsigned f
 /* A source that is being made up itself has places whose objects only its own sources have yet. */
 static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t *sources,
                                unsigned to) {
-  uint32_t left = ((1u << group->seat_count) - 1) & ~(1u << to);
+  uint32_t left = ((1u << group->replica_count) - 1) & ~(1u << to);
   while (*sources & left) {
     unsigned from = (unsigned)__builtin_ctz(*sources & left);
     left &= ~(1u << from);
-    *sources |= dsm_load_acquire_u32(&group->seats[from].state->closed) & left;
+    *sources |= dsm_load_acquire_u32(&group->replicas[from].state->closed) & left;
     DSM_TRY(join_objects(call, group, from, to));
     for (unsigned log = 0; log < group->log_count; log++)
-      dsm_seat_begin(&group->seats[to], log, dsm_seat_begun(&group->seats[from], log));
+      dsm_replica_start(&group->replicas[to], log,
+                        dsm_replica_started(&group->replicas[from], log));
   }
   return DSM_OK;
 }
 
 /* What the copy has lost it may get from one that is behind it: the logs have the difference. */
 static dsm_status make_up(dsm_call *call, const dsm_group *group, uint32_t *sources, unsigned to) {
-  uint64_t slowest[DSM_SEATS_MAX];
+  uint64_t slowest[DSM_GROUP_SIZE_MAX];
   unsigned who;
   for (unsigned log = 0; log < group->log_count; log++)
     DSM_TRY(dsm_oplog_slowest(call, group, log, DSM_PLACE_LOST, &slowest[log], &who));
   DSM_TRY(take_objects(call, group, sources, to));
   for (unsigned log = 0; log < group->log_count; log++)
-    DSM_TRY(dsm_seat_replay(call, group, to, log, slowest[log]));
+    DSM_TRY(dsm_replica_replay(call, group, to, log, slowest[log]));
   return DSM_OK;
 }
 
-static dsm_status join(dsm_call *call, const dsm_group *group, unsigned seat) {
-  dsm_seat_shm *state = group->seats[seat].state;
+static dsm_status join(dsm_call *call, const dsm_group *group, unsigned replica) {
+  dsm_replica_state_shm *state = group->replicas[replica].state;
   uint32_t sources = dsm_load_relaxed_u32(&state->closed);
   bool done = false;
   for (unsigned round = 0; !done; round++) {
     if (round == ROUNDS)
-      return dsm_fail(call, DSM_RETRY, "the other replicas are still changing", -1, -1, seat, 0);
-    for (unsigned from = 0; from < group->seat_count; from++)
-      if (sources >> from & 1) DSM_TRY(take_places(call, group, from, seat));
-    DSM_TRY(make_up(call, group, &sources, seat));
+      return dsm_fail(call, DSM_RETRY, "the other replicas are still changing", -1, -1, replica, 0);
+    for (unsigned from = 0; from < group->replica_count; from++)
+      if (sources >> from & 1) DSM_TRY(take_places(call, group, from, replica));
+    DSM_TRY(make_up(call, group, &sources, replica));
     DSM_CRASH_POINT("join.moved");
     dsm_follow all = DSM_FOLLOW_ALL;
     all.any_link = true;
-    DSM_TRY(dsm_seat_go_on(call, group, seat, &all));
+    DSM_TRY(dsm_replica_apply_pending(call, group, replica, &all));
     done = true;
-    for (unsigned from = 0; from < group->seat_count; from++)
-      if (sources >> from & 1) DSM_TRY(caught_up(call, group, from, seat, &done));
+    for (unsigned from = 0; from < group->replica_count; from++)
+      if (sources >> from & 1) DSM_TRY(caught_up(call, group, from, replica, &done));
   }
   dsm_store_release_u32(&state->closed, 0);
   dsm_fetch_add_relaxed_u64(&group->rounds->rounds, 1);
@@ -106,42 +108,43 @@ static dsm_status join(dsm_call *call, const dsm_group *group, unsigned seat) {
 }
 
 /* The other seats, as bits; those behind a cut link only if there are no others. */
-static uint32_t others_of(const dsm_space *space, const dsm_group *group, unsigned seat) {
-  uint32_t all = ((1u << group->seat_count) - 1) & ~(1u << seat), near = 0;
-  unsigned to = dsm_group_node(space, group, seat);
-  for (unsigned from = 0; from < group->seat_count; from++)
+static uint32_t others_of(const dsm_space *space, const dsm_group *group, unsigned replica) {
+  uint32_t all = ((1u << group->replica_count) - 1) & ~(1u << replica), near = 0;
+  unsigned to = dsm_group_node(space, group, replica);
+  for (unsigned from = 0; from < group->replica_count; from++)
     if (!dsm_link_get(space, dsm_group_node(space, group, from), to).cut) near |= 1u << from;
   return all & near ? all & near : all;
 }
 
-dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned seat) {
-  dsm_seat_shm *state = group->seats[seat].state;
+dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned replica) {
+  dsm_replica_state_shm *state = group->replicas[replica].state;
   uint64_t lost = dsm_load_relaxed_u64(&dsm_space_repair_counts(call->space)->objects_lost);
   uint32_t closed = dsm_load_relaxed_u32(&state->closed);
   if (lost != dsm_load_relaxed_u64(&state->losses)) {
-    closed |= others_of(call->space, group, seat);
-    dsm_digest_discard(&group->seats[seat]);
+    closed |= others_of(call->space, group, replica);
+    dsm_digest_discard(&group->replicas[replica]);
   }
   dsm_store_release_u32(&state->closed, closed);
   DSM_CRASH_POINT("join.again");
   dsm_store_relaxed_u64(&state->losses, lost);
-  return closed ? join(call, group, seat) : DSM_OK;
+  return closed ? join(call, group, replica) : DSM_OK;
 }
 
 /* Of seats that are equally far, the log's own is preferred: it cannot have dropped a record. */
-dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                                int *source) {
+dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned replica,
+                                unsigned log, int *source) {
   const dsm_space *space = call->space;
   uint64_t furthest = 0;
   *source = -1;
-  for (unsigned i = 0; i < group->seat_count; i++) {
-    unsigned from = (log + i) % group->seat_count;
+  for (unsigned i = 0; i < group->replica_count; i++) {
+    unsigned from = (log + i) % group->replica_count;
     dsm_places theirs;
-    if (from == seat || dsm_load_relaxed_u32(&group->seats[from].state->closed)) continue;
-    if (dsm_link_get(space, dsm_group_node(space, group, from), dsm_group_node(space, group, seat))
+    if (from == replica || dsm_load_relaxed_u32(&group->replicas[from].state->closed)) continue;
+    if (dsm_link_get(space, dsm_group_node(space, group, from),
+                     dsm_group_node(space, group, replica))
             .cut)
       continue;
-    DSM_TRY(dsm_seat_source_places(call, group, from, &theirs));
+    DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
     if (has_lost(&theirs, log) || (*source >= 0 && theirs.positions[log] <= furthest)) continue;
     furthest = theirs.positions[log];
     *source = (int)from;
@@ -149,31 +152,32 @@ dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned
   return DSM_OK;
 }
 
-dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned seat, bool patient) {
+dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned replica,
+                            bool patient) {
   uint32_t sources = 0;
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
     int source;
-    if (group->level == DSM_LEVEL_EVENTUAL && log != seat) continue;
-    DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
+    if (group->level == DSM_LEVEL_EVENTUAL && log != replica) continue;
+    DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
     if (position != DSM_PLACE_LOST) continue;
-    DSM_TRY(dsm_join_find_source(call, group, seat, log, &source));
+    DSM_TRY(dsm_join_find_source(call, group, replica, log, &source));
     if (source < 0) continue;
-    if (patient &&
-        !(dsm_digest_complete(&group->seats[seat]) && dsm_digest_complete(&group->seats[source])))
+    if (patient && !(dsm_digest_complete(&group->replicas[replica]) &&
+                     dsm_digest_complete(&group->replicas[source])))
       return DSM_OK;
     sources |= 1u << source;
   }
   if (!sources) return DSM_OK;
-  dsm_store_release_u32(&group->seats[seat].state->closed, sources);
+  dsm_store_release_u32(&group->replicas[replica].state->closed, sources);
   DSM_CRASH_POINT("join.closed");
-  return join(call, group, seat);
+  return join(call, group, replica);
 }
 
 dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) {
   uint64_t now = dsm_clock_draw(call->space);
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    const dsm_seat *self = &group->seats[seat];
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    const dsm_replica *self = &group->replicas[replica];
     DSM_TRY(dsm_sync_take(call, &self->sync));
     /* What is written next has seen all that comes back. */
     for (unsigned log = 0; !dsm_group_agreed(group) && log < group->log_count; log++)
@@ -181,7 +185,8 @@ dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) {
     dsm_digest_discard(self);
     dsm_store_relaxed_u32(&self->state->counted, 1); /* perhaps */
     dsm_store_relaxed_u64(&self->state->tombstones, DSM_TOMBSTONES_MIN);
-    dsm_store_release_u32(&self->state->closed, ((1u << group->seat_count) - 1) & ~(1u << seat));
+    dsm_store_release_u32(&self->state->closed,
+                          ((1u << group->replica_count) - 1) & ~(1u << replica));
     dsm_lock_drop(&self->sync.record->lock);
   }
   return DSM_OK;

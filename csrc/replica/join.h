@@ -22,13 +22,13 @@
 #include "group.h"
 
 /* The open, reachable seat that is furthest in the log; -1 if there is none. For anybody. */
-dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                                int *source);
+dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned replica,
+                                unsigned log, int *source);
 /* Repairs the replica if it has lost its place and a source can be reached. A `patient` caller
  * leaves it open while a digest is incomplete. */
-dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned seat, bool patient);
+dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned replica, bool patient);
 /* Goes on with what has begun, or begins because objects were lost, perhaps of this copy. */
-dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned seat);
+dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned replica);
 
 /* Has every copy made up from all others before it is read or changed: for a new group, whose
  * objects come back from a checkpoint. */

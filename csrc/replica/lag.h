@@ -10,6 +10,6 @@ typedef struct dsm_lag {
   bool lost;        /* it has lost its place, and is to be made up */
 } dsm_lag;
 
-void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned seat, dsm_lag *out);
+void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned replica, dsm_lag *out);
 
 #endif

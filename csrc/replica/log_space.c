@@ -25,7 +25,7 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
     if (tail - position <= DSM_OPLOG_SLOTS - ROOM_MADE) return DSM_OK;
     dsm_call brief = dsm_call_make(call->space, 0);
     dsm_follow some = {.limit = ROOM_MADE, .due_ns = UINT64_MAX};
-    dsm_status status = dsm_seat_follow(&brief, group, who, &some);
+    dsm_status status = dsm_replica_follow(&brief, group, who, &some);
     if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
     bool unheard = status == DSM_OK && dsm_group_agreed(group); /* its member knows of no more */
     if ((status == DSM_LOCK_TIMEOUT && !is_stuck(group, log, position, STUCK_NS)) ||
@@ -35,10 +35,10 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
     }
     if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
     if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
-    if (dsm_seat_is_furthest(call, group, log, position))
+    if (dsm_replica_is_furthest(call, group, log, position))
       dsm_os_pause(BUSY_US); /* from whom would it be made up? */
     else
-      dsm_seat_lose(call->space, group, who, log);
+      dsm_replica_lose(call->space, group, who, log);
   }
   return DSM_RETRY;
 }

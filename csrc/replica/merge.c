@@ -105,7 +105,7 @@ static bool finish_sums(dsm_merged *out, dsm_part *parts, uint32_t count, uint64
   dsm_sums_shm *sums = &out->sums;
   uint64_t total = (uint64_t)sums->base; /* wraps around where concurrent additions overflow */
   bool unseen = false;
-  for (unsigned i = 0; i < DSM_SEATS_MAX; i++) {
+  for (unsigned i = 0; i < DSM_GROUP_SIZE_MAX; i++) {
     total += (uint64_t)sums->sums[i] - (uint64_t)sums->seen[i];
     unseen |= sums->sums[i] != sums->seen[i] || sums->as_of[i] > sums->base_stamp;
   }
@@ -121,10 +121,10 @@ static bool finish_sums(dsm_merged *out, dsm_part *parts, uint32_t count, uint64
   return finish(out, parts, count, DSM_CODEC_COUNTED, true, stamp);
 }
 
-static bool learn_sum(dsm_sums_shm *sums, unsigned seat, int64_t sum, uint64_t as_of) {
-  if (as_of <= sums->as_of[seat]) return false;
-  sums->sums[seat] = sum;
-  sums->as_of[seat] = as_of;
+static bool learn_sum(dsm_sums_shm *sums, unsigned replica, int64_t sum, uint64_t as_of) {
+  if (as_of <= sums->as_of[replica]) return false;
+  sums->sums[replica] = sum;
+  sums->as_of[replica] = as_of;
   return true;
 }
 
@@ -137,7 +137,7 @@ static bool count(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   bool knows = record->flags & DSM_OP_COUNTED, adds = record->operation == DSM_OP_ADD;
   if (!had) begin_sums(old, sums);
   if (old) out->parts[0] = proper(old, had);
-  for (unsigned i = 0; knows && i < DSM_SEATS_MAX; i++)
+  for (unsigned i = 0; knows && i < DSM_GROUP_SIZE_MAX; i++)
     changed |= learn_sum(sums, i, record->sums[i], record->seen[i]);
   if (!adds && record->stamp > sums->base_stamp) {
     changed = true;
@@ -146,7 +146,7 @@ static bool count(dsm_op *record, const dsm_present *old, dsm_merged *out) {
     sums->base = !record->value.part_count
                      ? 0
                      : base_of(sums->base_codec, record->parts[0].bytes, record->parts[0].length);
-    for (unsigned i = 0; i < DSM_SEATS_MAX; i++) sums->seen[i] = knows ? record->sums[i] : 0;
+    for (unsigned i = 0; i < DSM_GROUP_SIZE_MAX; i++) sums->seen[i] = knows ? record->sums[i] : 0;
     parts = record->parts;
     part_count = record->value.part_count;
   }
@@ -165,17 +165,17 @@ typedef struct sibling {
   uint64_t stamp, codec, length;
 } sibling;
 
-#define CONTEXT_BYTES (DSM_SEATS_MAX * sizeof(uint64_t))
+#define CONTEXT_BYTES (DSM_GROUP_SIZE_MAX * sizeof(uint64_t))
 
 typedef struct family {
-  uint64_t seen[DSM_SEATS_MAX];
+  uint64_t seen[DSM_GROUP_SIZE_MAX];
   uint8_t *bytes; /* as they will lie */
   uint64_t length;
 } family;
 
 static bool covers(const uint64_t *seen, uint64_t stamp) {
   unsigned log = dsm_stamp_log(stamp);
-  return log >= DSM_SEATS_MAX || seen[log] >= stamp;
+  return log >= DSM_GROUP_SIZE_MAX || seen[log] >= stamp;
 }
 
 void dsm_present_context(const dsm_present *object, uint64_t *out) {
@@ -247,13 +247,13 @@ static uint64_t later(uint64_t one, uint64_t other) {
  * agree in whatever order they meet them. */
 static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   family self;
-  uint64_t clock[DSM_SEATS_MAX];
+  uint64_t clock[DSM_GROUP_SIZE_MAX];
   memcpy(clock, record->seen, sizeof clock);
   clock[record->log] = record->stamp;
   dsm_present_context(old, self.seen);
-  if (dsm_vector_clock_covers(self.seen, clock, DSM_SEATS_MAX)) return false;
+  if (dsm_vector_clock_covers(self.seen, clock, DSM_GROUP_SIZE_MAX)) return false;
   bool known = covers(self.seen, record->stamp);
-  dsm_vector_clock_merge(self.seen, self.seen, clock, DSM_SEATS_MAX);
+  dsm_vector_clock_merge(self.seen, self.seen, clock, DSM_GROUP_SIZE_MAX);
   sibling header = {record->stamp, record->value.codec | DSM_SIBLING_CLOCKED,
                     sizeof clock + record->value.length};
   if (!begin_family(&self, (old ? old->length : 0) + sizeof header + header.length, out))
@@ -271,13 +271,13 @@ static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out)
 /* A sibling stays unless the other side has seen it and has it no more. */
 static bool join_families(const dsm_present *theirs, const dsm_present *old, dsm_merged *out) {
   family self;
-  uint64_t mine[DSM_SEATS_MAX], others[DSM_SEATS_MAX];
+  uint64_t mine[DSM_GROUP_SIZE_MAX], others[DSM_GROUP_SIZE_MAX];
   dsm_present_context(old, mine);
   dsm_present_context(theirs, others);
-  if (dsm_vector_clock_covers(mine, others, DSM_SEATS_MAX) ||
+  if (dsm_vector_clock_covers(mine, others, DSM_GROUP_SIZE_MAX) ||
       !begin_family(&self, theirs->length + (old ? old->length : 0), out))
     return false;
-  dsm_vector_clock_merge(self.seen, mine, others, DSM_SEATS_MAX);
+  dsm_vector_clock_merge(self.seen, mine, others, DSM_GROUP_SIZE_MAX);
   keep_all(&self, theirs, mine, NULL);
   keep_all(&self, old, others, theirs);
   return finish_family(&self, later(dsm_present_stamp(theirs), dsm_present_stamp(old)), out);
@@ -311,7 +311,7 @@ static bool join_sums(const dsm_present *theirs, const dsm_present *old, dsm_mer
     sums->base_codec = other.base_codec;
     memcpy(sums->seen, other.seen, sizeof sums->seen);
   }
-  for (unsigned i = 0; i < DSM_SEATS_MAX; i++)
+  for (unsigned i = 0; i < DSM_GROUP_SIZE_MAX; i++)
     changed |= learn_sum(sums, i, other.sums[i], other.as_of[i]);
   if (newer)
     out->parts[0] = proper(theirs, others);

@@ -36,11 +36,11 @@ typedef enum dsm_conflict {
 /* Behind the value proper: what it is made of. value = base + additions that base has not seen. */
 typedef struct dsm_sums_shm {
   int64_t base;
-  uint64_t base_stamp;           /* of the put or delete that made it; 0: there was none */
-  uint32_t base_codec, codec;    /* of what was put; of the value proper */
-  int64_t seen[DSM_SEATS_MAX];   /* sums when that was written */
-  int64_t sums[DSM_SEATS_MAX];   /* of all additions of each seat */
-  uint64_t as_of[DSM_SEATS_MAX]; /* stamps up to which they are known */
+  uint64_t base_stamp;                /* of the put or delete that made it; 0: there was none */
+  uint32_t base_codec, codec;         /* of what was put; of the value proper */
+  int64_t seen[DSM_GROUP_SIZE_MAX];   /* sums when that was written */
+  int64_t sums[DSM_GROUP_SIZE_MAX];   /* of all additions of each seat */
+  uint64_t as_of[DSM_GROUP_SIZE_MAX]; /* stamps up to which they are known */
 } dsm_sums_shm;
 _Static_assert(sizeof(dsm_sums_shm) == 144, "eighteen words");
 

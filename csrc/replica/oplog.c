@@ -6,7 +6,7 @@
 
 #define CHECK_SEED 0x4C4F47ull
 #define CHECKED offsetof(dsm_op_shm, stamp)
-#define TAIL DSM_SYNC_SEAT_TAIL
+#define TAIL DSM_SYNC_REPLICA_TAIL
 
 static uint64_t check_of(const dsm_op_shm *slot, uint64_t position, unsigned log) {
   uint64_t bytes = (uint64_t)slot->key_bytes + slot->value_bytes;
@@ -91,7 +91,7 @@ dsm_status dsm_oplog_read(const dsm_group *group, unsigned log, uint64_t positio
   uint32_t before_sums = out->flags & DSM_OP_ELSEWHERE ? sizeof out->payload : 0;
   uint32_t before_key =
       before_sums + (out->flags & DSM_OP_COUNTED ? (uint32_t)sizeof out->sums : 0);
-  if (out->home >= DSM_SEATS_MAX || copy->key_bytes + copy->value_bytes > DSM_OP_BYTES ||
+  if (out->home >= DSM_GROUP_SIZE_MAX || copy->key_bytes + copy->value_bytes > DSM_OP_BYTES ||
       copy->key_bytes < before_key)
     return DSM_RETRY;
   if (before_sums) memcpy(&out->payload, from, sizeof out->payload);

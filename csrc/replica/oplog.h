@@ -40,8 +40,8 @@ typedef struct dsm_op_shm {
   dsm_atomic_u64 payload; /* the object that the slot has named last, or 0; stored before that */
   dsm_atomic_u64 awaited; /* the stamp, while its writer is to find the outcome here (outcome.h) */
   uint64_t stamp;
-  uint64_t written_ns;          /* CLOCK_MONOTONIC; links delay from here on */
-  uint64_t seen[DSM_SEATS_MAX]; /* stamps that its seat had applied of each log */
+  uint64_t written_ns;               /* CLOCK_MONOTONIC; links delay from here on */
+  uint64_t seen[DSM_GROUP_SIZE_MAX]; /* stamps that its seat had applied of each log */
   uint64_t argument; /* the version asked for; of an addition what is added, or the sum */
   uint16_t key_bytes, value_bytes;
   uint8_t key_kind, codec, operation, home_flags; /* home << 4 | flags */
@@ -55,9 +55,9 @@ _Static_assert(sizeof(dsm_op_shm) == DSM_OPLOG_SLOT_BYTES, "four lines");
 /* A record as who writes or applies it has it. Pointers are borrowed. */
 typedef struct dsm_op {
   uint64_t stamp, written_ns, argument;
-  uint64_t seen[DSM_SEATS_MAX];
-  int64_t sums[DSM_SEATS_MAX]; /* with COUNTED */
-  dsm_key key;                 /* of the copy that it is applied to, once that is known */
+  uint64_t seen[DSM_GROUP_SIZE_MAX];
+  int64_t sums[DSM_GROUP_SIZE_MAX]; /* with COUNTED */
+  dsm_key key;                      /* of the copy that it is applied to, once that is known */
   dsm_value value;
   dsm_part *parts;       /* of the value, with room for DSM_MERGE_PARTS more */
   dsm_part own_parts[3]; /* of one that was read */

@@ -5,7 +5,7 @@
 
 #include "../mem/pin.h"
 
-#define HEAD_BYTES (sizeof(uint64_t) + DSM_SEATS_MAX * sizeof(int64_t))
+#define HEAD_BYTES (sizeof(uint64_t) + DSM_GROUP_SIZE_MAX * sizeof(int64_t))
 
 static dsm_key key_of(const dsm_space *space, const dsm_group *group, const uint64_t *number) {
   dsm_key key = {number, sizeof *number, DSM_KEY_BYTES, group->payloads, 0};
@@ -15,7 +15,7 @@ static dsm_key key_of(const dsm_space *space, const dsm_group *group, const uint
 
 dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op *record) {
   dsm_key key = key_of(call->space, group, &record->payload);
-  dsm_condition any = {group->replicas, DSM_ANY_VERSION};
+  dsm_condition any = {group->replication_factor, DSM_ANY_VERSION};
   uint64_t key_bytes = record->key.length, version;
   uint32_t count = 3 + record->value.part_count;
   dsm_part *parts = malloc(count * sizeof *parts);
@@ -73,7 +73,7 @@ dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *recor
   held->read.pin = DSM_PIN_NONE;
   dsm_status status = hold(call, &key, held, &bytes);
   if (status == DSM_NO_REPLICAS) { /* for good only if who repairs the stripe says so */
-    DSM_TRY(dsm_put_decided(call, &key, group->replicas, is_gone, &status));
+    DSM_TRY(dsm_put_decided(call, &key, group->replication_factor, is_gone, &status));
     return dsm_fail(call, status, "the payload of a log record is unreadable", -1, -1, 0, 0);
   }
   DSM_TRY(status);
@@ -107,7 +107,7 @@ uint64_t dsm_payload_bytes(dsm_call *call, const dsm_group *group, uint64_t numb
 
 dsm_status dsm_payload_drop(dsm_call *call, const dsm_group *group, uint64_t number) {
   dsm_key key = key_of(call->space, group, &number);
-  dsm_condition any = {group->replicas, DSM_ANY_VERSION};
+  dsm_condition any = {group->replication_factor, DSM_ANY_VERSION};
   uint64_t version;
   dsm_status status = dsm_delete(call, &key, any, &version);
   return status == DSM_NOT_FOUND ? DSM_OK : status;

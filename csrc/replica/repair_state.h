@@ -14,7 +14,7 @@
 #define DSM_DIGEST_TABLE_CELLS (1u << DSM_DIGEST_TABLE_BITS)
 #define DSM_DIGEST_CELLS (DSM_DIGEST_TABLES * DSM_DIGEST_TABLE_CELLS)
 #define DSM_DIGEST_BLOCKS_MAX 1024u
-#define DSM_DIGEST_SEATS_PER_WORD 3u /* of a key's identifier (digest.h) */
+#define DSM_DIGEST_REPLICAS_PER_WORD 3u /* of a key's identifier (digest.h) */
 
 #define DSM_INTERVAL_DEFAULT_US 10000000u
 #define DSM_INTERVAL_NEVER UINT64_MAX
@@ -39,7 +39,7 @@ typedef struct dsm_digest_shm {
   dsm_atomic_u64 claimed_ns; /* when a process last worked on the resynchronization */
   /* For each log that is being resynchronized: the timestamp at which the seat rejoined the log,
    * and the timestamp up to which it has applied the log since. */
-  dsm_atomic_u64 rejoined[DSM_SEATS_MAX], followed[DSM_SEATS_MAX];
+  dsm_atomic_u64 rejoined[DSM_GROUP_SIZE_MAX], followed[DSM_GROUP_SIZE_MAX];
   uint64_t reserved[2];
   uint64_t blocks[DSM_DIGEST_BLOCKS_MAX]; /* the sum of the fingerprints in each block */
   uint64_t cells[];
@@ -47,12 +47,12 @@ typedef struct dsm_digest_shm {
 _Static_assert(sizeof(dsm_digest_shm) == 128 + 8192, "two lines and the blocks");
 
 /* A cell has one word for the fingerprints, and one for each word of the identifiers. */
-static inline unsigned dsm_digest_cell_words(unsigned seat_count) {
-  return seat_count > DSM_DIGEST_SEATS_PER_WORD ? 3 : 2;
+static inline unsigned dsm_digest_cell_words(unsigned replica_count) {
+  return replica_count > DSM_DIGEST_REPLICAS_PER_WORD ? 3 : 2;
 }
 
-static inline uint64_t dsm_digest_cell_bytes(unsigned seat_count) {
-  return (uint64_t)DSM_DIGEST_CELLS * dsm_digest_cell_words(seat_count) * sizeof(uint64_t);
+static inline uint64_t dsm_digest_cell_bytes(unsigned replica_count) {
+  return (uint64_t)DSM_DIGEST_CELLS * dsm_digest_cell_words(replica_count) * sizeof(uint64_t);
 }
 
 #endif

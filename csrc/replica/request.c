@@ -20,13 +20,13 @@
 #define WITHDRAWN 3u /* alone */
 
 /* Wakes the seat's driver or, while it has none, the driver of the next seat. */
-static void wake_driver(const dsm_space *space, const dsm_group *group, unsigned seat) {
+static void wake_driver(const dsm_space *space, const dsm_group *group, unsigned replica) {
   dsm_fence_seq_cst(); /* either we see that it sleeps, or it sees what we have left */
-  for (unsigned i = 0; i < group->seat_count; i++) {
-    if (dsm_load_relaxed_u64(&group->seats[seat].state->member.driver)) break;
-    seat = (seat + 1) % group->seat_count;
+  for (unsigned i = 0; i < group->replica_count; i++) {
+    if (dsm_load_relaxed_u64(&group->replicas[replica].state->member.driver)) break;
+    replica = (replica + 1) % group->replica_count;
   }
-  dsm_member_shm *member = &group->seats[seat].state->member;
+  dsm_member_shm *member = &group->replicas[replica].state->member;
   uint32_t asleep = 1;
   if (dsm_load_relaxed_u32(&member->asleep) != 1 ||
       !dsm_cas_acq_rel_u32(&member->asleep, &asleep, 0))
@@ -37,38 +37,39 @@ static void wake_driver(const dsm_space *space, const dsm_group *group, unsigned
   if (driver) dsm_os_wakeup_socket_wake(&socket, 1);
 }
 
-uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned seat) {
+uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned replica) {
   bool ok;
-  uint64_t ordered = dsm_sync_get(space, &group->seats[seat].state->member.ordered, &ok);
+  uint64_t ordered = dsm_sync_get(space, &group->replicas[replica].state->member.ordered, &ok);
   return DSM_LIKELY(ok) ? ordered : DSM_REQUESTS_UNKNOWN;
 }
 
 /* A count that was damaged is what the latest records of the ordered log say. That log's lock is
  * held. */
-static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned seat) {
+static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned replica) {
   uint64_t tail, ordered = 0;
-  if (DSM_LIKELY(dsm_requests_ordered(call->space, group, seat) != DSM_REQUESTS_UNKNOWN))
+  if (DSM_LIKELY(dsm_requests_ordered(call->space, group, replica) != DSM_REQUESTS_UNKNOWN))
     return DSM_OK;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   for (uint64_t back = 1; back <= tail && back <= DSM_OPLOG_SLOTS && !ordered; back++) {
     dsm_op record;
-    if (dsm_oplog_read(group, 0, tail - back, &record) == DSM_OK && record.home == seat)
+    if (dsm_oplog_read(group, 0, tail - back, &record) == DSM_OK && record.home == replica)
       ordered = record.seen[0];
   }
   if (!ordered && tail > DSM_OPLOG_SLOTS)
-    return dsm_sync_damaged(call, &group->seats[seat].sync,
+    return dsm_sync_damaged(call, &group->replicas[replica].sync,
                             "the count of ordered requests is corrupt");
-  dsm_sync_set(call->space, &group->seats[seat].state->member.ordered, ordered);
+  dsm_sync_set(call->space, &group->replicas[replica].state->member.ordered, ordered);
   return DSM_OK;
 }
 
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group) {
-  const dsm_atomic_u64 *known = &group->logs[0].sync.record->far_words[DSM_SYNC_SEAT_APPLIED];
+  const dsm_atomic_u64 *known = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
   uint64_t tail, waiting = SPARE, position = dsm_load_relaxed_u64(known);
   unsigned who;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t ordered = dsm_requests_ordered(call->space, group, seat);
-    if (dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(seat)], &tail) == DSM_OK && tail > ordered)
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t ordered = dsm_requests_ordered(call->space, group, replica);
+    if (dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(replica)], &tail) == DSM_OK &&
+        tail > ordered)
       waiting += tail - ordered;
   }
   if (dsm_oplog_tail(call, &group->logs[0], &tail) != DSM_OK) return true; /* found out there */
@@ -108,9 +109,9 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
   uint8_t flags = record->flags;
   record->home = (uint8_t)home;
   record->stamp = 0;
-  DSM_TRY(dsm_sync_take(call, &group->seats[home].sync));
+  DSM_TRY(dsm_sync_take(call, &group->replicas[home].sync));
   dsm_status status = append(call, group, home, record);
-  dsm_lock_drop(&group->seats[home].sync.record->lock);
+  dsm_lock_drop(&group->replicas[home].sync.record->lock);
   if (status == DSM_OK) {
     wake_driver(call->space, group, home);
   } else {
@@ -122,11 +123,11 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
 
 /* A count that was never written, or is corrupt, is at least the count of moved requests. The
  * members publish the rest again. */
-uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned seat) {
+uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned replica) {
   bool ok;
-  uint64_t decided = dsm_sync_get(space, &dsm_consensus_state(group, seat)->decided, &ok);
+  uint64_t decided = dsm_sync_get(space, &dsm_consensus_state(group, replica)->decided, &ok);
   if (DSM_LIKELY(ok)) return decided;
-  uint64_t ordered = dsm_requests_ordered(space, group, seat);
+  uint64_t ordered = dsm_requests_ordered(space, group, replica);
   return ordered == DSM_REQUESTS_UNKNOWN ? 0 : ordered;
 }
 
@@ -137,16 +138,16 @@ static void raise_word(dsm_atomic_u64 *word, uint64_t value) {
 }
 
 /* Every word only grows, so a member that was stopped here changes nothing when it continues. */
-void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned seat,
+void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned replica,
                          uint64_t upto) {
-  dsm_consensus_shm *state = dsm_consensus_state(group, seat);
+  dsm_consensus_shm *state = dsm_consensus_state(group, replica);
   uint64_t others = 0, salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, &state->decided);
   /* The other seats are read first. If ours is still behind then, no later cut was counted. */
-  for (unsigned other = 0; other < group->seat_count; other++)
-    if (other != seat) others += dsm_requests_decided(space, group, other);
-  uint64_t position = dsm_requests_decided(space, group, seat);
+  for (unsigned other = 0; other < group->replica_count; other++)
+    if (other != replica) others += dsm_requests_decided(space, group, other);
+  uint64_t position = dsm_requests_decided(space, group, replica);
   for (unsigned i = 0; position < upto && i < DSM_OPLOG_SLOTS; i++, position++)
-    raise_word(&dsm_oplog_slot(group, DSM_REQUESTS(seat), position)->result, others + position);
+    raise_word(&dsm_oplog_slot(group, DSM_REQUESTS(replica), position)->result, others + position);
   DSM_CRASH_POINT("request.placed");
   uint64_t word = dsm_load_relaxed_u64(&state->decided);
   bool ok;
@@ -158,9 +159,9 @@ void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigne
 
 /* Whether the members that can save their state are no majority. */
 static bool is_store_full(const dsm_group *group) {
-  unsigned voters = group->seat_count - group->learners, able = 0;
-  for (unsigned seat = 0; seat < voters; seat++)
-    able += dsm_load_relaxed_u32(&dsm_consensus_state(group, seat)->store_full) != 1;
+  unsigned voters = group->replica_count - group->learners, able = 0;
+  for (unsigned replica = 0; replica < voters; replica++)
+    able += dsm_load_relaxed_u32(&dsm_consensus_state(group, replica)->store_full) != 1;
   return able <= voters / 2;
 }
 
@@ -210,7 +211,7 @@ static void complete(const dsm_space *space, const dsm_group *group, const dsm_o
     dsm_store_release_u64(&slot->outcome, moved->stamp | MOVED);
   }
   DSM_CRASH_POINT("request.told");
-  dsm_sync_set(space, &group->seats[moved->home].state->member.ordered, position + 1);
+  dsm_sync_set(space, &group->replicas[moved->home].state->member.ordered, position + 1);
 }
 
 /* The last record may be that of a killed one, who had not completed it. */
@@ -219,17 +220,18 @@ static dsm_status complete_last(dsm_call *call, const dsm_group *group) {
   dsm_op last;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   if (tail == 0 || dsm_oplog_read(group, 0, tail - 1, &last) != DSM_OK) return DSM_OK;
-  if (last.home >= group->seat_count) return DSM_OK;
+  if (last.home >= group->replica_count) return DSM_OK;
   DSM_TRY(recount_all(call, group, last.home));
   if (dsm_requests_ordered(call->space, group, last.home) < last.seen[0])
     complete(call->space, group, &last);
   return DSM_OK;
 }
 
-static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t position) {
+static dsm_status move(dsm_call *call, const dsm_group *group, unsigned replica,
+                       uint64_t position) {
   uint64_t tail;
   dsm_op request;
-  unsigned log = DSM_REQUESTS(seat);
+  unsigned log = DSM_REQUESTS(replica);
   dsm_op_shm *slot = dsm_oplog_slot(group, log, position);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   DSM_TRY(dsm_oplog_has_room(call, group, 0, tail));
@@ -239,7 +241,7 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
     dsm_store_release_u64(&slot->outcome, WITHDRAWN);
   }
   if (dsm_load_acquire_u64(&slot->outcome) == WITHDRAWN) request.operation = DSM_OP_NONE;
-  request.home = (uint8_t)seat;
+  request.home = (uint8_t)replica;
   request.seen[0] = position + 1;
   /* It names our payload only later: after a kill another may take the slot. */
   DSM_TRY(dsm_slot_vacate(call, group, 0, tail));
@@ -251,26 +253,27 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned seat, ui
 
 /* Also true while a count of moved requests is corrupt, so that it is recomputed. */
 bool dsm_requests_pending(const dsm_space *space, const dsm_group *group) {
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t ordered = dsm_requests_ordered(space, group, seat);
-    if (ordered == DSM_REQUESTS_UNKNOWN || ordered < dsm_requests_decided(space, group, seat))
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t ordered = dsm_requests_ordered(space, group, replica);
+    if (ordered == DSM_REQUESTS_UNKNOWN || ordered < dsm_requests_decided(space, group, replica))
       return true;
   }
   return false;
 }
 
 /* The seat whose next request is decided and has the lowest *place in the ordered log; or -1. */
-static int find_next_seat(dsm_call *call, const dsm_group *group, uint64_t *place) {
+static int find_next_replica(dsm_call *call, const dsm_group *group, uint64_t *place) {
   int found = -1;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t tail, next = dsm_requests_ordered(call->space, group, seat);
-    if (next >= dsm_requests_decided(call->space, group, seat) ||
-        dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(seat)], &tail) != DSM_OK || next >= tail)
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t tail, next = dsm_requests_ordered(call->space, group, replica);
+    if (next >= dsm_requests_decided(call->space, group, replica) ||
+        dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(replica)], &tail) != DSM_OK || next >= tail)
       continue;
-    uint64_t own = dsm_load_acquire_u64(&dsm_oplog_slot(group, DSM_REQUESTS(seat), next)->result);
+    uint64_t own =
+        dsm_load_acquire_u64(&dsm_oplog_slot(group, DSM_REQUESTS(replica), next)->result);
     if (found >= 0 && own >= *place) continue;
     *place = own;
-    found = (int)seat;
+    found = (int)replica;
   }
   return found;
 }
@@ -278,16 +281,17 @@ static int find_next_seat(dsm_call *call, const dsm_group *group, uint64_t *plac
 /* The ordered log's lock is held. */
 static dsm_status move_decided(dsm_call *call, const dsm_group *group) {
   uint64_t tail, place = 0;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) DSM_TRY(recount_all(call, group, seat));
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    DSM_TRY(recount_all(call, group, replica));
   DSM_TRY(complete_last(call, group));
   for (;;) {
     DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
-    int seat = find_next_seat(call, group, &place);
+    int replica = find_next_replica(call, group, &place);
     /* An earlier cut was published while we searched. It is visible by now. */
-    if (seat >= 0 && place != tail) seat = find_next_seat(call, group, &place);
-    if (seat < 0) return DSM_OK;
-    DSM_TRY(move(call, group, (unsigned)seat,
-                 dsm_requests_ordered(call->space, group, (unsigned)seat)));
+    if (replica >= 0 && place != tail) replica = find_next_replica(call, group, &place);
+    if (replica < 0) return DSM_OK;
+    DSM_TRY(move(call, group, (unsigned)replica,
+                 dsm_requests_ordered(call->space, group, (unsigned)replica)));
   }
 }
 
@@ -335,7 +339,7 @@ static dsm_status find_stamp(dsm_call *call, const dsm_group *group, uint64_t re
 
 dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home, uint64_t *ticket,
                           uint64_t *stamp) {
-  dsm_member_shm *member = &group->seats[home].state->member;
+  dsm_member_shm *member = &group->replicas[home].state->member;
   uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   if (*ticket == 0) *ticket = dsm_fetch_add_relaxed_u64(&member->reads, 1) + 1;
   wake_driver(call->space, group, home);
@@ -350,9 +354,9 @@ dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
   return find_stamp(call, group, dsm_load_acquire_u64(&member->read_records), stamp);
 }
 
-void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t records) {
-  dsm_member_shm *member = &group->seats[seat].state->member;
+void dsm_read_answer(const dsm_group *group, unsigned replica, uint64_t upto, uint64_t records) {
+  dsm_member_shm *member = &group->replicas[replica].state->member;
   raise_word(&member->read_records, records);
   dsm_store_release_u64(&member->answered, upto);
-  dsm_waiters_wake(dsm_consensus_state(group, seat), DSM_WAIT_READ, upto);
+  dsm_waiters_wake(dsm_consensus_state(group, replica), DSM_WAIT_READ, upto);
 }

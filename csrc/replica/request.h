@@ -42,10 +42,10 @@ dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *reco
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record);
 
 /* Publishes that the seat's requests before `upto` are decided. All earlier cuts are published. */
-void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned seat,
+void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned replica,
                          uint64_t upto);
 /* How many requests of a seat are decided. */
-uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned seat);
+uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned replica);
 /* Whether a decided request is not in the ordered log yet. */
 bool dsm_requests_pending(const dsm_space *space, const dsm_group *group);
 /* Moves all decided requests into the ordered log. DSM_RETRY: that log stayed full. */
@@ -53,14 +53,14 @@ dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group);
 
 /* How many requests of a seat were moved. DSM_REQUESTS_UNKNOWN while that count is corrupt. */
 #define DSM_REQUESTS_UNKNOWN UINT64_MAX
-uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned seat);
+uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned replica);
 
 /* Asks the home's member which *stamp of the ordered log a read must see. DSM_RETRY: no answer came
  * within wait_ms. *ticket is 0 at first and lets the next call continue. */
 dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home, uint64_t *ticket,
                           uint64_t *stamp);
 /* Called by the member: reads with tickets up to `upto` must see that many ordered records. */
-void dsm_read_answer(const dsm_group *group, unsigned seat, uint64_t upto, uint64_t records);
+void dsm_read_answer(const dsm_group *group, unsigned replica, uint64_t upto, uint64_t records);
 
 /* A seat's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/post.h). */
 static inline uint64_t dsm_driver_address(dsm_sync_party party, uint32_t pipe) {

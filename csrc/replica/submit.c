@@ -20,7 +20,7 @@
 typedef struct sight {
   const dsm_group *group;
   dsm_sums_shm sums;
-  uint64_t context[DSM_SEATS_MAX]; /* of siblings */
+  uint64_t context[DSM_GROUP_SIZE_MAX]; /* of siblings */
   int64_t total;
   uint8_t codec; /* of the value proper */
   bool there, counted;
@@ -28,7 +28,7 @@ typedef struct sight {
 
 static const dsm_value *see(void *context, const dsm_present *object) {
   sight *self = context;
-  object = dsm_seat_unless_forgotten(self->group, object);
+  object = dsm_replica_unless_forgotten(self->group, object);
   *self = (sight){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
   if (!object) return NULL;
   if (self->group->conflict == DSM_CONFLICT_SIBLINGS) dsm_present_context(object, self->context);
@@ -56,16 +56,16 @@ static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen,
 /* Logs of their own: what is asked of the change is judged here, by what the home has. */
 static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record,
                           uint64_t *result) {
-  const dsm_seat *home = &group->seats[record->home];
+  const dsm_replica *home = &group->replicas[record->home];
   bool adds = record->operation == DSM_OP_ADD;
   bool siblings = group->conflict == DSM_CONFLICT_SIBLINGS;
-  dsm_seat_clock(group, record->home, record->seen);
+  dsm_replica_clock(group, record->home, record->seen);
   *result = 0;
   if (!adds && !siblings && record->operation != DSM_OP_DELETE &&
       !dsm_load_relaxed_u32(&home->state->counted))
     return DSM_OK;
   sight seen = {.group = group};
-  DSM_TRY(dsm_put_decided(call, &record->key, group->replicas, see, &seen));
+  DSM_TRY(dsm_put_decided(call, &record->key, group->replication_factor, see, &seen));
   if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
   /* A write supersedes only what its key shows. An eventual replica can have missed an update that
    * its vector clock covers, and a repair can bring one that the clock does not cover yet. */
@@ -123,10 +123,10 @@ static dsm_status tell(dsm_call *call, const dsm_group *group, const dsm_op *rec
 static dsm_status is_prepared(dsm_call *call, const dsm_group *group, unsigned home,
                               const dsm_op *record, uint64_t *result) {
   uint64_t position;
-  DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+  DSM_TRY(dsm_replica_position(call, group, home, record->log, &position));
   *result = record->stamp;
   if (position < record->position || position == DSM_PLACE_LOST) return DSM_RETRY;
-  return dsm_seat_is_whole(call->space, &group->seats[home]) ? DSM_OK : DSM_RETRY;
+  return dsm_replica_is_usable(call->space, &group->replicas[home]) ? DSM_OK : DSM_RETRY;
 }
 
 /* Whether the home has applied a record that is in the log, and what came of it. */
@@ -135,7 +135,7 @@ static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned h
   dsm_status outcome;
   if (record->operation == DSM_OP_TRANSACTION)
     return is_prepared(call, group, home, record, result);
-  if (dsm_seat_applied(&group->seats[home], record->log) < record->stamp) return DSM_RETRY;
+  if (dsm_replica_applied(&group->replicas[home], record->log) < record->stamp) return DSM_RETRY;
   if (!dsm_op_is_awaited(group, record)) {
     *result = record->operation == DSM_OP_ADD ? record->total : record->stamp;
     return DSM_OK;
@@ -149,17 +149,17 @@ static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *rec
                              uint64_t *result) {
   uint64_t position;
   unsigned home = record->home;
-  DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+  DSM_TRY(dsm_replica_position(call, group, home, record->log, &position));
   dsm_follow some = DSM_FOLLOW_ALL;
   bool at_once = record->operation != DSM_OP_TRANSACTION && dsm_links_clean(call->space);
   if (at_once && position < record->position) {
     some.limit = (uint32_t)(record->position - position);
-    DSM_TRY(dsm_seat_go_on(call, group, home, &some));
-    DSM_TRY(dsm_seat_position(call, group, home, record->log, &position));
+    DSM_TRY(dsm_replica_apply_pending(call, group, home, &some));
+    DSM_TRY(dsm_replica_position(call, group, home, record->log, &position));
   }
   if (DSM_LIKELY(at_once && position == record->position)) {
     record->outcome = DSM_RETRY;
-    DSM_TRY(dsm_seat_apply(call, group, home, record, result));
+    DSM_TRY(dsm_replica_apply(call, group, home, record, result));
     return tell(call, group, record, record->outcome, *result);
   }
   return DSM_RETRY;
@@ -171,23 +171,23 @@ static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *
    * cannot take it, as in a full store, then nothing more is written. */
   uint64_t sum, position, tail;
   unsigned log = dsm_group_ordered(group) ? 0 : record->home;
-  DSM_TRY(dsm_seat_position(call, group, record->home, log, &position));
+  DSM_TRY(dsm_replica_position(call, group, record->home, log, &position));
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
   if (DSM_UNLIKELY(position != tail)) {
     dsm_follow some = DSM_FOLLOW_ALL;
     if (dsm_group_ordered(group) && position < tail) some.limit = (uint32_t)(tail - position);
-    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &some));
+    DSM_TRY(dsm_replica_follow_locked(call, group, record->home, &some));
   }
   if (dsm_group_ordered(group)) {
     DSM_TRY(append_ordered(call, group, record));
     dsm_status status = apply_home(call, group, record, result);
     if (status != DSM_RETRY) return status;
-    DSM_TRY(dsm_seat_follow_locked(call, group, record->home, &DSM_FOLLOW_ALL));
+    DSM_TRY(dsm_replica_follow_locked(call, group, record->home, &DSM_FOLLOW_ALL));
     return submit_done(call, group, record->home, record, result);
   }
   DSM_TRY(prepare(call, group, record, result));
   DSM_TRY(append(call, group, log, record));
-  DSM_TRY(dsm_seat_apply(call, group, record->home, record, &sum));
+  DSM_TRY(dsm_replica_apply(call, group, record->home, record, &sum));
   if (record->operation != DSM_OP_ADD) *result = record->stamp;
   return DSM_OK;
 }
@@ -217,11 +217,11 @@ static void update_other_replicas(dsm_space *space, const dsm_group *group, unsi
   dsm_call brief = dsm_call_make(space, 0);
   uint64_t tail, position;
   if (dsm_oplog_tail(&brief, &group->logs[0], &tail) != DSM_OK) return;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    if (seat == home || !dsm_seat_is_whole(space, &group->seats[seat]) ||
-        dsm_seat_position(&brief, group, seat, 0, &position) != DSM_OK || position >= tail)
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    if (replica == home || !dsm_replica_is_usable(space, &group->replicas[replica]) ||
+        dsm_replica_position(&brief, group, replica, 0, &position) != DSM_OK || position >= tail)
       continue;
-    dsm_seat_follow(&brief, group, seat, &DSM_FOLLOW_ALL);
+    dsm_replica_follow(&brief, group, replica, &DSM_FOLLOW_ALL);
   }
 }
 
@@ -240,9 +240,9 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   }
   record->home = (uint8_t)home;
   do {
-    DSM_TRY(dsm_seat_take(call, group, home));
+    DSM_TRY(dsm_replica_lock(call, group, home));
     status = submit_locked(call, group, record, result);
-    dsm_seat_drop(group, home);
+    dsm_replica_unlock(group, home);
     if (record->stamp) break;
     record->flags = flags; /* as they were, for the next attempt, which may be another call */
     record->argument = argument;
@@ -263,7 +263,7 @@ dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home
   dsm_status status = submit_done(call, group, home, record, result);
   if (status != DSM_RETRY) return status;
   dsm_follow all = DSM_FOLLOW_ALL;
-  DSM_TRY(dsm_seat_follow(call, group, home, &all));
+  DSM_TRY(dsm_replica_follow(call, group, home, &all));
   status = submit_done(call, group, home, record, result);
   if (dsm_group_agreed(group)) update_other_replicas(call->space, group, home);
   return status;
@@ -281,14 +281,14 @@ static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned log, u
     *stamp = last.stamp;
     return DSM_OK;
   }
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t applied = dsm_seat_applied(&group->seats[seat], log);
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t applied = dsm_replica_applied(&group->replicas[replica], log);
     if (applied > *stamp) *stamp = applied;
   }
   return DSM_OK;
 }
 
-dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
+dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, uint64_t *stamps,
                     bool *behind) {
   *behind = false;
   /* The request of a killed client takes effect now. If this fails, no such write has returned. */
@@ -297,30 +297,32 @@ dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint6
     uint64_t position, tail;
     stamps[log] = 0;
     DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
-    DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
-    if (DSM_LIKELY(position == tail) && !dsm_seat_resyncing(&group->seats[seat], log)) continue;
+    DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
+    if (DSM_LIKELY(position == tail) && !dsm_replica_resyncing(&group->replicas[replica], log))
+      continue;
     *behind = true;
     DSM_TRY(end_of(call, group, log, &stamps[log]));
   }
-  *behind |= !dsm_seat_is_whole(call->space, &group->seats[seat]);
+  *behind |= !dsm_replica_is_usable(call->space, &group->replicas[replica]);
   return DSM_OK;
 }
 
-static bool has_reached(const dsm_space *space, const dsm_group *group, unsigned seat,
+static bool has_reached(const dsm_space *space, const dsm_group *group, unsigned replica,
                         const uint64_t *stamps) {
   /* In this order: a copy is closed before it takes stamps whose objects it has not yet. */
-  return dsm_seat_covers(group, seat, stamps) && dsm_seat_is_whole(space, &group->seats[seat]);
+  return dsm_replica_covers(group, replica, stamps) &&
+         dsm_replica_is_usable(space, &group->replicas[replica]);
 }
 
-dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, const uint64_t *stamps,
-                     uint64_t *due_ns) {
-  if (has_reached(call->space, group, seat, stamps)) return DSM_OK;
+dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
+                     const uint64_t *stamps, uint64_t *due_ns) {
+  if (has_reached(call->space, group, replica, stamps)) return DSM_OK;
   dsm_follow all = DSM_FOLLOW_ALL;
-  DSM_TRY(dsm_seat_follow(call, group, seat, &all));
-  if (call->wait_ms && !has_reached(call->space, group, seat, stamps))
-    DSM_TRY(dsm_repair_resync(call, group, seat, false));
+  DSM_TRY(dsm_replica_follow(call, group, replica, &all));
+  if (call->wait_ms && !has_reached(call->space, group, replica, stamps))
+    DSM_TRY(dsm_repair_resync(call, group, replica, false));
   *due_ns = all.due_ns;
-  return has_reached(call->space, group, seat, stamps)
+  return has_reached(call->space, group, replica, stamps)
              ? DSM_OK
-             : dsm_fail(call, DSM_RETRY, "log records are still pending", -1, -1, seat, 0);
+             : dsm_fail(call, DSM_RETRY, "log records are still pending", -1, -1, replica, 0);
 }

@@ -34,11 +34,11 @@ dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home
 
 /* What a copy lacks to have all that is in the logs by now, as strong reads want it: a stamp for
  * each log, 0 where it lacks nothing. False if it lacks nothing at all. */
-dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
+dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, uint64_t *stamps,
                     bool *behind);
 /* Has the copy apply records until it has what these stamps stand for: DSM_RETRY and *due_ns if a
  * link or a lock holds something back. */
-dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat, const uint64_t *stamps,
-                     uint64_t *due_ns);
+dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
+                     const uint64_t *stamps, uint64_t *due_ns);
 
 #endif

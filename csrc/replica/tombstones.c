@@ -9,7 +9,7 @@
 #include "clock.h"
 #include "difference.h"
 #include "digest.h"
-#include "seat.h"
+#include "apply.h"
 
 #define FORGET_WAIT_MS 1u /* for each seat, while writers wait for those before it */
 
@@ -20,43 +20,43 @@
 /* Without dropped updates, replicas that have applied the same records are equal. */
 static bool digests_agree(const dsm_space *space, const dsm_group *group) {
   if (!dsm_load_relaxed_u64(&group->rounds->updates_dropped)) return true;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    dsm_digest_settle(&group->seats[seat]);
-    if (!dsm_digest_equal(space, group, 0, seat)) return false;
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    dsm_digest_settle(&group->replicas[replica]);
+    if (!dsm_digest_equal(space, group, 0, replica)) return false;
   }
   return true;
 }
 
-static bool is_resyncing(const dsm_seat *seat) {
-  return dsm_load_acquire_u32(&seat->digest->resyncing) != 0;
+static bool is_resyncing(const dsm_replica *replica) {
+  return dsm_load_acquire_u32(&replica->digest->resyncing) != 0;
 }
 
 /* Whether the replicas could be made equal, and have forgotten their deleted counters. */
 static bool forget(dsm_space *space, const dsm_group *group, bool *blocked) {
   dsm_call call = dsm_call_make(space, FORGET_WAIT_MS);
   unsigned held = 0;
-  while (held < group->seat_count && dsm_sync_take(&call, &group->seats[held].sync) == DSM_OK)
+  while (held < group->replica_count && dsm_sync_take(&call, &group->replicas[held].sync) == DSM_OK)
     held++;
-  bool equal = held == group->seat_count;
-  for (unsigned seat = 0; equal && seat < held; seat++) {
+  bool equal = held == group->replica_count;
+  for (unsigned replica = 0; equal && replica < held; replica++) {
     dsm_follow all = DSM_FOLLOW_ALL;
-    equal = dsm_seat_is_whole(space, &group->seats[seat]) &&
-            dsm_seat_go_on(&call, group, seat, &all) == DSM_OK && !all.behind &&
-            !is_resyncing(&group->seats[seat]);
+    equal = dsm_replica_is_usable(space, &group->replicas[replica]) &&
+            dsm_replica_apply_pending(&call, group, replica, &all) == DSM_OK && !all.behind &&
+            !is_resyncing(&group->replicas[replica]);
   }
   if (equal && group->level == DSM_LEVEL_EVENTUAL && !digests_agree(space, group)) {
     equal = false;
     *blocked = true;
   }
-  if (equal) dsm_store_release_u64(&group->seats[0].state->forgotten, dsm_clock_draw(space));
-  while (held--) dsm_lock_drop(&group->seats[held].sync.record->lock);
+  if (equal) dsm_store_release_u64(&group->replicas[0].state->forgotten, dsm_clock_draw(space));
+  while (held--) dsm_lock_drop(&group->replicas[held].sync.record->lock);
   return equal;
 }
 
 static uint64_t count(const dsm_group *group) {
   uint64_t most = 0;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    uint64_t tombstones = dsm_load_relaxed_u64(&group->seats[seat].state->tombstones);
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t tombstones = dsm_load_relaxed_u64(&group->replicas[replica].state->tombstones);
     if (tombstones > most) most = tombstones;
   }
   return most;
@@ -77,15 +77,15 @@ static dsm_status take_horizon(dsm_call *call, const dsm_group *group, dsm_tombs
 static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
                                 bool *behind) {
   *behind = false;
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
-    if (dsm_load_acquire_u32(&group->seats[seat].state->closed)) return DSM_OK;
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    if (dsm_load_acquire_u32(&group->replicas[replica].state->closed)) return DSM_OK;
     for (unsigned log = 0; log < group->log_count; log++) {
       uint64_t position;
-      DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
+      DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
       if (position == DSM_PLACE_LOST || position < self->tails[log]) return DSM_OK;
     }
     dsm_fence_acquire();
-    if (is_resyncing(&group->seats[seat])) return DSM_OK;
+    if (is_resyncing(&group->replicas[replica])) return DSM_OK;
   }
   *behind = true;
   return DSM_OK;
@@ -93,7 +93,7 @@ static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const ds
 
 typedef struct sweeping {
   const dsm_group *group;
-  unsigned seat;
+  unsigned replica;
   uint64_t horizon, left;
   bool locked;   /* the seat's lock is held, for the rest of a stripe */
   bool counters; /* some tombstones that are left have sums */
@@ -107,7 +107,7 @@ static bool is_old(void *context, const dsm_present *object) {
   dsm_sums_shm sums;
   if (object->codec != DSM_CODEC_ABSENT) return false;
   bool counter = dsm_present_sums(object, &sums);
-  bool old = counter ? !dsm_seat_unless_forgotten(self->group, object)
+  bool old = counter ? !dsm_replica_unless_forgotten(self->group, object)
                      : dsm_present_stamp(object) <= self->horizon;
   self->counters |= counter && !old;
   self->blocked |= old && self->needed;
@@ -119,43 +119,44 @@ static bool is_old(void *context, const dsm_present *object) {
 static dsm_status check_others(dsm_call *call, sweeping *self, dsm_key *key) {
   self->needed = false;
   if (self->group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
-  DSM_TRY(dsm_fetch_object(call, self->seat, key, &self->tombstone));
-  return dsm_tombstone_is_needed(call, self->seat, key, &self->tombstone, &self->needed);
+  DSM_TRY(dsm_fetch_object(call, self->replica, key, &self->tombstone));
+  return dsm_tombstone_is_needed(call, self->replica, key, &self->tombstone, &self->needed);
 }
 
 static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
   sweeping *self = context;
-  const dsm_seat *seat = &self->group->seats[self->seat];
-  if (!self->locked) DSM_TRY(dsm_sync_take(call, &seat->sync));
+  const dsm_replica *replica = &self->group->replicas[self->replica];
+  if (!self->locked) DSM_TRY(dsm_sync_take(call, &replica->sync));
   self->locked = true;
   DSM_TRY(check_others(call, self, key));
-  dsm_key_for_seat(call->space, seat, key);
-  dsm_status status = dsm_digest_delete_if(call, self->group, self->seat, key, is_old, self);
+  dsm_key_for_replica(call->space, replica, key);
+  dsm_status status = dsm_digest_delete_if(call, self->group, self->replica, key, is_old, self);
   DSM_CRASH_POINT("tombstones.removed");
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
 /* Also where the count is 0: a kill can leave a tombstone uncounted, and anti-entropy would copy it
  * back to the other replicas after every sweep. */
-static dsm_status sweep_seat(dsm_call *call, sweeping *self) {
-  const dsm_seat *seat = &self->group->seats[self->seat];
-  uint64_t before = dsm_load_relaxed_u64(&seat->state->tombstones);
+static dsm_status sweep_replica(dsm_call *call, sweeping *self) {
+  const dsm_replica *replica = &self->group->replicas[self->replica];
+  uint64_t before = dsm_load_relaxed_u64(&replica->state->tombstones);
   self->left = 0;
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
     dsm_status status =
-        dsm_scan_stripes(call, seat->copy, DSM_SCAN_ABSENT, stripe, 1, sweep_key, self);
-    if (self->locked) dsm_lock_drop(&seat->sync.record->lock);
+        dsm_scan_stripes(call, replica->copy, DSM_SCAN_ABSENT, stripe, 1, sweep_key, self);
+    if (self->locked) dsm_lock_drop(&replica->sync.record->lock);
     self->locked = false;
     DSM_TRY(status);
   }
-  dsm_fetch_add_relaxed_u64(&seat->state->tombstones, self->left - before);
+  dsm_fetch_add_relaxed_u64(&replica->state->tombstones, self->left - before);
   return DSM_OK;
 }
 
 static dsm_status sweep(dsm_call *call, sweeping *self) {
   dsm_status status = DSM_OK;
-  for (self->seat = 0; status == DSM_OK && self->seat < self->group->seat_count; self->seat++)
-    status = sweep_seat(call, self);
+  for (self->replica = 0; status == DSM_OK && self->replica < self->group->replica_count;
+       self->replica++)
+    status = sweep_replica(call, self);
   return status;
 }
 

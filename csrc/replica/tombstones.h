@@ -24,7 +24,7 @@
 
 typedef struct dsm_tombstones {
   uint64_t horizon; /* 0: none was taken */
-  uint64_t tails[DSM_SEATS_MAX];
+  uint64_t tails[DSM_GROUP_SIZE_MAX];
   uint64_t blocked_ns;    /* when a sweep last found a replica that had missed a delete */
   uint64_t keys_repaired; /* the group's count at that time */
 } dsm_tombstones;

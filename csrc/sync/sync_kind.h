@@ -27,7 +27,7 @@ dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync);
 
 dsm_sync_reap_of dsm__sync_lock_reap;
 dsm_sync_init_of dsm__sync_semaphore_init, dsm__sync_barrier_init, dsm__sync_event_init,
-    dsm__sync_condition_init, dsm__sync_queue_init, dsm__sync_seat_init;
+    dsm__sync_condition_init, dsm__sync_queue_init, dsm__sync_replica_init;
 dsm_sync_repair_of dsm__sync_semaphore_repair, dsm__sync_barrier_repair, dsm__sync_queue_repair;
 dsm_sync_reap_of dsm__sync_semaphore_reap, dsm__sync_barrier_reap, dsm__sync_condition_reap,
     dsm__sync_queue_reap;

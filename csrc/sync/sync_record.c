@@ -25,7 +25,7 @@ bool dsm__sync_record_holds(const dsm_space *space, uint32_t index) {
   const dsm_sync_shm *record = dsm_space_sync(space, index);
   uint64_t heap = space->layout.sync_heap_bytes;
   return record->check == dsm__sync_record_check(record, index) && record->kind >= DSM_SYNC_LOCK &&
-         record->kind <= DSM_SYNC_SEAT && record->name_bytes <= DSM_SYNC_NAME_BYTES &&
+         record->kind <= DSM_SYNC_REPLICA && record->name_bytes <= DSM_SYNC_NAME_BYTES &&
          record->heap_offset <= heap && record->heap_bytes <= heap - record->heap_offset;
 }
 

@@ -12,13 +12,13 @@
 /* How many words of a record are sealed, and how many words its heap begins with. */
 static const struct {
   uint32_t words, far_words, heap_words;
-} sealed[DSM_SYNC_SEAT + 1] = {
+} sealed[DSM_SYNC_REPLICA + 1] = {
     [DSM_SYNC_SEMAPHORE] = {2, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_BARRIER] = {2, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_EVENT] = {1, 0, 0},
     [DSM_SYNC_CONDITION] = {1, 0, DSM_SYNC_WAITERS_MAX},
     [DSM_SYNC_QUEUE] = {6, 8, 0},
-    [DSM_SYNC_SEAT] = {0, 1, 0},
+    [DSM_SYNC_REPLICA] = {0, 1, 0},
 };
 
 static dsm_status verify(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *words,

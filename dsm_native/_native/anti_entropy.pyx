@@ -38,7 +38,7 @@ cdef extern from "replica/anti_entropy.h" nogil:
     dsm_repair_totals dsm_repair_read_totals(const dsm_group *group) noexcept
     uint64_t dsm_repair_interval_us(const dsm_group *group) noexcept
     void dsm_repair_set_interval(const dsm_group *group, uint64_t interval_us) noexcept
-    dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned seat,
+    dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
                                        uint64_t count) noexcept
 
 
@@ -112,15 +112,15 @@ def set_interval(ReplicaReader region not None, interval_us):
                             DSM_INTERVAL_NEVER if interval_us is None else <uint64_t>interval_us)
 
 
-def drop_updates(ReplicaReader region not None, unsigned seat, uint64_t count):
+def drop_updates(ReplicaReader region not None, unsigned replica, uint64_t count):
     """Make the seat drop its next `count` remote updates."""
     cdef Patience patience = Patience(region.handle)
     cdef dsm_status status
-    if seat >= region.group.seat_count:
-        raise IndexError(seat)
+    if replica >= region.group.replica_count:
+        raise IndexError(replica)
     while True:
         with nogil:
-            status = dsm_repair_drop_updates(&patience.raw, &region.group, seat, count)
+            status = dsm_repair_drop_updates(&patience.raw, &region.group, replica, count)
         if patience.done(status, region.name):
             return
 

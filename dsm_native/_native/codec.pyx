@@ -19,7 +19,9 @@ from dsm_native._native.core cimport (
     DSM_KEY_BYTES, DSM_KEY_INTEGER, DSM_KEY_KINDS, DSM_KEY_OTHER, DSM_KEY_TEXT, DSM_KEY_TUPLE,
     dsm_key, dsm_key_hash, int64_t, uint16_t, uint32_t, uint64_t, uint8_t,
 )
-from dsm_native._native.group cimport DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_SEATS_MAX, dsm_sums_shm
+from dsm_native._native.group cimport (
+    DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_GROUP_SIZE_MAX, dsm_sums_shm,
+)
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
 from dsm_native._native.record_codec cimport (
@@ -482,7 +484,7 @@ class SiblingList(list):
 
 cdef object decode_siblings(object buffer):
     # The layout is described in csrc/replica/merge.c.
-    cdef Py_ssize_t clock_bytes = DSM_SEATS_MAX * 8, at = clock_bytes, end
+    cdef Py_ssize_t clock_bytes = DSM_GROUP_SIZE_MAX * 8, at = clock_bytes, end
     view = memoryview(buffer)
     found = SiblingList()
     found.clocks = clocks = {}

@@ -309,10 +309,10 @@ cdef extern from "node/registry.h" nogil:
         uint32_t replicas
         uint32_t allow_pickle
         uint8_t level
-        uint8_t seat_count
+        uint8_t replica_count
         uint8_t conflict
         uint8_t chooser_bytes
-        uint8_t seat_nodes[5]
+        uint8_t replica_nodes[5]
         uint8_t protocol
         uint8_t learners
         char chooser[128]

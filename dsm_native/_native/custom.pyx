@@ -27,16 +27,16 @@ cdef extern from "agreement/member.h" nogil:
         uint8_t body[4000]
     ctypedef struct dsm_cut:
         uint64_t upto
-        uint8_t seat
+        uint8_t replica
     ctypedef struct dsm_member_group "dsm_group":
         uint32_t region
-        uint8_t seat_count
+        uint8_t replica_count
     ctypedef struct dsm_journal:
         uint32_t count
     ctypedef struct dsm_member:
         dsm_journal journal
         void *state
-        unsigned seat
+        unsigned replica
         uint64_t wake_us
         dsm_member_group group
     ctypedef struct dsm_protocol:
@@ -48,7 +48,7 @@ cdef extern from "agreement/member.h" nogil:
         void (*tick)(dsm_member *member, uint64_t now_us) noexcept
         void (*propose)(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept
         void (*read)(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept
-        void (*died)(dsm_member *member, unsigned seat, uint64_t now_us) noexcept
+        void (*died)(dsm_member *member, unsigned replica, uint64_t now_us) noexcept
     void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
                          uint32_t bytes) noexcept
     void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes,
@@ -111,7 +111,7 @@ cdef class Speaker:
         durable = {key: value for _, _, key, value in sorted(saved)}
         make = find_factory(self.member.group.region)
         seed = int.from_bytes(os.urandom(7), "little")
-        self.protocol = make(self.member.seat, durable, seed, now)
+        self.protocol = make(self.member.replica, durable, seed, now)
         return 0
 
     cdef int keep(self, key, value) except -1:
@@ -143,7 +143,7 @@ cdef class Speaker:
         cdef const unsigned char *start
         cdef uint32_t length
         cdef unsigned target
-        if message.target == self.member.seat:
+        if message.target == self.member.replica:
             own.append(message)
             return 0
         if message.target == CLIENT:
@@ -159,13 +159,13 @@ cdef class Speaker:
 
     cdef int decide(self, item) except -1:
         cdef dsm_cut cut
-        what, seat, upto = item
+        what, replica, upto = item
         if what == "requests":
-            cut.seat, cut.upto = seat, upto
+            cut.replica, cut.upto = replica, upto
             with nogil:
                 dsm_member_decide(self.member, cut)
                 dsm_member_publish(self.member)
-        elif seat == self.member.seat:
+        elif replica == self.member.replica:
             dsm_member_answer(self.member, upto)
         return 0
 
@@ -185,7 +185,7 @@ cdef class Speaker:
             outputs = self.protocol.step(own.pop(0), now)
 
     cdef int tell(self, str kind, body, uint64_t now) except -1:
-        message = Message(CLIENT, self.member.seat, kind, body)
+        message = Message(CLIENT, self.member.replica, kind, body)
         return self.carry_out(self.protocol.step(message, now), now)
 
 
@@ -193,7 +193,7 @@ cdef void end(dsm_member *member) noexcept:
     # What a user's code raises concerns its member alone, which is silent from here on.
     import sys
     import traceback
-    print(f"the protocol of the member at seat {member.seat} of region {member.group.region} "
+    print(f"the protocol of the member at seat {member.replica} of region {member.group.region} "
           f"raised an exception. The member is unresponsive until readmit():", file=sys.stderr)
     traceback.print_exc()
     custom_close(member)
@@ -233,7 +233,8 @@ cdef void custom_receive(dsm_member *member, const dsm_message *message,
     try:
         source, kind, body = pickle.loads(
             message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
-        self.carry_out(self.protocol.step(Message(source, member.seat, kind, body), now_us), now_us)
+        self.carry_out(self.protocol.step(Message(source, member.replica, kind, body), now_us),
+                       now_us)
     except BaseException:
         end(member)
 
@@ -250,7 +251,7 @@ cdef void custom_tick(dsm_member *member, uint64_t now_us) noexcept with gil:
 cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept with gil:
     cdef Speaker self = <Speaker>member.state
     try:
-        self.tell("propose", ("requests", cut.seat, cut.upto), now_us)
+        self.tell("propose", ("requests", cut.replica, cut.upto), now_us)
     except BaseException:
         end(member)
 
@@ -259,12 +260,12 @@ cdef void custom_read(dsm_member *member, uint64_t upto, uint64_t now_us) noexce
     # All that was decided before is known here once this is.
     cdef Speaker self = <Speaker>member.state
     try:
-        self.tell("propose", ("read", member.seat, upto), now_us)
+        self.tell("propose", ("read", member.replica, upto), now_us)
     except BaseException:
         end(member)
 
 
-cdef void custom_died(dsm_member *member, unsigned seat, uint64_t now_us) noexcept nogil:
+cdef void custom_died(dsm_member *member, unsigned replica, uint64_t now_us) noexcept nogil:
     pass
 
 

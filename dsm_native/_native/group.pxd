@@ -8,7 +8,7 @@ from libcpp cimport bool as cbool
 
 cdef extern from "base/limits.h" nogil:
     enum:
-        DSM_SEATS_MAX
+        DSM_GROUP_SIZE_MAX
         DSM_FIRST_COPY
 
 cdef extern from "base/status.h" nogil:
@@ -28,31 +28,32 @@ cdef extern from "replica/group.h" nogil:
     ctypedef struct dsm_member_shm:
         uint64_t view
         uint64_t driver
-    ctypedef struct dsm_seat_shm:
+    ctypedef struct dsm_replica_state_shm:
         uint64_t traced
         uint64_t led_by
         uint32_t epoch
         uint32_t joined
         dsm_member_shm member
-    ctypedef struct dsm_seat:
-        dsm_seat_shm *state
+    ctypedef struct dsm_replica:
+        dsm_replica_state_shm *state
         uint16_t copy
     ctypedef struct dsm_oplog:
         pass
     ctypedef struct dsm_group:
         uint16_t region
         uint8_t level
-        uint8_t seat_count
+        uint8_t replica_count
         uint8_t log_count
         uint8_t conflict
         uint8_t protocol
-        uint32_t replicas
-        dsm_seat seats[5]
+        uint32_t replication_factor
+        dsm_replica replicas[5]
         dsm_oplog logs[6]
     dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) noexcept
-    uint64_t dsm_seat_applied(const dsm_seat *seat, unsigned log) noexcept
-    cbool dsm_seat_is_whole(const dsm_space *space, const dsm_seat *seat) noexcept
-    unsigned dsm_group_node(const dsm_space *space, const dsm_group *group, unsigned seat) noexcept
+    uint64_t dsm_replica_applied(const dsm_replica *replica, unsigned log) noexcept
+    cbool dsm_replica_is_usable(const dsm_space *space, const dsm_replica *replica) noexcept
+    unsigned dsm_group_node(const dsm_space *space, const dsm_group *group,
+                            unsigned replica) noexcept
     unsigned dsm_group_home(const dsm_space *space, const dsm_group *group, unsigned node) noexcept
 
 cdef extern from "replica/merge.h" nogil:
@@ -93,23 +94,24 @@ cdef extern from "replica/lag.h" nogil:
         uint64_t records
         uint64_t age_ns
         cbool lost
-    void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned seat, dsm_lag *out) noexcept
+    void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned replica,
+                       dsm_lag *out) noexcept
 
 cdef extern from "replica/submit.h" nogil:
     dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                           uint64_t *result) noexcept
     dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home,
                                dsm_op *record, uint64_t *result) noexcept
-    dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned seat, uint64_t *stamps,
+    dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, uint64_t *stamps,
                         cbool *behind) noexcept
-    dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned seat,
+    dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
                          const uint64_t *stamps, uint64_t *due_ns) noexcept
 
 cdef extern from "replica/request.h" nogil:
     dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group,
                                     const dsm_op *record) noexcept
     uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group,
-                                  unsigned seat) noexcept
+                                  unsigned replica) noexcept
     int dsm_driver_node(uint64_t address) noexcept
     dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
                               uint64_t *ticket, uint64_t *stamp) noexcept
@@ -134,9 +136,9 @@ cdef extern from "replica/prepared.h" nogil:
         uint64_t value_bytes
     uint32_t dsm_sync_party_self(const dsm_space *space) noexcept
 
-cdef extern from "replica/seat.h" nogil:
-    uint64_t dsm_seat_begun(const dsm_seat *seat, unsigned log) noexcept
-    dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned seat,
+cdef extern from "replica/apply.h" nogil:
+    uint64_t dsm_replica_started(const dsm_replica *replica, unsigned log) noexcept
+    dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
                                  unsigned log, uint64_t *position) noexcept
 
 cdef extern from "replica/join.h" nogil:

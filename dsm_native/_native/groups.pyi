@@ -4,7 +4,7 @@ from dsm_native._native.handle import Handle
 
 DELAY_US_MAX: int
 FIRST_COPY: int
-SEATS_MAX: int
+GROUP_SIZE_MAX: int
 
 def open_group(
     handle: Handle,

@@ -5,8 +5,8 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.group cimport (
-    DSM_FIRST_COPY, DSM_LINK_DELAY_US_MAX, DSM_SEATS_MAX, dsm_clock_now, dsm_clock_reach, dsm_group,
-    dsm_group_open, dsm_join_all, dsm_link, dsm_link_get, dsm_link_heal, dsm_link_set,
+    DSM_FIRST_COPY, DSM_LINK_DELAY_US_MAX, DSM_GROUP_SIZE_MAX, dsm_clock_now, dsm_clock_reach,
+    dsm_group, dsm_group_open, dsm_join_all, dsm_link, dsm_link_get, dsm_link_heal, dsm_link_set,
     dsm_links_clean,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -49,15 +49,15 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
     settings.conflict = <uint8_t>conflict
     settings.protocol = <uint8_t>protocol
     settings.learners = learners
-    settings.seat_count = <uint8_t>len(nodes)
+    settings.replica_count = <uint8_t>len(nodes)
     for i, node in enumerate(nodes):
-        settings.seat_nodes[i] = <uint8_t>node
+        settings.replica_nodes[i] = <uint8_t>node
     settings.chooser_bytes = <uint8_t>len(chosen)
     memcpy(settings.chooser, <const char *>chosen, len(chosen))
     with nogil:
         status = dsm_region_open(&call.raw, text, length, &settings, False, &region, &actual)
     call.check(status, name)
-    return (region, actual.replicas, bool(actual.allow_pickle), actual.level, actual.seat_count,
+    return (region, actual.replicas, bool(actual.allow_pickle), actual.level, actual.replica_count,
             actual.learners, actual.chooser[:actual.chooser_bytes].decode(), actual.protocol)
 
 
@@ -115,5 +115,5 @@ def heal_links(Handle handle):
 
 
 DELAY_US_MAX = DSM_LINK_DELAY_US_MAX
-SEATS_MAX = DSM_SEATS_MAX
+GROUP_SIZE_MAX = DSM_GROUP_SIZE_MAX
 FIRST_COPY = DSM_FIRST_COPY

@@ -19,7 +19,7 @@ from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
-    dsm_request_withdraw, dsm_seat_applied, dsm_seat_is_whole, dsm_submit, dsm_submit_done,
+    dsm_request_withdraw, dsm_replica_applied, dsm_replica_is_usable, dsm_submit, dsm_submit_done,
     dsm_sync_party_self, dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
@@ -69,9 +69,9 @@ cdef class ReplicaCore(ReplicaReader):
             dsm_cluster_enter(cluster)
             with nogil:
                 if written:
-                    status = dsm_submit_done(&call, &self.group, self.seat, record, &result)
+                    status = dsm_submit_done(&call, &self.group, self.replica, record, &result)
                 else:
-                    status = dsm_submit(&call, &self.group, self.seat, record, &result)
+                    status = dsm_submit(&call, &self.group, self.replica, record, &result)
                 if status == (DSM_RETRY if written else DSM_BEHIND):
                     dsm_os_pause(PAUSE_US)
                 dsm_cluster_exit(cluster)
@@ -104,7 +104,7 @@ cdef class ReplicaCore(ReplicaReader):
             if not written and record.sent_ns > DSM_OP_ARRIVED:
                 raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
             outcome = "The change is in the log, and will be seen" if written else stored
-            raise self._behind_error(key, self.seat, limit, outcome)
+            raise self._behind_error(key, self.replica, limit, outcome)
 
     cdef bint withdraw(self, const dsm_op *record):
         # Gives up. A request that waits for a decision is taken back: True if it will never be one.
@@ -130,13 +130,14 @@ cdef class ReplicaCore(ReplicaReader):
                 and not self.withdraw(record)):
             return ReplicaBehindError(
                 f"the write of {key!r} is in the log of region {self.name!r} and will be "
-                f"applied, but the replica at node {nodes[self.seat]} cannot apply it now: "
+                f"applied, but the replica at node {nodes[self.replica]} cannot apply it now: "
                 f"{fault_error(status, &call.fault, key, limit, True)}",
-                seat=self.seat, node=nodes[self.seat], records=self._lags()[self.seat][0])
+                replica=self.replica, node=nodes[self.replica],
+                records=self._lags()[self.replica][0])
         if status != DSM_UNREACHABLE:
             return fault_error(status, &call.fault, key, limit)
         return UnreachableError(
-            f"cannot write {key!r}: the link from node {nodes[self.seat]} to node {nodes[0]}, "
+            f"cannot write {key!r}: the link from node {nodes[self.replica]} to node {nodes[0]}, "
             f"which holds the log of region {self.name!r}, is cut or too slow. Nothing was "
             "changed; see cluster.links"
         )
@@ -148,7 +149,7 @@ cdef class ReplicaCore(ReplicaReader):
         record.stamp = record.sent_ns = 0
         if record.value.length < UNLOCKED_GIL_BYTES or self.posts:
             call = dsm_call_make(self.handle.space, 0)
-            status = dsm_submit(&call, &self.group, self.seat, record, &result)
+            status = dsm_submit(&call, &self.group, self.replica, record, &result)
             if status == DSM_OK:
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
@@ -168,7 +169,7 @@ cdef class ReplicaCore(ReplicaReader):
     def _start_posting(self, ReplicaReader other):
         """From now on changes through this handle are left as requests at the other's home, until
         _await_posted()."""
-        self._share_group(other, other.seat)
+        self._share_group(other, other.replica)
         self.posts = True
         self.posted = []
 
@@ -177,7 +178,8 @@ cdef class ReplicaCore(ReplicaReader):
         # At a stronger level a change comes after all earlier ones, and reaches every copy.
         if timeout is not None and not timeout_seconds(timeout) >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
-        if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+        if (self.owes
+                or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):
             self._await_required(timeout)
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)
@@ -185,7 +187,7 @@ cdef class ReplicaCore(ReplicaReader):
             self.catch_up(timeout)
         cdef uint64_t result = self.submit(record, key, timeout)
         stamps = [record.stamp if log == record.log
-                  else dsm_seat_applied(&self.group.seats[self.seat], log)
+                  else dsm_replica_applied(&self.group.replicas[self.replica], log)
                   for log in range(self.group.log_count)]
         self._await_everywhere(stamps, key, "The change is in the log, and will be seen", timeout)
         return result

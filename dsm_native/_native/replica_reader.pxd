@@ -1,17 +1,17 @@
 from dsm_native._native.core cimport uint64_t
-from dsm_native._native.group cimport dsm_group, dsm_seat_is_whole
+from dsm_native._native.group cimport dsm_group, dsm_replica_is_usable
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader
 
 
 cdef class ReplicaReader(RegionReader):
     cdef dsm_group group
-    cdef unsigned seat  # whose copy this handle reads: its home
+    cdef unsigned replica  # whose copy this handle reads: its home
     cdef uint64_t owed[5]        # what the home must have before the next call, by stamps of logs
     cdef bint owes               # whether that may be more than it has
 
-    cdef int sit(self, unsigned seat) except -1
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
+    cdef int sit(self, unsigned replica) except -1
+    cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1
     cdef uint64_t ask(self, double limit) except? 0
 
@@ -19,6 +19,7 @@ cdef class ReplicaReader(RegionReader):
 cdef inline int home_ready(ReplicaReader self) except -1:
     # No method, which would be called by its table: that is a twentieth of a get.
     handle_ready(self.handle)
-    if self.owes or not dsm_seat_is_whole(self.handle.space, &self.group.seats[self.seat]):
+    if (self.owes
+            or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):
         self._await_required()
     return 0

@@ -12,11 +12,11 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
-    DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_SEATS_MAX, dsm_driver_node,
-    dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node, dsm_group_open, dsm_lag,
-    dsm_link_get, dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail, dsm_reach,
-    dsm_read_round, dsm_requests_ordered, dsm_seat_applied, dsm_seat_begun, dsm_seat_position,
-    dsm_stamp_log,
+    DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_GROUP_SIZE_MAX,
+    dsm_driver_node, dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node,
+    dsm_group_open, dsm_lag, dsm_link_get, dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail,
+    dsm_reach, dsm_read_round, dsm_requests_ordered, dsm_replica_applied, dsm_replica_started,
+    dsm_replica_position, dsm_stamp_log,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader, level_of
@@ -33,9 +33,10 @@ from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageErr
 include "durations.pxi"
 
 
-cdef extern from "replica/seat.h" nogil:
-    void dsm_seat_clock(const dsm_group *group, unsigned seat, uint64_t *clock) noexcept
-    cbool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) noexcept
+cdef extern from "replica/apply.h" nogil:
+    void dsm_replica_clock(const dsm_group *group, unsigned replica, uint64_t *clock) noexcept
+    cbool dsm_replica_covers(const dsm_group *group, unsigned replica,
+                             const uint64_t *stamps) noexcept
     void dsm_vector_clock_merge(uint64_t *out, const uint64_t *clock, const uint64_t *other,
                                 size_t count) noexcept
 
@@ -64,7 +65,7 @@ cpdef note_shown(RegionReader copy, key, version, parts):
 
 cdef int load_clock(uint64_t *clock, stamps) except -1:
     cdef unsigned log
-    for log in range(DSM_SEATS_MAX):
+    for log in range(DSM_GROUP_SIZE_MAX):
         clock[log] = stamps[log] if log < len(stamps) else 0
     return 0
 
@@ -84,11 +85,11 @@ cdef class ReplicaReader(RegionReader):
     """Reads of a replicated region at one replica. See `ReplicatedRegion`."""
 
     @property
-    def _seat(self):
-        return self.seat
+    def _replica(self):
+        return self.replica
 
-    def _join_group(self, uint32_t region, unsigned seat):
-        """Bind this handle to a region's replica group, with replica `seat` as its home."""
+    def _join_group(self, uint32_t region, unsigned replica):
+        """Bind this handle to a region's replica group, with replica `replica` as its home."""
         cdef Patience patience = Patience(self.handle)
         cdef dsm_status status
         while True:
@@ -96,18 +97,18 @@ cdef class ReplicaReader(RegionReader):
                 status = dsm_group_open(&patience.raw, <uint16_t>region, &self.group)
             if patience.done(status, self.name):
                 break
-        self.sit(seat)
+        self.sit(replica)
 
-    def _share_group(self, ReplicaReader other, unsigned seat):
-        """Bind this handle to the group of another handle, with replica `seat` as its home."""
+    def _share_group(self, ReplicaReader other, unsigned replica):
+        """Bind this handle to the group of another handle, with replica `replica` as its home."""
         self.group = other.group
-        self.sit(seat)
+        self.sit(replica)
 
-    cdef int sit(self, unsigned seat) except -1:
-        if seat >= self.group.seat_count:
-            raise UsageError(f"region {self.name!r} has {self.group.seat_count} copies")
-        self.seat = seat
-        self.index = self.group.seats[seat].copy
+    cdef int sit(self, unsigned replica) except -1:
+        if replica >= self.group.replica_count:
+            raise UsageError(f"region {self.name!r} has {self.group.replica_count} copies")
+        self.replica = replica
+        self.index = self.group.replicas[replica].copy
         self.stamp_bytes = 8
         return 0
 
@@ -129,8 +130,8 @@ cdef class ReplicaReader(RegionReader):
     def _member_nodes(self):
         """Return the node of each replica."""
         handle_ready(self.handle)
-        return [dsm_group_node(self.handle.space, &self.group, seat)
-                for seat in range(self.group.seat_count)]
+        return [dsm_group_node(self.handle.space, &self.group, replica)
+                for replica in range(self.group.replica_count)]
 
     def _home_of(self, unsigned node):
         """Return the index of the replica that a node's processes use."""
@@ -143,9 +144,9 @@ cdef class ReplicaReader(RegionReader):
         cdef dsm_call call
         handle_ready(self.handle)
         found = []
-        for seat in range(self.group.seat_count):
+        for replica in range(self.group.replica_count):
             call = dsm_call_make(self.handle.space, 0)
-            dsm_group_lag(&call, &self.group, seat, &lag)
+            dsm_group_lag(&call, &self.group, replica, &lag)
             found.append((lag.records, lag.age_ns * 1e-9, lag.lost))
         return found
 
@@ -153,22 +154,22 @@ cdef class ReplicaReader(RegionReader):
         """Of an agreed region, for each seat: (term, the seat that leads in it or None, whether its
         node drives its member, requests that wait for a decision)."""
         cdef uint64_t view, ordered, tail = 0
-        cdef unsigned seat
+        cdef unsigned replica
         cdef dsm_call call
         handle_ready(self.handle)
         found = []
-        for seat in range(self.group.seat_count):
+        for replica in range(self.group.replica_count):
             view = DSM_MEMBER_SILENT
-            if self.group.seats[seat].state.joined == self.group.seats[0].state.epoch:
-                view = self.group.seats[seat].state.member.view
-            driver = self.group.seats[seat].state.member.driver
+            if self.group.replicas[replica].state.joined == self.group.replicas[0].state.epoch:
+                view = self.group.replicas[replica].state.member.view
+            driver = self.group.replicas[replica].state.member.driver
             driven = view != DSM_MEMBER_SILENT and dsm_driver_node(driver) == dsm_group_node(
-                self.handle.space, &self.group, seat)
+                self.handle.space, &self.group, replica)
             if view == DSM_MEMBER_SILENT:
                 view = 0
             call = dsm_call_make(self.handle.space, 0)
-            ordered = dsm_requests_ordered(self.handle.space, &self.group, seat)
-            dsm_oplog_tail(&call, &self.group.logs[1 + seat], &tail)
+            ordered = dsm_requests_ordered(self.handle.space, &self.group, replica)
+            dsm_oplog_tail(&call, &self.group.logs[1 + replica], &tail)
             found.append((view >> 8, (view & 255) - 1 if view & 255 else None, driven,
                           tail - min(ordered, tail)))
         return found
@@ -179,7 +180,7 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         dsm_oplog_tail(&call, &self.group.logs[0], &tail)
-        dsm_seat_position(&call, &self.group, self.seat, 0, &position)
+        dsm_replica_position(&call, &self.group, self.replica, 0, &position)
         return tail, min(tail, position)
 
     def _awaited_transaction(self):
@@ -188,33 +189,33 @@ cdef class ReplicaReader(RegionReader):
         cdef uint64_t position = 0
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        if (dsm_seat_position(&call, &self.group, self.seat, 0, &position) == DSM_OK
+        if (dsm_replica_position(&call, &self.group, self.replica, 0, &position) == DSM_OK
                 and dsm_oplog_read(&self.group, 0, position, &record) == DSM_OK
                 and record.operation == DSM_OP_TRANSACTION):
             return record.argument
         return None
 
-    def _request_leader(self, unsigned seat):
+    def _request_leader(self, unsigned replica):
         """Whoever leads the members hands that over, if the protocol has leaders."""
         handle_ready(self.handle)
-        self.group.seats[0].state.led_by = 1 + seat
+        self.group.replicas[0].state.led_by = 1 + replica
 
     def _start_epoch(self):
         """The members are to begin anew; two who say so at once may count as one."""
         handle_ready(self.handle)
-        self.group.seats[0].state.epoch += 1
+        self.group.replicas[0].state.epoch += 1
 
     def _renew_trace(self, uint64_t nanoseconds):
         """For so long somebody wants to know of the members' messages."""
         handle_ready(self.handle)
-        self.group.seats[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
+        self.group.replicas[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
 
     def _await_required(self, timeout=None):
         """Wait until the home replica is synchronized and has all required timestamps."""
         cdef uint64_t wanted[5]
         handle_ready(self.handle)
         memcpy(wanted, self.owed, sizeof(wanted))
-        self.reach(self.seat, wanted, timeout, self.name, "Nothing was done")
+        self.reach(self.replica, wanted, timeout, self.name, "Nothing was done")
         if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
             self.owes = False
 
@@ -224,10 +225,10 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         for log in range(self.group.log_count):
             wanted[log] = stamps[log]
-        for seat in range(self.group.seat_count):
-            self.reach(seat, wanted, timeout, subject, what)
+        for replica in range(self.group.replica_count):
+            self.reach(replica, wanted, timeout, subject, what)
 
-    cdef int reach(self, unsigned seat, const uint64_t *stamps, object timeout, object subject,
+    cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1:
         # Blocks until the seat's copy has all that the stamps stand for.
         cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
@@ -235,14 +236,14 @@ cdef class ReplicaReader(RegionReader):
             self.handle.lock_timeout if timeout is None else timeout_seconds(timeout))
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_cluster *cluster
-        cdef dsm_status status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
+        cdef dsm_status status = dsm_reach(&call, &self.group, replica, stamps, &due_ns)
         while status != DSM_OK:
             waited = (dsm_os_monotonic_ns() - start) * 1e-9
             if status != DSM_RETRY and status != DSM_LOCK_TIMEOUT and (
                     status != DSM_CORRUPT or waited > REPAIR_S):
                 raise fault_error(status, &call.fault, subject, limit)
             if waited >= limit:
-                raise self._behind_error(subject, seat, limit, what, call.fault.process.pid)
+                raise self._behind_error(subject, replica, limit, what, call.fault.process.pid)
             PyErr_CheckSignals()
             handle_ready(self.handle)
             cluster = self.handle.cluster
@@ -250,14 +251,14 @@ cdef class ReplicaReader(RegionReader):
             dsm_cluster_enter(cluster)
             with nogil:
                 dsm_os_pause(PAUSE_US)
-                status = dsm_reach(&call, &self.group, seat, stamps, &due_ns)
+                status = dsm_reach(&call, &self.group, replica, stamps, &due_ns)
                 dsm_cluster_exit(cluster)
         return handle_ready(self.handle)
 
-    def _behind_error(self, subject, unsigned seat, limit, what, holder=0):
+    def _behind_error(self, subject, unsigned replica, limit, what, holder=0):
         """Return the error for a lagging replica. `holder` is the pid that has locked it."""
-        node = self._member_nodes()[seat]
-        records, seconds, lost = self._lags()[seat]
+        node = self._member_nodes()[replica]
+        records, seconds, lost = self._lags()[replica]
         state = ("it awaits a repair from a replica that is cut off or still sending" if lost else
                  f"{records:,} records are missing, the oldest for {seconds:.3g} s")
         if holder:
@@ -266,7 +267,7 @@ cdef class ReplicaReader(RegionReader):
             f"cannot access {subject!r}: the replica of region {self.name!r} at node {node} "
             f"did not catch up within {limit:.3g} s: {state}. {what}; see cluster.links and "
             "region.lag()",
-            seat=seat, node=node, records=records)
+            replica=replica, node=node, records=records)
 
     def catch_up(self, timeout=None):
         """Wait until the home replica has all earlier writes, so that the next read is strong.
@@ -285,11 +286,11 @@ cdef class ReplicaReader(RegionReader):
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if self.group.protocol and not dsm_links_clean(self.handle.space):
             stamps[0] = self.ask(self.handle.lock_timeout if timeout is None else timeout)
-            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read")
+            self.reach(self.replica, stamps, timeout, self.name, "Nothing was read")
             return
-        raise_for(dsm_ends(&call, &self.group, self.seat, stamps, &behind), &call, self.name)
+        raise_for(dsm_ends(&call, &self.group, self.replica, stamps, &behind), &call, self.name)
         if behind:
-            self.reach(self.seat, stamps, timeout, self.name, "Nothing was read or changed")
+            self.reach(self.replica, stamps, timeout, self.name, "Nothing was read or changed")
 
     cdef uint64_t ask(self, double limit) except? 0:
         # What a linearizable read must see, as a majority of the members confirms by now. Where no
@@ -302,7 +303,7 @@ cdef class ReplicaReader(RegionReader):
             if (dsm_os_monotonic_ns() - start) * 1e-9 >= limit:
                 raise UnreachableError(
                     f"cannot read region {self.name!r}: no majority of its members answered node "
-                    f"{self._member_nodes()[self.seat]} within {limit:.3g} s; use "
+                    f"{self._member_nodes()[self.replica]} within {limit:.3g} s; use "
                     "consistency=\"sequential\" to read that node's replica"
                 )
             PyErr_CheckSignals()
@@ -311,7 +312,7 @@ cdef class ReplicaReader(RegionReader):
             call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
             dsm_cluster_enter(cluster)
             with nogil:
-                status = dsm_read_round(&call, &self.group, self.seat, &ticket, &stamp)
+                status = dsm_read_round(&call, &self.group, self.replica, &ticket, &stamp)
                 dsm_cluster_exit(cluster)
         handle_ready(self.handle)
         return stamp
@@ -326,7 +327,7 @@ cdef class ReplicaReader(RegionReader):
         """
         cdef uint64_t clock[5]
         home_ready(self)
-        dsm_seat_clock(&self.group, self.seat, clock)
+        dsm_replica_clock(&self.group, self.replica, clock)
         return from_stamps([clock[log] for log in range(self.group.log_count)])
 
     def _observed(self):
@@ -335,7 +336,7 @@ cdef class ReplicaReader(RegionReader):
         cdef unsigned log
         handle_ready(self.handle)
         for log in range(self.group.log_count):
-            clock[log] = dsm_seat_begun(&self.group.seats[self.seat], log)
+            clock[log] = dsm_replica_started(&self.group.replicas[self.replica], log)
         dsm_vector_clock_merge(clock, clock, self.owed, self.group.log_count)
         return tuple([clock[log] for log in range(self.group.log_count)])
 
@@ -345,12 +346,12 @@ cdef class ReplicaReader(RegionReader):
         cdef cbool behind = False
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        raise_for(dsm_ends(&call, &self.group, self.seat, stamps, &behind), &call, self.name)
+        raise_for(dsm_ends(&call, &self.group, self.replica, stamps, &behind), &call, self.name)
         nodes = self._member_nodes()
         found = []
         for log in range(self.group.log_count):
             origin = nodes[0 if self.group.level == DSM_LEVEL_SEQUENTIAL else log]
-            cut = dsm_link_get(self.handle.space, origin, nodes[self.seat]).cut
+            cut = dsm_link_get(self.handle.space, origin, nodes[self.replica]).cut
             found.append(0 if cut else stamps[log])
         return tuple(found)
 
@@ -359,21 +360,21 @@ cdef class ReplicaReader(RegionReader):
         cdef unsigned log = dsm_stamp_log(stamp)
         handle_ready(self.handle)
         return (log < self.group.log_count
-                and dsm_seat_applied(&self.group.seats[self.seat], log) >= stamp)
+                and dsm_replica_applied(&self.group.replicas[self.replica], log) >= stamp)
 
     def _all_have(self, stamps):
         """Return True if every replica has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         handle_ready(self.handle)
         load_clock(clock, stamps)
-        return all([dsm_seat_covers(&self.group, seat, clock)
-                    for seat in range(self.group.seat_count)])
+        return all([dsm_replica_covers(&self.group, replica, clock)
+                    for replica in range(self.group.replica_count)])
 
     def _require(self, stamps):
         """Make the next call wait until the home has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         load_clock(clock, stamps)
-        dsm_vector_clock_merge(self.owed, self.owed, clock, DSM_SEATS_MAX)
+        dsm_vector_clock_merge(self.owed, self.owed, clock, DSM_GROUP_SIZE_MAX)
         self.owes = True
 
     def get(self, key, default=None, *, consistency=None):

@@ -17,7 +17,7 @@ from typing import Any
 from dsm_native._base.aliases.names import public, with_aliases
 from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.frames import record_at, sorted_marks
-from dsm_native._native.groups import SEATS_MAX, open_group, remake_copies
+from dsm_native._native.groups import GROUP_SIZE_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import as_integer, parse_count
 from dsm_native._native.reader import LEVELS
@@ -162,7 +162,7 @@ class Loader:
         level = reader.field(entry, "level", int, 1, len(LEVELS) - 1)
         choice = reader.field(entry, "conflict", str)
         protocol = reader.field(entry, "protocol", int, 0, 255) if "protocol" in entry else 0
-        copies = seats_for(self._handle, reader.field(entry, "copies", int, 1, SEATS_MAX))
+        copies = seats_for(self._handle, reader.field(entry, "copies", int, 1, GROUP_SIZE_MAX))
         learners = reader.field({"learners": 0} | entry, "learners", int, 0, len(copies) - 1)
         resolves = int(bool(choice) and not protocol)
         group = open_group(

@@ -127,7 +127,7 @@ class TwoPhaseCommit:
                 late = f"region {view._target.name!r} was not ready within {self.timeout:.3g} s"
                 raise ReplicaBehindError(
                     f"{late}. Nothing was changed; see cluster.links and region.lag()",
-                    seat=error.seat,
+                    replica=error.replica,
                     node=error.node,
                     records=error.records,
                 ) from None

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_level
-from dsm_native._native.groups import SEATS_MAX, open_group
+from dsm_native._native.groups import GROUP_SIZE_MAX, open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.parsing import as_choice, as_text, parse_count
@@ -191,5 +191,5 @@ def seats_for(handle: Handle, count: int | None) -> tuple[int, ...]:
     nodes = sorted(node for node, (state, *_) in node_table(handle).items() if state == "up")
     if count is None:
         count = min(DEFAULT_REPLICAS, len(nodes))
-    check_count("replication_factor", count, 1, SEATS_MAX)
+    check_count("replication_factor", count, 1, GROUP_SIZE_MAX)
     return tuple(nodes[slot % len(nodes)] for slot in range(count))

@@ -29,7 +29,7 @@ from dsm_native._base.validation import (
     check_seconds,
 )
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.groups import FIRST_COPY, SEATS_MAX
+from dsm_native._native.groups import FIRST_COPY, GROUP_SIZE_MAX
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import as_choice, as_text
 from dsm_native._native.reader import LEVELS
@@ -44,7 +44,7 @@ from dsm_native.regions.stamped_wait import StampedWait
 
 LAST, FIRST = "last_write_wins", "first_write_wins"
 _MISSING = object()
-_PACKED_CLOCK = struct.Struct(f"<{SEATS_MAX}Q")
+_PACKED_CLOCK = struct.Struct(f"<{GROUP_SIZE_MAX}Q")
 _ORIGIN_MASK = 7  # The low bits of a timestamp name the replica that wrote it.
 
 
@@ -139,7 +139,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
     @property
     def home(self) -> int:
         """The node whose replica this handle reads and writes."""
-        return int(self._member_nodes()[self._seat])
+        return int(self._member_nodes()[self._replica])
 
     def nodes_for(self, key: Any) -> list[int]:
         """Return the members, which all hold every key. The home node comes first."""

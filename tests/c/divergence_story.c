@@ -13,15 +13,16 @@
 
 enum { UNTOUCHED, DROPPED, DROPPED_DELETE, COUNTER, SPENT, BUSY, LARGE, GONE, FROM_FAR, KEYS };
 
-static void put(replica_fixture *feed, unsigned seat, uint64_t key, uint64_t seed, uint64_t bytes) {
+static void put(replica_fixture *feed, unsigned replica, uint64_t key, uint64_t seed,
+                uint64_t bytes) {
   uint64_t version;
-  fixture_require(replica_put(feed, seat, key, seed, bytes, &version) == DSM_OK, "put");
+  fixture_require(replica_put(feed, replica, key, seed, bytes, &version) == DSM_OK, "put");
 }
 
-static void add(replica_fixture *feed, unsigned seat, uint64_t key) {
+static void add(replica_fixture *feed, unsigned replica, uint64_t key) {
   uint64_t sum;
-  if (feed->group.conflict) return put(feed, seat, key, 1, 64);
-  fixture_require(replica_add(feed, seat, key, 1, &sum) == DSM_OK, "add");
+  if (feed->group.conflict) return put(feed, replica, key, 1, 64);
+  fixture_require(replica_add(feed, replica, key, 1, &sum) == DSM_OK, "add");
 }
 
 static void remove_key(replica_fixture *feed, uint64_t key) {
@@ -47,13 +48,14 @@ round_result divergence_round(replica_fixture *feed, bool recompute) {
 
 void divergence_require_exact_digests(replica_fixture *feed) {
   const dsm_group *group = &feed->group;
-  uint64_t bytes = dsm_digest_cell_bytes(group->seat_count);
-  uint8_t *kept = malloc(group->seat_count * bytes);
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    memcpy(kept + seat * bytes, group->seats[seat].digest->cells, bytes);
+  uint64_t bytes = dsm_digest_cell_bytes(group->replica_count);
+  uint8_t *kept = malloc(group->replica_count * bytes);
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    memcpy(kept + replica * bytes, group->replicas[replica].digest->cells, bytes);
   fixture_require(divergence_round(feed, true).repaired == 0, "no difference was hidden");
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    fixture_require(memcmp(kept + seat * bytes, group->seats[seat].digest->cells, bytes) == 0,
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    fixture_require(memcmp(kept + replica * bytes, group->replicas[replica].digest->cells, bytes) ==
+                        0,
                     "a digest describes its objects");
   free(kept);
 }
@@ -100,8 +102,8 @@ void divergence_repair(const replica_kind *kind, fixture *by) {
 /* A replica that is open, and whose clock covers the busy writer, has that writer's keys. */
 static void check_clocks(replica_fixture *feed) {
   const dsm_group *group = &feed->group;
-  if (!dsm_seat_is_whole(feed->by->call.space, &group->seats[FAR]) ||
-      dsm_seat_applied(&group->seats[FAR], 0) < dsm_seat_applied(&group->seats[0], 0))
+  if (!dsm_replica_is_usable(feed->by->call.space, &group->replicas[FAR]) ||
+      dsm_replica_applied(&group->replicas[FAR], 0) < dsm_replica_applied(&group->replicas[0], 0))
     return;
   for (uint64_t key = BUSY; key <= GONE; key++)
     fixture_require(item_equal(replica_get(feed, FAR, key), replica_get(feed, 0, key)),

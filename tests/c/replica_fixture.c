@@ -10,7 +10,7 @@
 #include "../../csrc/replica/follow.h"
 #include "../../csrc/replica/request.h"
 
-#define SEATS 3u
+#define REPLICAS 3u
 
 static replica_fixture open_region(fixture *by, dsm_level level, uint8_t conflict,
                                    uint8_t protocol) {
@@ -18,10 +18,10 @@ static replica_fixture open_region(fixture *by, dsm_level level, uint8_t conflic
   dsm_region_settings actual, settings = {.replicas = by->replicas,
                                           .allow_pickle = 1,
                                           .level = (uint8_t)level,
-                                          .seat_count = SEATS,
+                                          .replica_count = REPLICAS,
                                           .conflict = conflict,
                                           .protocol = protocol,
-                                          .seat_nodes = {0, 1, 2}};
+                                          .replica_nodes = {0, 1, 2}};
   uint32_t region;
   fixture_require(dsm_region_open(&by->call, "feed", 4, &settings, false, &region, &actual) ==
                       DSM_OK,
@@ -41,32 +41,32 @@ replica_fixture replica_open_agreed(fixture *by) {
 static void agree(replica_fixture *self) {
   dsm_call *call = &self->by->call;
   if (!dsm_group_agreed(&self->group)) return;
-  for (unsigned seat = 0; seat < SEATS; seat++) {
+  for (unsigned replica = 0; replica < REPLICAS; replica++) {
     uint64_t tail;
-    if (dsm_oplog_tail(call, &self->group.logs[DSM_REQUESTS(seat)], &tail) == DSM_OK)
-      dsm_requests_decide(call->space, &self->group, seat, tail);
+    if (dsm_oplog_tail(call, &self->group.logs[DSM_REQUESTS(replica)], &tail) == DSM_OK)
+      dsm_requests_decide(call->space, &self->group, replica, tail);
   }
   fixture_require(dsm_requests_advance(call, &self->group) != DSM_RETRY, "room is made");
 }
 
-static dsm_status submit(replica_fixture *self, unsigned seat, uint64_t number, dsm_op *record,
+static dsm_status submit(replica_fixture *self, unsigned replica, uint64_t number, dsm_op *record,
                          uint64_t *result) {
   static fixture_key key; /* a death jumps out of here */
   fixture home = *self->by;
-  home.region = self->group.seats[seat].copy;
+  home.region = self->group.replicas[replica].copy;
   fixture_key_make(&home, &key, number);
   record->key = key.key;
   dsm_call call = self->by->call;
   if (dsm_group_agreed(&self->group)) call.wait_ms = 0; /* nobody would agree meanwhile */
-  dsm_status status = dsm_submit(&call, &self->group, seat, record, result);
+  dsm_status status = dsm_submit(&call, &self->group, replica, record, result);
   while (status == DSM_RETRY) {
     agree(self);
-    status = dsm_submit_done(&self->by->call, &self->group, seat, record, result);
+    status = dsm_submit_done(&self->by->call, &self->group, replica, record, result);
   }
   return status;
 }
 
-static dsm_status put(replica_fixture *self, unsigned seat, uint64_t number, uint64_t seed,
+static dsm_status put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                       uint64_t bytes, uint8_t flags, uint64_t argument, uint64_t *result) {
   static uint8_t buffer[65536];
   static dsm_part parts[1 + DSM_MERGE_PARTS];
@@ -78,32 +78,32 @@ static dsm_status put(replica_fixture *self, unsigned seat, uint64_t number, uin
                     .argument = argument,
                     .parts = parts,
                     .value = {parts, 1, 7, bytes}};
-  return submit(self, seat, number, &record, result);
+  return submit(self, replica, number, &record, result);
 }
 
-dsm_status replica_put(replica_fixture *self, unsigned seat, uint64_t number, uint64_t seed,
+dsm_status replica_put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                        uint64_t bytes, uint64_t *result) {
-  return put(self, seat, number, seed, bytes, 0, 0, result);
+  return put(self, replica, number, seed, bytes, 0, 0, result);
 }
 
-dsm_status replica_put_if(replica_fixture *self, unsigned seat, uint64_t number, uint64_t seed,
+dsm_status replica_put_if(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                           uint64_t version, uint64_t *result) {
-  return put(self, seat, number, seed, 64, DSM_OP_CONDITION, version, result);
+  return put(self, replica, number, seed, 64, DSM_OP_CONDITION, version, result);
 }
 
-dsm_status replica_delete(replica_fixture *self, unsigned seat, uint64_t number) {
+dsm_status replica_delete(replica_fixture *self, unsigned replica, uint64_t number) {
   static dsm_op record;
   uint64_t result;
   record = (dsm_op){.operation = DSM_OP_DELETE};
-  return submit(self, seat, number, &record, &result);
+  return submit(self, replica, number, &record, &result);
 }
 
-dsm_status replica_add(replica_fixture *self, unsigned seat, uint64_t number, int64_t difference,
+dsm_status replica_add(replica_fixture *self, unsigned replica, uint64_t number, int64_t difference,
                        uint64_t *result) {
   static dsm_op record;
   static dsm_part parts[1 + DSM_MERGE_PARTS];
   record = (dsm_op){.operation = DSM_OP_ADD, .argument = (uint64_t)difference, .parts = parts};
-  return submit(self, seat, number, &record, result);
+  return submit(self, replica, number, &record, result);
 }
 
 typedef struct look {
@@ -122,12 +122,12 @@ static const dsm_value *copy_of(void *context, const dsm_present *object) {
   return NULL;
 }
 
-item replica_get(replica_fixture *self, unsigned seat, uint64_t number) {
+item replica_get(replica_fixture *self, unsigned replica, uint64_t number) {
   fixture home = *self->by;
   fixture_key key;
   look found = {0};
   dsm_sums_shm sums;
-  home.region = self->group.seats[seat].copy;
+  home.region = self->group.replicas[replica].copy;
   fixture_key_make(&home, &key, number);
   fixture_require(dsm_put_decided(&self->by->call, &key.key, self->by->replicas, copy_of, &found) ==
                       DSM_OK,
@@ -163,15 +163,17 @@ bool replica_follow(replica_fixture *self) {
   agree(self);
   for (int round = 0; round < 2; round++) {
     behind = false;
-    for (unsigned seat = 0; seat < SEATS; seat++) {
+    for (unsigned replica = 0; replica < REPLICAS; replica++) {
       dsm_follow all = DSM_FOLLOW_ALL;
-      dsm_status status = dsm_seat_follow(&self->by->call, &self->group, seat, &all);
-      if (status == DSM_OK) status = dsm_repair_resync(&self->by->call, &self->group, seat, true);
+      dsm_status status = dsm_replica_follow(&self->by->call, &self->group, replica, &all);
+      if (status == DSM_OK)
+        status = dsm_repair_resync(&self->by->call, &self->group, replica, true);
       if (status != DSM_OK)
         fprintf(stderr, "%s: %s\n", dsm_status_name(status),
                 self->by->call.fault.what ? self->by->call.fault.what : "-");
       fixture_require(status == DSM_OK, "a seat follows");
-      behind |= all.behind || dsm_load_relaxed_u32(&self->group.seats[seat].digest->resyncing);
+      behind |=
+          all.behind || dsm_load_relaxed_u32(&self->group.replicas[replica].digest->resyncing);
     }
   }
   return behind;
@@ -182,9 +184,9 @@ void replica_require_equal(replica_fixture *self, uint64_t keys) {
     fixture_require(round < 10, "all copies catch up");
   for (uint64_t number = 0; number < keys; number++) {
     item first = replica_get(self, 0, number);
-    for (unsigned seat = 1; seat < SEATS; seat++)
-      if (!item_equal(first, replica_get(self, seat, number))) {
-        item other = replica_get(self, seat, number);
+    for (unsigned replica = 1; replica < REPLICAS; replica++)
+      if (!item_equal(first, replica_get(self, replica, number))) {
+        item other = replica_get(self, replica, number);
         fprintf(stderr, "key %d: kind %d %d, %d %d bytes, %llx %llx\n", (int)number, first.kind,
                 other.kind, (int)first.bytes, (int)other.bytes, (unsigned long long)first.seed,
                 (unsigned long long)other.seed);

@@ -19,16 +19,16 @@ replica_fixture replica_open(fixture *by, dsm_level level, uint8_t conflict);
 replica_fixture replica_open_agreed(fixture *by);
 
 /* Changes of a key from a seat; *result is the version, or the sum. */
-dsm_status replica_put(replica_fixture *self, unsigned seat, uint64_t number, uint64_t seed,
+dsm_status replica_put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                        uint64_t bytes, uint64_t *result);
-dsm_status replica_put_if(replica_fixture *self, unsigned seat, uint64_t number, uint64_t seed,
+dsm_status replica_put_if(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                           uint64_t version, uint64_t *result);
-dsm_status replica_delete(replica_fixture *self, unsigned seat, uint64_t number);
-dsm_status replica_add(replica_fixture *self, unsigned seat, uint64_t number, int64_t difference,
+dsm_status replica_delete(replica_fixture *self, unsigned replica, uint64_t number);
+dsm_status replica_add(replica_fixture *self, unsigned replica, uint64_t number, int64_t difference,
                        uint64_t *result);
 
 /* What the copy of a seat holds. */
-item replica_get(replica_fixture *self, unsigned seat, uint64_t number);
+item replica_get(replica_fixture *self, unsigned replica, uint64_t number);
 
 /* Applies at all seats what can be applied. True if something is left. */
 bool replica_follow(replica_fixture *self);

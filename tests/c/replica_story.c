@@ -3,9 +3,9 @@
 
 #include "../../csrc/base/crash.h"
 #include "../../csrc/replica/tombstones.h"
-#include "../../csrc/replica/seat.h"
+#include "../../csrc/replica/apply.h"
 
-#define SEATS 3u
+#define REPLICAS 3u
 
 enum { COUNTER, SMALL, LARGE, GONE, SPENT, KEYS };
 
@@ -23,20 +23,20 @@ static void collect(replica_fixture *feed) {
 }
 
 /* Of the one copy that has the latest put of it, as when a segment goes. Nobody dies in that. */
-static void lose_object(const replica_fixture *feed, unsigned seat, uint64_t number) {
+static void lose_object(const replica_fixture *feed, unsigned replica, uint64_t number) {
   void (*hook)(const char *) = dsm_crash_hook;
   fixture copy = *feed->by;
-  copy.region = feed->group.seats[seat].copy;
+  copy.region = feed->group.replicas[replica].copy;
   dsm_crash_hook = NULL;
   fixture_require(fixture_delete(&copy, number) == DSM_OK, "an object is lost");
-  dsm_fetch_add_relaxed_u64(&feed->group.seats[seat].state->losses, 1);
+  dsm_fetch_add_relaxed_u64(&feed->group.replicas[replica].state->losses, 1);
   dsm_crash_hook = hook;
 }
 
-static bool add_and_delete(replica_fixture *feed, unsigned seat) {
+static bool add_and_delete(replica_fixture *feed, unsigned replica) {
   uint64_t sum;
-  return replica_add(feed, seat, SPENT, 1, &sum) == DSM_OK &&
-         replica_delete(feed, seat, SPENT) == DSM_OK;
+  return replica_add(feed, replica, SPENT, 1, &sum) == DSM_OK &&
+         replica_delete(feed, replica, SPENT) == DSM_OK;
 }
 
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
@@ -46,23 +46,23 @@ replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
 void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from) {
   replica_fixture feed = replica_story_open(by, kind);
   uint64_t result;
-  for (unsigned i = 0; i < SEATS; i++) {
-    unsigned seat = (from + i) % SEATS;
+  for (unsigned i = 0; i < REPLICAS; i++) {
+    unsigned replica = (from + i) % REPLICAS;
     if (!kind->conflict) {
       self->begun++;
-      fixture_require(replica_add(&feed, seat, COUNTER, 1, &result) == DSM_OK, "add");
+      fixture_require(replica_add(&feed, replica, COUNTER, 1, &result) == DSM_OK, "add");
       self->added++;
     }
     self->pending = self->large + 1;
-    fixture_require(replica_put(&feed, seat, LARGE, self->pending, 9000, &result) == DSM_OK,
+    fixture_require(replica_put(&feed, replica, LARGE, self->pending, 9000, &result) == DSM_OK,
                     "put large");
     self->large = self->pending;
-    if (i == SEATS - 1) lose_object(&feed, seat, LARGE);
-    fixture_require(replica_put(&feed, seat, SMALL, 7, 64, &result) == DSM_OK, "put small");
-    fixture_require(replica_put(&feed, seat, GONE, 7, 64, &result) == DSM_OK, "put");
-    fixture_require(kind->conflict || add_and_delete(&feed, seat), "a counter comes and goes");
-    fixture_require(replica_delete(&feed, seat, GONE) == DSM_OK, "delete");
-    if (i == 0) dsm_seat_lose(by->call.space, &feed.group, (seat + 1) % SEATS, 0);
+    if (i == REPLICAS - 1) lose_object(&feed, replica, LARGE);
+    fixture_require(replica_put(&feed, replica, SMALL, 7, 64, &result) == DSM_OK, "put small");
+    fixture_require(replica_put(&feed, replica, GONE, 7, 64, &result) == DSM_OK, "put");
+    fixture_require(kind->conflict || add_and_delete(&feed, replica), "a counter comes and goes");
+    fixture_require(replica_delete(&feed, replica, GONE) == DSM_OK, "delete");
+    if (i == 0) dsm_replica_lose(by->call.space, &feed.group, (replica + 1) % REPLICAS, 0);
     for (int round = 0; replica_follow(&feed); round++)
       fixture_require(round < 10, "all copies catch up");
   }
@@ -75,18 +75,18 @@ void replica_story_judge(const replica_kind *kind, const replica_tally *self, fi
   replica_require_equal(&feed, KEYS);
   if (!kind->conflict) {
     uint64_t sum, before = replica_get(&feed, 0, SPENT).seed;
-    for (unsigned seat = 0; seat < SEATS; seat++)
-      fixture_require(replica_add(&feed, seat, SPENT, 1, &sum) == DSM_OK, "add again");
+    for (unsigned replica = 0; replica < REPLICAS; replica++)
+      fixture_require(replica_add(&feed, replica, SPENT, 1, &sum) == DSM_OK, "add again");
     replica_require_equal(&feed, KEYS);
-    fixture_require(replica_get(&feed, 0, SPENT).seed == before + SEATS,
+    fixture_require(replica_get(&feed, 0, SPENT).seed == before + REPLICAS,
                     "a deleted counter begins anew, in whichever copies it still lies");
     sum = replica_get(&feed, 0, COUNTER).seed;
     fixture_require(self->added <= sum && sum <= self->begun, "each addition counts once");
     uint64_t large = replica_get(&feed, 1, LARGE).seed;
     fixture_require(large == self->large || large == self->pending, "the latest put is there");
-    for (unsigned seat = 0; sum && seat < SEATS; seat++)
+    for (unsigned replica = 0; sum && replica < REPLICAS; replica++)
       fixture_require(dsm_group_ordered(&feed.group) ||
-                          dsm_load_relaxed_u32(&feed.group.seats[seat].state->counted),
+                          dsm_load_relaxed_u32(&feed.group.replicas[replica].state->counted),
                       "a put at any seat would replace the additions");
   }
   for (uint64_t key = 0; key < KEYS; key++) {

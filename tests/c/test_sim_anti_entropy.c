@@ -21,10 +21,10 @@ static void end(fixture *owner) {
   dsm_sim_stop();
 }
 
-static void put_keys(replica_fixture *feed, unsigned seat, uint64_t count, uint64_t seed) {
+static void put_keys(replica_fixture *feed, unsigned replica, uint64_t count, uint64_t seed) {
   uint64_t version;
   for (uint64_t key = 0; key < count; key++)
-    fixture_require(replica_put(feed, seat, key, seed, 16, &version) == DSM_OK, "put");
+    fixture_require(replica_put(feed, replica, key, seed, 16, &version) == DSM_OK, "put");
 }
 
 static void diverge(replica_fixture *feed, uint64_t count, uint64_t seed) {
@@ -65,7 +65,7 @@ static void cost_follows_the_difference(uint32_t stripes, uint64_t keys, uint64_
 static void corrupt_digests_hide_nothing(void) {
   fixture owner = begin(4);
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
-  dsm_digest_shm *near = feed.group.seats[0].digest, *far = feed.group.seats[2].digest;
+  dsm_digest_shm *near = feed.group.replicas[0].digest, *far = feed.group.replicas[2].digest;
   uint64_t bytes = dsm_digest_cell_bytes(3), random = 7;
   for (uint64_t trial = 1; trial <= 12; trial++) {
     diverge(&feed, 50, trial);
@@ -74,8 +74,8 @@ static void corrupt_digests_hide_nothing(void) {
     else if (trial % 3 == 1)
       memcpy(far->cells, near->cells, bytes);
     else
-      for (unsigned seat = 0; seat < 3; seat++)
-        memset(feed.group.seats[seat].digest->cells, 0, bytes);
+      for (unsigned replica = 0; replica < 3; replica++)
+        memset(feed.group.replicas[replica].digest->cells, 0, bytes);
     CHECK_EQUAL(divergence_round(&feed, false).repaired, 50);
     divergence_require_exact_digests(&feed);
   }
@@ -86,7 +86,7 @@ static void corrupt_digests_hide_nothing(void) {
   CHECK_EQUAL(divergence_round(&feed, false).repaired, 0);
   for (unsigned i = 0; i < 3 * 4; i++)
     CHECK_EQUAL(dsm_digest_audit_step(&owner.call, &feed.group), DSM_OK);
-  CHECK(dsm_digest_complete(&feed.group.seats[0]));
+  CHECK(dsm_digest_complete(&feed.group.replicas[0]));
   CHECK_EQUAL(divergence_round(&feed, false).repaired, 50);
   end(&owner);
 }
@@ -94,8 +94,8 @@ static void corrupt_digests_hide_nothing(void) {
 static void writes_continue_during_a_rebuild(void) {
   fixture owner = begin(16);
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
-  dsm_digest_discard(&feed.group.seats[0]);
-  for (uint64_t step = 1; !dsm_digest_complete(&feed.group.seats[0]); step++) {
+  dsm_digest_discard(&feed.group.replicas[0]);
+  for (uint64_t step = 1; !dsm_digest_complete(&feed.group.replicas[0]); step++) {
     put_keys(&feed, 0, 20 * step, step);
     CHECK_EQUAL(dsm_digest_rebuild_step(&owner.call, &feed.group, 0), DSM_OK);
   }
@@ -119,8 +119,8 @@ static void a_tombstone_waits_for_a_replica_that_missed_it(uint8_t conflict, boo
     dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true);
   CHECK(replica_get(&feed, 2, 0).kind != ITEM_ABSENT);
   CHECK_EQUAL(divergence_round(&feed, false).repaired, 1);
-  for (unsigned seat = 0; seat < 3; seat++)
-    CHECK_EQUAL(replica_get(&feed, seat, 0).kind, ITEM_ABSENT);
+  for (unsigned replica = 0; replica < 3; replica++)
+    CHECK_EQUAL(replica_get(&feed, replica, 0).kind, ITEM_ABSENT);
   for (int step = 0; step < 2; step++)
     dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true);
   CHECK_EQUAL(fixture_used_pages(&owner), empty);
@@ -145,8 +145,8 @@ static void swept_tombstones_are_not_copied_back(uint64_t missed) {
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &other, true), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
   replica_follow(&feed);
-  dsm_store_release_u64(&feed.group.rounds->swept, dsm_seat_applied(&feed.group.seats[0], 0));
-  home.region = feed.group.seats[0].copy;
+  dsm_store_release_u64(&feed.group.rounds->swept, dsm_replica_applied(&feed.group.replicas[0], 0));
+  home.region = feed.group.replicas[0].copy;
   fixture_key_make(&home, &key, 0);
   CHECK_EQUAL(dsm_digest_delete_if(&owner.call, &feed.group, 0, &key.key, always, NULL), DSM_OK);
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &other, true), DSM_OK);
@@ -172,8 +172,8 @@ static void a_needed_tombstone_spreads_around_a_cut_link(void) {
   CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);
   CHECK_EQUAL(dsm_link_set(&owner.call, 2, 0, &cut), DSM_OK);
   divergence_round(&feed, false);
-  for (unsigned seat = 0; seat < 3; seat++)
-    CHECK_EQUAL(replica_get(&feed, seat, 0).kind, ITEM_ABSENT);
+  for (unsigned replica = 0; replica < 3; replica++)
+    CHECK_EQUAL(replica_get(&feed, replica, 0).kind, ITEM_ABSENT);
   end(&owner);
 }
 
@@ -181,7 +181,7 @@ static void an_eventual_replica_stays_open(void) {
   static const dsm_link cut = {.cut = true};
   fixture owner = begin(4);
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
-  const dsm_seat *far = &feed.group.seats[2];
+  const dsm_replica *far = &feed.group.replicas[2];
   uint64_t stamp, steps = 0;
   dsm_repair_run run;
   for (unsigned node = 0; node < 2; node++)
@@ -191,15 +191,15 @@ static void an_eventual_replica_stays_open(void) {
   dsm_link_heal(owner.call.space);
   CHECK(dsm_repair_start_resync(&owner.call, &feed.group, 2, true, &run));
   for (; run.phase != DSM_REPAIR_DONE; steps++) {
-    CHECK(dsm_seat_is_whole(owner.call.space, far));
-    CHECK_EQUAL(dsm_seat_applied(far, 0), 0);
+    CHECK(dsm_replica_is_usable(owner.call.space, far));
+    CHECK_EQUAL(dsm_replica_applied(far, 0), 0);
     CHECK_EQUAL(replica_put(&feed, 2, 2000 + steps, 1, 16, &stamp), DSM_OK);
     CHECK_EQUAL(replica_put(&feed, 0, 3000 + steps, 1, 16, &stamp), DSM_OK);
-    CHECK_EQUAL(dsm_seat_follow(&owner.call, &feed.group, 2, &DSM_FOLLOW_ALL), DSM_OK);
+    CHECK_EQUAL(dsm_replica_follow(&owner.call, &feed.group, 2, &DSM_FOLLOW_ALL), DSM_OK);
     CHECK_EQUAL(dsm_repair_step(&owner.call, &feed.group, &run), DSM_OK);
   }
   CHECK(steps > 10);
-  CHECK_EQUAL(dsm_seat_applied(far, 0), stamp);
+  CHECK_EQUAL(dsm_replica_applied(far, 0), stamp);
   replica_require_equal(&feed, 3000 + steps);
   end(&owner);
 }

@@ -23,16 +23,16 @@ static void destroy_cluster(fixture *owner) {
 
 /* Members publish while another process holds the log's lock, and a late one repeats old cuts. */
 static void requests_are_ordered_as_decided(void) {
-  static const unsigned seats[] = {2, 0, 2, 1, 0, 1};
+  static const unsigned replicas[] = {2, 0, 2, 1, 0, 1};
   fixture owner = create_cluster();
   dsm_group group = replica_open_agreed(&owner).group;
   uint64_t counts[3] = {0};
   CHECK_EQUAL(dsm_sync_take(&owner.call, &group.logs[0].sync), DSM_OK);
   for (unsigned i = 0; i < 6; i++) {
     dsm_op record = {.operation = DSM_OP_ADD, .argument = i, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
-    CHECK_EQUAL(dsm_request(&owner.call, &group, seats[i], &record), DSM_OK);
-    dsm_requests_decide(owner.call.space, &group, seats[i], ++counts[seats[i]]);
-    dsm_requests_decide(owner.call.space, &group, seats[0], 1);
+    CHECK_EQUAL(dsm_request(&owner.call, &group, replicas[i], &record), DSM_OK);
+    dsm_requests_decide(owner.call.space, &group, replicas[i], ++counts[replicas[i]]);
+    dsm_requests_decide(owner.call.space, &group, replicas[0], 1);
   }
   dsm_lock_drop(&group.logs[0].sync.record->lock);
   CHECK_EQUAL(dsm_requests_advance(&owner.call, &group), DSM_OK);

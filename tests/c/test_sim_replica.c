@@ -7,7 +7,7 @@
 #include "../../csrc/replica/link.h"
 #include "../../csrc/replica/payload.h"
 #include "../../csrc/replica/request.h"
-#include "../../csrc/replica/seat.h"
+#include "../../csrc/replica/apply.h"
 #include "check_main.h"
 #include "replica_fixture.h"
 
@@ -206,7 +206,7 @@ static void requests_are_withdrawn(void) {
   fixture_key key;
   uint64_t result;
   dsm_call brief = dsm_call_make(&owner.cluster->space, 0);
-  home.region = feed.group.seats[1].copy;
+  home.region = feed.group.replicas[1].copy;
   fixture_key_make(&home, &key, 0);
   dsm_op record = {.operation = DSM_OP_ADD, .argument = 1, .key = key.key};
   CHECK_EQUAL(dsm_request(&owner.call, &feed.group, 1, &record), DSM_OK);
@@ -231,10 +231,10 @@ static void a_source_is_being_made_up(void) {
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
   uint64_t stamp;
   CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 64, &stamp), DSM_OK);
-  dsm_seat_lose(owner.call.space, &feed.group, 1, 2);
-  dsm_store_release_u32(&feed.group.seats[1].state->closed, 1u << 0);
-  dsm_store_release_u32(&feed.group.seats[0].state->closed, 1u << 2);
-  dsm_seat_move(owner.call.space, &feed.group, 0, 2, stamp, 1);
+  dsm_replica_lose(owner.call.space, &feed.group, 1, 2);
+  dsm_store_release_u32(&feed.group.replicas[1].state->closed, 1u << 0);
+  dsm_store_release_u32(&feed.group.replicas[0].state->closed, 1u << 2);
+  dsm_replica_move(owner.call.space, &feed.group, 0, 2, stamp, 1);
   CHECK_EQUAL(replica_put(&feed, 1, 1, 8, 64, &stamp), DSM_OK);
   CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 7);
   end(&owner);
@@ -250,9 +250,9 @@ static void a_source_has_lost_a_log_too(void) {
   CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 64, &stamp), DSM_OK);
   replica_follow(&feed);
   CHECK_EQUAL(dsm_link_set(&owner.call, 2, 0, &cut), DSM_OK);
-  dsm_seat_lose(owner.call.space, &feed.group, 0, 2);
-  dsm_seat_lose(owner.call.space, &feed.group, 1, 2);
-  dsm_seat_lose(owner.call.space, &feed.group, 1, 0);
+  dsm_replica_lose(owner.call.space, &feed.group, 0, 2);
+  dsm_replica_lose(owner.call.space, &feed.group, 1, 2);
+  dsm_replica_lose(owner.call.space, &feed.group, 1, 0);
   replica_follow(&feed);
   CHECK_EQUAL(replica_put(&feed, 0, 1, 8, 64, &stamp), DSM_OK);
   replica_follow(&feed);
@@ -298,14 +298,15 @@ static void a_payload_is_lost(dsm_level level, bool applied) {
   dsm_op put = {
       .operation = DSM_OP_PUT, .key = key.key, .parts = &part, .value = {&part, 1, 7, part.length}};
   CHECK_EQUAL(dsm_oplog_append(&owner.call, &feed.group, 0, 0, &put), DSM_OK);
-  if (applied) CHECK_EQUAL(dsm_seat_follow(&owner.call, &feed.group, 1, &DSM_FOLLOW_ALL), DSM_OK);
+  if (applied)
+    CHECK_EQUAL(dsm_replica_follow(&owner.call, &feed.group, 1, &DSM_FOLLOW_ALL), DSM_OK);
   CHECK_EQUAL(dsm_payload_drop(&owner.call, &feed.group, put.payload), DSM_OK);
   fixture_require(!replica_follow(&feed), "copies go on without the payload");
-  for (unsigned seat = 0; seat < 3; seat++)
+  for (unsigned replica = 0; replica < 3; replica++)
     if (applied)
-      CHECK_EQUAL(replica_get(&feed, seat, 0).seed, 7);
+      CHECK_EQUAL(replica_get(&feed, replica, 0).seed, 7);
     else
-      CHECK_EQUAL(replica_add(&feed, seat, 0, 1, &result), DSM_NO_REPLICAS);
+      CHECK_EQUAL(replica_add(&feed, replica, 0, 1, &result), DSM_NO_REPLICAS);
   CHECK_EQUAL(replica_put(&feed, 2, 0, 8, 64, &result), DSM_OK);
   replica_require_equal(&feed, 1);
   end(&owner);

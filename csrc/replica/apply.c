@@ -1,5 +1,5 @@
 /* Applies log records to a seat's replica. */
-#include "seat.h"
+#include "apply.h"
 
 #include <stdlib.h>
 
@@ -11,10 +11,10 @@
 #include "payload.h"
 #include "prepared.h"
 
-dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                             uint64_t *position) {
+dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
+                                unsigned log, uint64_t *position) {
   bool ok;
-  const dsm_seat *self = &group->seats[seat];
+  const dsm_replica *self = &group->replicas[replica];
   *position = dsm_sync_get(call->space, &self->state->applied[log].position, &ok);
   return DSM_LIKELY(ok)
              ? DSM_OK
@@ -22,52 +22,54 @@ dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned se
 }
 
 /* In this order. The timestamp may belong to a later position, but never to an earlier one. */
-dsm_status dsm_seat_source_places(dsm_call *call, const dsm_group *group, unsigned seat,
-                                  dsm_places *out) {
+dsm_status dsm_replica_source_places(dsm_call *call, const dsm_group *group, unsigned replica,
+                                     dsm_places *out) {
   for (unsigned log = 0; log < group->log_count; log++) {
-    DSM_TRY(dsm_seat_position(call, group, seat, log, &out->positions[log]));
+    DSM_TRY(dsm_replica_position(call, group, replica, log, &out->positions[log]));
     dsm_fence_acquire();
-    if (dsm_seat_resyncing(&group->seats[seat], log)) out->positions[log] = DSM_PLACE_LOST;
-    out->stamps[log] = dsm_seat_applied(&group->seats[seat], log);
+    if (dsm_replica_resyncing(&group->replicas[replica], log)) out->positions[log] = DSM_PLACE_LOST;
+    out->stamps[log] = dsm_replica_applied(&group->replicas[replica], log);
   }
   return DSM_OK;
 }
 
-bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position) {
-  for (unsigned seat = 0; seat < group->seat_count; seat++) {
+bool dsm_replica_is_furthest(dsm_call *call, const dsm_group *group, unsigned log,
+                             uint64_t position) {
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
     uint64_t at;
-    if (dsm_seat_position(call, group, seat, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
+    if (dsm_replica_position(call, group, replica, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
         at > position)
       return false;
   }
   return true;
 }
 
-void dsm_seat_begin(const dsm_seat *seat, unsigned log, uint64_t stamp) {
-  dsm_atomic_u64 *begun = &seat->state->applied[log].begun;
+void dsm_replica_start(const dsm_replica *replica, unsigned log, uint64_t stamp) {
+  dsm_atomic_u64 *begun = &replica->state->applied[log].begun;
   if (dsm_load_relaxed_u64(begun) < stamp) dsm_store_release_u64(begun, stamp);
 }
 
-void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
-                   uint64_t stamp, uint64_t position) {
-  const dsm_seat *self = &group->seats[seat];
+void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned replica,
+                      unsigned log, uint64_t stamp, uint64_t position) {
+  const dsm_replica *self = &group->replicas[replica];
   dsm_applied_shm *applied = &self->state->applied[log];
-  if (dsm_seat_resyncing(self, log))
+  if (dsm_replica_resyncing(self, log))
     dsm_store_release_u64(&self->digest->followed[log], stamp);
-  else if (group->level != DSM_LEVEL_EVENTUAL || stamp > dsm_seat_applied(self, log))
+  else if (group->level != DSM_LEVEL_EVENTUAL || stamp > dsm_replica_applied(self, log))
     dsm_store_release_u64(&applied->stamp, stamp);
   DSM_CRASH_POINT("seat.stamped");
   dsm_sync_set(space, &applied->position, position);
 }
 
-void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log) {
-  dsm_sync_set(space, &group->seats[seat].state->applied[log].position, DSM_PLACE_LOST);
+void dsm_replica_lose(const dsm_space *space, const dsm_group *group, unsigned replica,
+                      unsigned log) {
+  dsm_sync_set(space, &group->replicas[replica].state->applied[log].position, DSM_PLACE_LOST);
 }
 
-const dsm_present *dsm_seat_unless_forgotten(const dsm_group *group, const dsm_present *object) {
+const dsm_present *dsm_replica_unless_forgotten(const dsm_group *group, const dsm_present *object) {
   if (DSM_LIKELY(!object || object->codec != DSM_CODEC_ABSENT)) return object;
   dsm_sums_shm sums;
-  uint64_t forgotten = dsm_load_acquire_u64(&group->seats[0].state->forgotten);
+  uint64_t forgotten = dsm_load_acquire_u64(&group->replicas[0].state->forgotten);
   return dsm_present_stamp(object) <= forgotten && dsm_present_sums(object, &sums) ? NULL : object;
 }
 
@@ -82,7 +84,7 @@ typedef struct applying {
 static const dsm_value *decide(void *context, const dsm_present *old) {
   applying *self = context;
   if (self->merged.siblings) free(self->merged.siblings); /* the stripe was repaired meanwhile */
-  old = dsm_seat_unless_forgotten(self->group, old);
+  old = dsm_replica_unless_forgotten(self->group, old);
   uint64_t version = self->record->flags & DSM_OP_CONDITION ? self->record->argument : 1;
   dsm_present removed = {(const uint8_t *)&version, sizeof version, 0};
   if (DSM_UNLIKELY(self->vacated) && !old) old = &removed;
@@ -97,38 +99,39 @@ static bool any_object(void *context, const dsm_present *object) {
 
 /* In a full store the tombstone takes the space of the object that it replaces. The seat notes that
  * first, so after a kill the next process knows that the object existed. */
-static dsm_status delete_in_full_store(dsm_call *call, unsigned seat, applying *self) {
-  dsm_seat_shm *state = self->group->seats[seat].state;
+static dsm_status delete_in_full_store(dsm_call *call, unsigned replica, applying *self) {
+  dsm_replica_state_shm *state = self->group->replicas[replica].state;
   const dsm_key *key = &self->record->key;
   if (!self->changes || self->record->operation != DSM_OP_DELETE ||
       self->merged.value.codec != DSM_CODEC_ABSENT || self->merged.value.length != sizeof(uint64_t))
     return DSM_STORE_FULL;
   dsm_store_release_u64(&state->vacated, self->record->stamp ^ key->hash);
   self->vacated = true;
-  dsm_status status = dsm_digest_delete_if(call, self->group, seat, key, any_object, NULL);
+  dsm_status status = dsm_digest_delete_if(call, self->group, replica, key, any_object, NULL);
   if (status != DSM_NOT_FOUND) DSM_TRY(status);
-  return dsm_digest_put(call, self->group, seat, key, decide, self, &self->merged);
+  return dsm_digest_put(call, self->group, replica, key, decide, self, &self->merged);
 }
 
-static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
+static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned replica, dsm_op *record,
                         uint64_t *result) {
   applying self = {.group = group, .record = record};
-  if (record->key.region != group->seats[seat].copy)
-    dsm_key_for_seat(call->space, &group->seats[seat], &record->key);
+  if (record->key.region != group->replicas[replica].copy)
+    dsm_key_for_replica(call->space, &group->replicas[replica], &record->key);
   /* Before the object has sums: who applies it again after a death changes nothing. */
-  dsm_atomic_u32 *counted = &group->seats[seat].state->counted;
+  dsm_atomic_u32 *counted = &group->replicas[replica].state->counted;
   if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
       !dsm_load_relaxed_u32(counted))
     dsm_store_release_u32(counted, 1);
-  dsm_seat_shm *state = group->seats[seat].state;
+  dsm_replica_state_shm *state = group->replicas[replica].state;
   self.vacated = record->operation == DSM_OP_DELETE &&
                  dsm_load_relaxed_u64(&state->vacated) == (record->stamp ^ record->key.hash);
-  dsm_status status = dsm_digest_put(call, group, seat, &record->key, decide, &self, &self.merged);
-  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, seat, &self);
+  dsm_status status =
+      dsm_digest_put(call, group, replica, &record->key, decide, &self, &self.merged);
+  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, replica, &self);
   if (self.merged.siblings) free(self.merged.siblings);
   if (status != DSM_OK) return status;
   if (self.changes && self.merged.value.codec == DSM_CODEC_ABSENT)
-    dsm_fetch_add_relaxed_u64(&group->seats[seat].state->tombstones, 1);
+    dsm_fetch_add_relaxed_u64(&group->replicas[replica].state->tombstones, 1);
   *result = self.merged.result;
   record->outcome = self.merged.outcome;
   if (self.merged.outcome == DSM_OS) return DSM_OS;
@@ -137,52 +140,52 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned seat, d
   return DSM_OK;
 }
 
-static dsm_status merge_writes(dsm_call *call, const dsm_group *group, unsigned seat,
+static dsm_status merge_writes(dsm_call *call, const dsm_group *group, unsigned replica,
                                const dsm_op *record, uint64_t *result) {
   dsm_op write;
   for (uint64_t at = 0; dsm_prepared_next(record, &at, &write);)
-    DSM_TRY(merge(call, group, seat, &write, result));
+    DSM_TRY(merge(call, group, replica, &write, result));
   return DSM_OK;
 }
 
 /* The last copy to apply a record removes its payload; two that are last remove it twice. */
 static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *record) {
-  for (unsigned seat = 0; seat < group->seat_count; seat++)
-    if (dsm_seat_applied(&group->seats[seat], record->log) < record->stamp) return;
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    if (dsm_replica_applied(&group->replicas[replica], record->log) < record->stamp) return;
   dsm_payload_drop(call, group, record->payload);
 }
 
-static void pass_record(dsm_call *call, const dsm_group *group, unsigned seat,
+static void pass_record(dsm_call *call, const dsm_group *group, unsigned replica,
                         const dsm_op *record) {
-  dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+  dsm_replica_move(call->space, group, replica, record->log, record->stamp, record->position + 1);
   if (record->flags & DSM_OP_ELSEWHERE) drop_payload(call, group, record);
 }
 
-static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
-                              uint64_t *result) {
+static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned replica,
+                              dsm_op *record, uint64_t *result) {
   dsm_payload held;
   bool none = record->operation == DSM_OP_NONE;
   bool elsewhere = record->flags & DSM_OP_ELSEWHERE && record->parts == record->own_parts && !none;
   if (elsewhere) DSM_TRY(dsm_payload_get(call, group, record, &held));
-  dsm_seat_begin(&group->seats[seat], record->log, record->stamp);
+  dsm_replica_start(&group->replicas[replica], record->log, record->stamp);
   dsm_status status = none ? DSM_OK
                       : record->operation == DSM_OP_TRANSACTION
-                          ? merge_writes(call, group, seat, record, result)
-                          : merge(call, group, seat, record, result);
+                          ? merge_writes(call, group, replica, record, result)
+                          : merge(call, group, replica, record, result);
   if (elsewhere) dsm_payload_release(call, &held);
   return status;
 }
 
-dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
-                          uint64_t *result) {
-  if (DSM_UNLIKELY(dsm_seat_applied(&group->seats[seat], record->log) >= record->stamp)) {
+dsm_status dsm_replica_apply(dsm_call *call, const dsm_group *group, unsigned replica,
+                             dsm_op *record, uint64_t *result) {
+  if (DSM_UNLIKELY(dsm_replica_applied(&group->replicas[replica], record->log) >= record->stamp)) {
     /* A killed one did, all but for the position; the payload may be gone by now. */
-    dsm_seat_move(call->space, group, seat, record->log, record->stamp, record->position + 1);
+    dsm_replica_move(call->space, group, replica, record->log, record->stamp, record->position + 1);
     return DSM_OK;
   }
-  DSM_TRY(take_effect(call, group, seat, record, result));
+  DSM_TRY(take_effect(call, group, replica, record, result));
   DSM_CRASH_POINT("seat.merged");
-  pass_record(call, group, seat, record);
+  pass_record(call, group, replica, record);
   return DSM_OK;
 }
 
@@ -191,11 +194,11 @@ static unsigned origin(const dsm_space *space, const dsm_group *group, unsigned 
   return dsm_group_node(space, group, dsm_group_ordered(group) ? 0 : log);
 }
 
-static bool passes(dsm_call *call, const dsm_group *group, unsigned seat, const dsm_op *record,
+static bool passes(dsm_call *call, const dsm_group *group, unsigned replica, const dsm_op *record,
                    uint64_t *due_ns) {
   const dsm_space *space = call->space;
   if (dsm_links_clean(space) || dsm_group_agreed(group)) return true;
-  unsigned from = origin(space, group, record->log), to = dsm_group_node(space, group, seat);
+  unsigned from = origin(space, group, record->log), to = dsm_group_node(space, group, replica);
   uint64_t bytes = sizeof record->copy;
   if (record->flags & DSM_OP_ELSEWHERE) bytes += dsm_payload_bytes(call, group, record->payload);
   return dsm_link_carried(space, from, to, record->written_ns, record->stamp, bytes, due_ns);
@@ -203,12 +206,12 @@ static bool passes(dsm_call *call, const dsm_group *group, unsigned seat, const 
 
 /* How far the seat may follow. An agreed order reaches it as messages of its protocol, so behind a
  * slow or cut link it knows of less than there is. */
-static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                          dsm_follow *self, uint64_t *end) {
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], end));
   if (!dsm_group_agreed(group) || self->any_link || dsm_links_clean(call->space)) return DSM_OK;
   bool ok;
-  uint64_t known = dsm_sync_get(call->space, &group->seats[seat].state->member.known, &ok);
+  uint64_t known = dsm_sync_get(call->space, &group->replicas[replica].state->member.known, &ok);
   if (!ok || known >= *end) return DSM_OK;
   *end = known;
   self->behind = true;
@@ -230,44 +233,44 @@ static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *rec
   return DSM_OK;
 }
 
-dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                           uint64_t position) {
-  uint64_t result, applied = dsm_seat_applied(&group->seats[seat], log);
+dsm_status dsm_replica_replay(dsm_call *call, const dsm_group *group, unsigned replica,
+                              unsigned log, uint64_t position) {
+  uint64_t result, applied = dsm_replica_applied(&group->replicas[replica], log);
   dsm_follow all = DSM_FOLLOW_ALL;
   dsm_op record;
   while (dsm_oplog_read(group, log, position++, &record) == DSM_OK && record.stamp <= applied) {
     bool decided;
     dsm_status status = is_decided(call, group, &record, &all, &decided);
-    if (status == DSM_OK && decided) status = take_effect(call, group, seat, &record, &result);
+    if (status == DSM_OK && decided) status = take_effect(call, group, replica, &record, &result);
     if (status != DSM_NOT_FOUND && status != DSM_NO_REPLICAS) DSM_TRY(status);
   }
   return DSM_OK;
 }
 
 /* If its payload is lost and no copy has applied it, then its keys are lost. */
-static dsm_status apply_what_is_left(dsm_call *call, const dsm_group *group, unsigned seat,
+static dsm_status apply_what_is_left(dsm_call *call, const dsm_group *group, unsigned replica,
                                      dsm_op *record) {
   uint64_t result;
-  dsm_status status = dsm_seat_apply(call, group, seat, record, &result);
+  dsm_status status = dsm_replica_apply(call, group, replica, record, &result);
   if (DSM_LIKELY(status != DSM_NOT_FOUND) || !(record->flags & DSM_OP_OUTLINED) ||
-      !dsm_seat_is_furthest(call, group, record->log, record->position))
+      !dsm_replica_is_furthest(call, group, record->log, record->position))
     return status;
   record->flags &= (uint8_t)~DSM_OP_ELSEWHERE;
   record->value.codec = DSM_CODEC_LOST;
-  return dsm_seat_apply(call, group, seat, record, &result);
+  return dsm_replica_apply(call, group, replica, record, &result);
 }
 
 /* How many records an injected fault drops from this one on. A replica that will notice the gap
  * drops only what another one has applied, so that it has a source for its repair. */
-static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned seat,
+static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned replica,
                            const dsm_op *record, uint64_t tail) {
-  dsm_atomic_u64 *drops = &group->seats[seat].digest->drops;
+  dsm_atomic_u64 *drops = &group->replicas[replica].digest->drops;
   uint64_t left = dsm_load_relaxed_u64(drops), count = 1;
-  if (DSM_LIKELY(left == 0) || record->home == seat ||
-      record->stamp <= dsm_seat_applied(&group->seats[seat], record->log))
+  if (DSM_LIKELY(left == 0) || record->home == replica ||
+      record->stamp <= dsm_replica_applied(&group->replicas[replica], record->log))
     return 0;
   if (group->level != DSM_LEVEL_EVENTUAL) {
-    if (dsm_seat_is_furthest(call, group, record->log, record->position)) return 0;
+    if (dsm_replica_is_furthest(call, group, record->log, record->position)) return 0;
     count = tail - record->position;
   }
   if (count > left) count = left;
@@ -277,36 +280,36 @@ static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned seat
 }
 
 /* One log, as far as it goes. */
-static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
+static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                              dsm_follow *self) {
   uint64_t position, tail;
-  DSM_TRY(end_of(call, group, seat, log, self, &tail));
-  DSM_TRY(dsm_seat_position(call, group, seat, log, &position));
+  DSM_TRY(end_of(call, group, replica, log, self, &tail));
+  DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
   for (; position < tail || position == DSM_PLACE_LOST; position++) {
     dsm_op record;
     self->behind = true;
     if (self->limit == 0) return DSM_OK;
     if (position == DSM_PLACE_LOST || dsm_oplog_read(group, log, position, &record) != DSM_OK) {
-      dsm_seat_lose(call->space, group, seat, log);
+      dsm_replica_lose(call->space, group, replica, log);
       return DSM_OK;
     }
-    if (group->level == DSM_LEVEL_CAUSAL && !dsm_seat_covers(group, seat, record.seen))
+    if (group->level == DSM_LEVEL_CAUSAL && !dsm_replica_covers(group, replica, record.seen))
       return DSM_OK;
-    if (!self->any_link && !passes(call, group, seat, &record, &self->due_ns)) return DSM_OK;
+    if (!self->any_link && !passes(call, group, replica, &record, &self->due_ns)) return DSM_OK;
     bool decided;
     dsm_status status = is_decided(call, group, &record, self, &decided);
     if (!decided) return DSM_OK;
     if (status == DSM_OK) {
-      if (self->any_link || !take_drops(call, group, seat, &record, tail))
-        status = apply_what_is_left(call, group, seat, &record);
+      if (self->any_link || !take_drops(call, group, replica, &record, tail))
+        status = apply_what_is_left(call, group, replica, &record);
       else if (group->level == DSM_LEVEL_EVENTUAL)
-        pass_record(call, group, seat, &record);
+        pass_record(call, group, replica, &record);
       else
         status = DSM_NOT_FOUND;
     }
     if (status == DSM_NOT_FOUND || status == DSM_NO_REPLICAS) {
       /* The record was dropped or its payload is gone. A replica that has it repairs this one. */
-      dsm_seat_lose(call->space, group, seat, log);
+      dsm_replica_lose(call->space, group, replica, log);
       return DSM_OK;
     }
     DSM_TRY(status);
@@ -316,13 +319,14 @@ static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned se
   return DSM_OK;
 }
 
-dsm_status dsm_seat_go_on(dsm_call *call, const dsm_group *group, unsigned seat, dsm_follow *self) {
+dsm_status dsm_replica_apply_pending(dsm_call *call, const dsm_group *group, unsigned replica,
+                                     dsm_follow *self) {
   uint32_t before;
   do { /* what one log brings may be what another's records wait for */
     before = self->applied;
     self->behind = false;
     for (unsigned log = 0; log < group->log_count; log++)
-      DSM_TRY(follow_log(call, group, seat, log, self));
+      DSM_TRY(follow_log(call, group, replica, log, self));
   } while (self->behind && self->applied != before && self->limit);
   return DSM_OK;
 }

@@ -12,8 +12,8 @@
  * The caller holds the seat's lock (follow.h), except where a function is "for anybody". Killed
  * anywhere: the next holder continues.
  */
-#ifndef DSM_REPLICA_SEAT_H
-#define DSM_REPLICA_SEAT_H
+#ifndef DSM_REPLICA_APPLY_H
+#define DSM_REPLICA_APPLY_H
 
 #include "../object/decide.h"
 #include "oplog.h"
@@ -34,58 +34,62 @@ typedef struct dsm_follow {
   }
 
 /* Applies what can be applied. */
-dsm_status dsm_seat_go_on(dsm_call *call, const dsm_group *group, unsigned seat, dsm_follow *self);
+dsm_status dsm_replica_apply_pending(dsm_call *call, const dsm_group *group, unsigned replica,
+                                     dsm_follow *self);
 
 /* Applies one record that is the next of its log, and says so. */
-dsm_status dsm_seat_apply(dsm_call *call, const dsm_group *group, unsigned seat, dsm_op *record,
-                          uint64_t *result);
+dsm_status dsm_replica_apply(dsm_call *call, const dsm_group *group, unsigned replica,
+                             dsm_op *record, uint64_t *result);
 
 /* Applies once more what it has applied from that position on, as far as the log still has it. */
-dsm_status dsm_seat_replay(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                           uint64_t position);
+dsm_status dsm_replica_replay(dsm_call *call, const dsm_group *group, unsigned replica,
+                              unsigned log, uint64_t position);
 
 /* The object of a copy, or NULL if it is a deletion that is forgotten (tombstones.h). */
-const dsm_present *dsm_seat_unless_forgotten(const dsm_group *group, const dsm_present *object);
+const dsm_present *dsm_replica_unless_forgotten(const dsm_group *group, const dsm_present *object);
 
 /* What its readers may have seen is no later than this. For anybody. */
-static inline uint64_t dsm_seat_begun(const dsm_seat *seat, unsigned log) {
-  return dsm_load_acquire_u64(&seat->state->applied[log].begun);
+static inline uint64_t dsm_replica_started(const dsm_replica *replica, unsigned log) {
+  return dsm_load_acquire_u64(&replica->state->applied[log].begun);
 }
-void dsm_seat_begin(const dsm_seat *seat, unsigned log, uint64_t stamp);
+void dsm_replica_start(const dsm_replica *replica, unsigned log, uint64_t stamp);
 
 /* Position in a log; DSM_PLACE_LOST. DSM_CORRUPT. For anybody. */
-dsm_status dsm_seat_position(dsm_call *call, const dsm_group *group, unsigned seat, unsigned log,
-                             uint64_t *position);
-void dsm_seat_move(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log,
-                   uint64_t stamp, uint64_t position);
+dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
+                                unsigned log, uint64_t *position);
+void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned replica,
+                      unsigned log, uint64_t stamp, uint64_t position);
 
 /* A seat's vector clock, and its position in each log. */
 typedef struct dsm_places {
-  uint64_t stamps[DSM_SEATS_MAX], positions[DSM_SEATS_MAX];
+  uint64_t stamps[DSM_GROUP_SIZE_MAX], positions[DSM_GROUP_SIZE_MAX];
 } dsm_places;
 
 /* The places that a repair from this seat can hand on. A log in which the seat is being
  * resynchronized counts as lost. For anybody. */
-dsm_status dsm_seat_source_places(dsm_call *call, const dsm_group *group, unsigned seat,
-                                  dsm_places *out);
+dsm_status dsm_replica_source_places(dsm_call *call, const dsm_group *group, unsigned replica,
+                                     dsm_places *out);
 
 /* Whether nobody who still follows the log is beyond that position. For anybody. */
-bool dsm_seat_is_furthest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t position);
+bool dsm_replica_is_furthest(dsm_call *call, const dsm_group *group, unsigned log,
+                             uint64_t position);
 
 /* The log goes on without this seat. By anybody: if the seat applies a record at that very moment
  * it keeps its place, and finds out by itself when its next record is gone. */
-void dsm_seat_lose(const dsm_space *space, const dsm_group *group, unsigned seat, unsigned log);
+void dsm_replica_lose(const dsm_space *space, const dsm_group *group, unsigned replica,
+                      unsigned log);
 
 /* The replica's vector clock: the timestamp up to which it has applied each log. For anybody. */
-static inline void dsm_seat_clock(const dsm_group *group, unsigned seat, uint64_t *clock) {
+static inline void dsm_replica_clock(const dsm_group *group, unsigned replica, uint64_t *clock) {
   for (unsigned log = 0; log < group->log_count; log++)
-    clock[log] = dsm_seat_applied(&group->seats[seat], log);
+    clock[log] = dsm_replica_applied(&group->replicas[replica], log);
 }
 
 /* Whether the replica has applied every record of that vector clock. For anybody. */
-static inline bool dsm_seat_covers(const dsm_group *group, unsigned seat, const uint64_t *stamps) {
-  uint64_t clock[DSM_SEATS_MAX];
-  dsm_seat_clock(group, seat, clock);
+static inline bool dsm_replica_covers(const dsm_group *group, unsigned replica,
+                                      const uint64_t *stamps) {
+  uint64_t clock[DSM_GROUP_SIZE_MAX];
+  dsm_replica_clock(group, replica, clock);
   return dsm_vector_clock_covers(clock, stamps, group->log_count);
 }
 

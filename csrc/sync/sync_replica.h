@@ -4,15 +4,16 @@
  * The heap holds the seat, followed by the ring of records. The log's tail is the first far word.
  * No state is derived and only the lock can be held, so there is nothing to repair.
  */
-#ifndef DSM_SYNC_SYNC_SEAT_H
-#define DSM_SYNC_SYNC_SEAT_H
+#ifndef DSM_SYNC_SYNC_REPLICA_H
+#define DSM_SYNC_SYNC_REPLICA_H
 
 #include "sync.h"
 
-#define DSM_SYNC_SEAT_RECORDS 0u /* setting: how many the log keeps for those who are behind */
-#define DSM_SYNC_SEAT_TAIL 0u    /* far words */
-#define DSM_SYNC_SEAT_APPLIED 1u /* a position up to which everybody has applied it; a hint */
-#define DSM_SYNC_SEAT_CREDIT 2u /* of the first log: bytes until the kernel is asked for its room */
+#define DSM_SYNC_REPLICA_RECORDS 0u /* setting: how many the log keeps for those who are behind */
+#define DSM_SYNC_REPLICA_TAIL 0u    /* far words */
+#define DSM_SYNC_REPLICA_APPLIED 1u /* a position up to which everybody has applied it; a hint */
+#define DSM_SYNC_REPLICA_CREDIT                                                                    \
+  2u /* of the first log: bytes until the kernel is asked for its room */
 #define DSM_OPLOG_SLOT_BYTES 256u
 
 /* What a copy has applied of one log: the next position, and the stamp of the one before it. The
@@ -42,8 +43,8 @@ typedef struct dsm_member_shm {
 _Static_assert(sizeof(dsm_member_shm) == 64, "a line");
 #define DSM_MEMBER_SILENT UINT64_MAX /* a view: it has lost what it had kept, or cannot begin */
 
-typedef struct dsm_seat_shm {
-  dsm_applied_shm applied[DSM_SEATS_MAX];
+typedef struct dsm_replica_state_shm {
+  dsm_applied_shm applied[DSM_GROUP_SIZE_MAX];
   dsm_atomic_u32 closed;     /* bit per seat from which its copy is being made up: readers wait */
   dsm_atomic_u32 counted;    /* 1: some object has sums of additions */
   dsm_atomic_u64 tombstones; /* about how many deletions it remembers */
@@ -53,18 +54,18 @@ typedef struct dsm_seat_shm {
   dsm_atomic_u32 epoch;      /* of the first seat: how often the protocol was to begin anew */
   dsm_atomic_u32 joined;     /* the epoch of its member: it says nothing of an earlier one */
   dsm_atomic_u64 forgotten;  /* of the first seat: deletions up to this stamp are as if gone */
-  dsm_atomic_u64 vacated;    /* stamp ^ key hash of the latest delete in a full store (seat.c) */
+  dsm_atomic_u64 vacated;    /* stamp ^ key hash of the latest delete in a full store (apply.c) */
   uint64_t reserved[1];
   dsm_member_shm member;
-} dsm_seat_shm;
-_Static_assert(sizeof(dsm_seat_shm) == 256, "four lines");
+} dsm_replica_state_shm;
+_Static_assert(sizeof(dsm_replica_state_shm) == 256, "four lines");
 
-static inline dsm_seat_shm *dsm_sync_seat(const dsm_sync *sync) {
-  return (dsm_seat_shm *)(void *)sync->heap;
+static inline dsm_replica_state_shm *dsm_sync_replica(const dsm_sync *sync) {
+  return (dsm_replica_state_shm *)(void *)sync->heap;
 }
 
-static inline void *dsm_sync_seat_log(const dsm_sync *sync) {
-  return dsm_sync_seat(sync) + 1;
+static inline void *dsm_sync_replica_log(const dsm_sync *sync) {
+  return dsm_sync_replica(sync) + 1;
 }
 
 #endif
