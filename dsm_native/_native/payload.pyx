@@ -212,7 +212,7 @@ cdef struct Head:
 
 cdef struct Shape:
     uint64_t bytes
-    uint32_t letter
+    uint32_t character
     uint16_t position   # among the arguments
     uint8_t dimensions
     uint8_t is_fortran
@@ -224,8 +224,8 @@ cdef int load_numpy() except -1:
     global ndarray
     if ndarray is None:
         import numpy
-        for letter in "?bBhHiIlLqQefdgFDG":
-            dtypes[ord(letter)] = numpy.dtype(letter)
+        for character in "?bBhHiIlLqQefdgFDG":
+            dtypes[ord(character)] = numpy.dtype(character)
         ndarray = numpy.ndarray
     return 0
 
@@ -248,8 +248,8 @@ cdef class Arrays:
         if type(value) is not ndarray or self.count == ARRAYS_MAX or position > 0xFFFF:
             return False
         dtype = value.dtype
-        shape.letter = ord(dtype.char)
-        known = dtypes.get(shape.letter)
+        shape.character = ord(dtype.char)
+        known = dtypes.get(shape.character)
         if dtype is not known and (dtype != known or dtype.metadata is not None or dtype.names):
             return False  # of another byte order, of records, or with something to say besides
         try:
@@ -362,7 +362,7 @@ def arrays_again(bytes described, list stored):
             lengths.append(length)
         if len(stored) > 1:
             stored_in, start = stored[len(found)], 0
-        found.append((shape.position, ndarray(tuple(lengths), dtypes[shape.letter], stored_in,
+        found.append((shape.position, ndarray(tuple(lengths), dtypes[shape.character], stored_in,
                                               start, None, "F" if shape.is_fortran else "C")))
         start += shape.bytes + (64 - shape.bytes % 64) % 64
     rest = part_of(described, &at, head.rest_bytes)

@@ -49,7 +49,7 @@ def _in_child():
 os.register_at_fork(after_in_child=_in_child)
 
 
-cdef struct Letter:  # a record with where it comes from
+cdef struct TaskMessage:  # a record with where it comes from
     dsm_record_shm record
     uint64_t session
     int sender
@@ -110,7 +110,7 @@ cdef class WorkerEndpoint(Mailbox):
 
     # ---- answers -------------------------------------------------------------------------------
 
-    cdef dsm_status publish(self, Letter *to, uint8_t kind, uint8_t codec, payload) except *:
+    cdef dsm_status publish(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # One record, and wakes who waits for it. DSM_NOT_FOUND if there is nobody any more,
         # DSM_TOO_MANY without room now.
         cdef dsm_record_shm record
@@ -139,7 +139,7 @@ cdef class WorkerEndpoint(Mailbox):
             raise CorruptError(f"the mailbox of node {self.node} is damaged")
         return status
 
-    cdef bint send(self, Letter *to, uint8_t kind, uint8_t codec, payload) except *:
+    cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Answers; False if there is nobody any more. Who takes nothing in may be stopped, or inside
         # a long call: then another thread goes on with it, so that he keeps nobody waiting.
         cdef int looks = ROOM_LOOKS
@@ -158,14 +158,14 @@ cdef class WorkerEndpoint(Mailbox):
 
     def post(self, origin, uint8_t kind, uint8_t codec, payload):
         """As `answer`, but None at once if there is no room."""
-        cdef Letter to
+        cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
         cdef dsm_status status = self.publish(&to, kind, codec, payload)
         return None if status == DSM_TOO_MANY else status == DSM_OK
 
     def answer(self, origin, uint8_t kind, uint8_t codec, payload):
         """For `slow`: answers the task that came with that origin; False if nobody wants it."""
-        cdef Letter to
+        cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
         self.failed = kind == RECORD_ERROR
         return self.send(&to, kind, codec, payload)
@@ -176,20 +176,20 @@ cdef class WorkerEndpoint(Mailbox):
         """For the main thread between tasks: deals with the next record, and runs it if it is a
         task; False if there is none.
         """
-        cdef Letter letter
+        cdef TaskMessage message
         handle_ready(self.handle)
         entry = self.deepest()
         if entry is None and self.aside:
             entry = self.aside.popleft()
         if entry is not None:
-            value = unpacked(&letter, entry)
-            self.begin_inside(&letter, value)
+            value = unpacked(&message, entry)
+            self.begin_inside(&message, value)
             return True
-        value = self.read(&letter)
+        value = self.read(&message)
         if value is NOTHING:
             return False
-        if letter.record.kind == RECORD_TASK:
-            self.begin_inside(&letter, value)
+        if message.record.kind == RECORD_TASK:
+            self.begin_inside(&message, value)
         return True
 
     def deepest(self):
@@ -209,35 +209,35 @@ cdef class WorkerEndpoint(Mailbox):
         False if there is none, or if the main thread reads itself. Tasks are put aside, not
         claimed, so that their senders can still have them run elsewhere.
         """
-        cdef Letter letter
+        cdef TaskMessage message
         handle_ready(self.handle)
         if not self.inside:
             return False
-        value = self.read(&letter)
+        value = self.read(&message)
         if value is NOTHING:
             return False
-        if letter.record.kind == RECORD_TASK:
-            entry = packed(&letter, value)
-            if letter.record.depth:
+        if message.record.kind == RECORD_TASK:
+            entry = packed(&message, value)
+            if message.record.depth:
                 self.nested.append(entry)
             else:
                 self.aside.append(entry)
         return True
 
-    cdef object read(self, Letter *letter):
+    cdef object read(self, TaskMessage *message):
         # The payload of the next task, whose record is consumed; NOTHING; TAKEN if it was something
         # else. That is dealt with at once: another thread may read what follows.
         cdef const uint8_t *payload = NULL
         cdef dsm_mailbox_end end = self.end()
         cdef dsm_mailbox_shm *box
-        cdef dsm_record_shm *record = &letter.record
+        cdef dsm_record_shm *record = &message.record
         cdef uint64_t key
-        letter.sender = dsm_mailbox_sender(&end, self.last)
-        if letter.sender < 0:
+        message.sender = dsm_mailbox_sender(&end, self.last)
+        if message.sender < 0:
             return NOTHING
-        self.last = letter.sender
-        box = self.box(letter.sender)
-        letter.session = dsm_load_acquire_u64(&box.session)
+        self.last = message.sender
+        box = self.box(message.sender)
+        message.session = dsm_load_acquire_u64(&box.session)
         cdef uint64_t at = dsm_ring_head(&box.to_node)
         cdef dsm_status status = dsm_ring_next(&box.to_node, &at, record, &payload)
         if status == DSM_NOT_FOUND:
@@ -246,9 +246,9 @@ cdef class WorkerEndpoint(Mailbox):
             raise CorruptError(f"the mailbox of node {self.node} is damaged")
         value = decoded(record.codec, payload, record.bytes)
         dsm_ring_consume(&box.to_node, at)
-        key = key_of(letter.sender, record.function)
+        key = key_of(message.sender, record.function)
         if record.kind == RECORD_DEFINE:
-            setup = key_of(letter.sender, <uint32_t>record.serial) if record.serial else 0
+            setup = key_of(message.sender, <uint32_t>record.serial) if record.serial else 0
             self.defined[key] = (record.codec, value, setup)
             return TAKEN
         if record.kind == RECORD_FORGET:
@@ -257,10 +257,10 @@ cdef class WorkerEndpoint(Mailbox):
             self.set_up.pop(key, None)
             return TAKEN
         if record.kind == RECORD_HELLO:
-            self.forget_all(letter.sender)
+            self.forget_all(message.sender)
         if record.kind == RECORD_HELLO or record.kind == RECORD_SETTING:
-            self.settings[letter.sender] = (record.codec, value)
-            if self.served == letter.sender:
+            self.settings[message.sender] = (record.codec, value)
+            if self.served == message.sender:
                 self.served = -1
             return TAKEN
         return value
@@ -274,17 +274,17 @@ cdef class WorkerEndpoint(Mailbox):
 
     def run_now(self, entry):
         """Runs a task that was put aside, in the calling thread."""
-        cdef Letter letter
-        value = unpacked(&letter, entry)
-        self.begin(&letter, value)
+        cdef TaskMessage message
+        value = unpacked(&message, entry)
+        self.begin(&message, value)
 
-    cdef int begin_inside(self, Letter *letter, object value) except -1:
+    cdef int begin_inside(self, TaskMessage *message, object value) except -1:
         self.inside += 1
-        self.task, self.depth = letter.record.serial, letter.record.depth
-        self.slot, self.sender, self.session = letter.record.slot, letter.sender, letter.session
+        self.task, self.depth = message.record.serial, message.record.depth
+        self.slot, self.sender, self.session = message.record.slot, message.sender, message.session
         dsm_store_relaxed_u64(&self.worker().main_task, self.task)
         try:
-            self.begin(letter, value)
+            self.begin(message, value)
         finally:
             self.inside -= 1
         return 0
@@ -301,29 +301,30 @@ cdef class WorkerEndpoint(Mailbox):
                 and not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), self.sender,
                                           self.node, self.session))
 
-    cdef int begin(self, Letter *letter, object value) except -1:
+    cdef int begin(self, TaskMessage *message, object value) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
         cdef dsm_worker_shm *worker = self.worker()
-        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), letter.sender, self.node,
-                                 letter.session):
+        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), message.sender, self.node,
+                                 message.session):
             return 0  # who wanted it has left while it was aside
-        if letter.sender != self.served:
+        if message.sender != self.served:
             self.served = -1  # if the claim fails, the previous sender must be admitted again
-            if not self.slow.admit(letter.sender):
-                self.deferred.append(packed(letter, value))
+            if not self.slow.admit(message.sender):
+                self.deferred.append(packed(message, value))
                 return 0
-        if not dsm_mailbox_claim(self.box(letter.sender), letter.record.slot, letter.record.serial,
+        if not dsm_mailbox_claim(self.box(message.sender), message.record.slot,
+                                 message.record.serial,
                                  started):
             return 0  # taken back: it runs elsewhere, or nowhere
         dsm_fetch_add_relaxed_u32(&worker.running, 1)
         try:
-            self.run(letter, value)
+            self.run(message, value)
         finally:
             handle_ready(self.handle)
             worker = self.worker()
             dsm_fetch_add_relaxed_u32(&worker.running, <uint32_t>-1)
         if self.account(started):
-            self.trace(self.functions.get(key_of(letter.sender, letter.record.function)), started,
+            self.trace(self.functions.get(key_of(message.sender, message.record.function)), started,
                        spent)
         return 0
 
@@ -350,35 +351,35 @@ cdef class WorkerEndpoint(Mailbox):
         if not self.handle.closed:
             dsm_fetch_add_relaxed_u32(&self.worker().running, <uint32_t>-1 if paused else 1)
 
-    cdef int run(self, Letter *letter, object value) except -1:
-        cdef dsm_record_shm *record = &letter.record
-        cdef uint64_t key = key_of(letter.sender, record.function)
-        if letter.sender != self.served:
+    cdef int run(self, TaskMessage *message, object value) except -1:
+        cdef dsm_record_shm *record = &message.record
+        cdef uint64_t key = key_of(message.sender, record.function)
+        if message.sender != self.served:
             try:
-                self.slow.serve(letter.sender)
+                self.slow.serve(message.sender)
             except BaseException as error:  # … and the next task tries again
-                self.slow.fail(origin_of(letter), error)
+                self.slow.fail(origin_of(message), error)
                 return 0
-            self.served = letter.sender
+            self.served = message.sender
         function = self.functions.get(key)  # after an initializer, namespaces.py loads all pickles
         if function is None or record.codec >= PAYLOAD_PICKLE + (0 if self.set_up else 1):
-            self.slow.run(origin_of(letter), record.codec, key, value)
+            self.slow.run(origin_of(message), record.codec, key, value)
             return 0
         try:
             if record.codec == PAYLOAD_PICKLE:
                 value = loads(value)
-            self.function_begins(letter.sender, record.slot)
+            self.function_begins(message.sender, record.slot)
             result = function(value)
         except BaseException as error:  # SystemExit of a task is the task's, too
             self.returned()
-            self.slow.fail(origin_of(letter), error)
+            self.slow.fail(origin_of(message), error)
             return 0
         del value
         self.returned()
         if is_plain(self.handle, result):
-            self.send(letter, RECORD_RESULT, 0, result)
+            self.send(message, RECORD_RESULT, 0, result)
         else:
-            self.slow.answer(origin_of(letter), result)
+            self.slow.answer(origin_of(message), result)
         return 0
 
     cpdef int returned(self) except -1:
@@ -394,16 +395,17 @@ cdef class WorkerEndpoint(Mailbox):
         return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
 
 
-cdef object origin_of(Letter *letter):
-    return letter.sender, letter.session, letter.record.slot, letter.record.serial
+cdef object origin_of(TaskMessage *message):
+    return message.sender, message.session, message.record.slot, message.record.serial
 
 
-cdef tuple packed(Letter *letter, value):
-    return (letter.record.depth, letter.sender, letter.session, letter.record.codec,
-            letter.record.slot, letter.record.function, letter.record.serial, value)
+cdef tuple packed(TaskMessage *message, value):
+    return (message.record.depth, message.sender, message.session, message.record.codec,
+            message.record.slot, message.record.function, message.record.serial, value)
 
 
-cdef object unpacked(Letter *letter, entry):
-    (letter.record.depth, letter.sender, letter.session, letter.record.codec, letter.record.slot,
-     letter.record.function, letter.record.serial, value) = entry
+cdef object unpacked(TaskMessage *message, entry):
+    (message.record.depth, message.sender, message.session, message.record.codec,
+     message.record.slot,
+     message.record.function, message.record.serial, value) = entry
     return value

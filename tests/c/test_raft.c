@@ -15,15 +15,15 @@ struct machine {
   uint64_t sum, count;
 };
 
-typedef struct letter {
+typedef struct envelope {
   dsm_raft_message message;
   dsm_raft_entry entries[ENTRIES];
   uint8_t payloads[ENTRIES][PAYLOAD];
   struct machine machine; /* travels with the snapshot */
-} letter;
+} envelope;
 
 static uint64_t random_state = 0x2545f4914f6cdd1du;
-static letter *queue[QUEUE];
+static envelope *queue[QUEUE];
 static uint32_t queue_count;
 static dsm_raft *nodes[NODES];
 static void *memories[NODES];
@@ -57,8 +57,8 @@ static dsm_raft_config config_of(uint8_t node) {
 }
 
 /* A letter owns copies of all that its message points to. */
-static letter *copy_letter(dsm_raft *from, const dsm_raft_message *message) {
-  letter *made = calloc(1, sizeof *made);
+static envelope *copy_message(dsm_raft *from, const dsm_raft_message *message) {
+  envelope *made = calloc(1, sizeof *made);
   made->message = *message;
   for (uint32_t i = 0; i < message->entry_count; i++) {
     CHECK(dsm_raft_entry_at(from, message->index + 1 + i, &made->entries[i]));
@@ -73,10 +73,10 @@ static letter *copy_letter(dsm_raft *from, const dsm_raft_message *message) {
 
 static void post(dsm_raft *from, const dsm_raft_message *messages, uint32_t count) {
   for (uint32_t i = 0; i < count && queue_count < QUEUE; i++)
-    queue[queue_count++] = copy_letter(from, &messages[i]);
+    queue[queue_count++] = copy_message(from, &messages[i]);
 }
 
-static void carry_out(uint8_t node, const letter *cause) {
+static void carry_out(uint8_t node, const envelope *cause) {
   const dsm_raft_outputs *out = dsm_raft_outputs_get(nodes[node]);
   if (out->apply_snapshot) machines[node] = machines_saved[node] = cause->machine;
   for (uint64_t index = out->apply_first; index <= out->apply_last; index++) {
@@ -93,7 +93,7 @@ static void carry_out(uint8_t node, const letter *cause) {
 
 static void deliver_one(void) {
   uint32_t at = draw(queue_count < 8 ? queue_count : 8);
-  letter *taken = queue[at];
+  envelope *taken = queue[at];
   memmove(queue + at, queue + at + 1, (--queue_count - at) * sizeof *queue);
   uint8_t target = taken->message.target;
   bool to_self = taken->message.source == target;
