@@ -20,7 +20,7 @@ from rounds import Findings, Measurement, percentiles, quantile
 import dsm_native as dsm
 
 PAUSE_S = 0.1
-ELECTION_S = 0.3  # the shortest, csrc/agreement/raft_member.c
+ELECTION_S = 0.3  # the shortest, csrc/consensus/raft_member.c
 IDLE_REGIONS = 5
 ETCD_CONNECTIONS = 64
 KEYS = 100

@@ -1,6 +1,6 @@
 /* The thread that completes the work that clients of consensus regions have left.
  *
- * Members only decide (agreement/member.h). Clients order the decided requests and apply them to
+ * Members only decide (consensus/member.h). Clients order the decided requests and apply them to
  * the replicas, because both steps take locks. The applier does the same when no client does: after
  * a client was killed or timed out, after a transaction, and behind an emulated link. It also
  * collects tombstones and runs the rounds of anti-entropy.

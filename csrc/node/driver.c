@@ -3,7 +3,7 @@
 
 #include <stdlib.h>
 
-#include "../agreement/trace.h"
+#include "../consensus/trace.h"
 #include "../mem/region_record.h"
 #include "../replica/link.h"
 #include "background.h"

@@ -1,4 +1,4 @@
-/* The native thread that drives the members of consensus regions (agreement/member.h).
+/* The native thread that drives the members of consensus regions (consensus/member.h).
  *
  * A node starts one with its first consensus region, and uses it for all regions. Protocols written
  * in Python have a second one, because they wait for the interpreter. The thread drives the members

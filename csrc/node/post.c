@@ -3,7 +3,7 @@
 
 #include <stdlib.h>
 
-#include "../agreement/trace.h"
+#include "../consensus/trace.h"
 #include "../replica/link.h"
 
 #define INBOX_BYTES 65536u

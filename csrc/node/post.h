@@ -12,7 +12,7 @@
 #ifndef DSM_NODE_POST_H
 #define DSM_NODE_POST_H
 
-#include "../agreement/member.h"
+#include "../consensus/member.h"
 
 typedef struct dsm_post dsm_post;
 

@@ -42,7 +42,7 @@ static void acknowledge(dsm_raft *raft, const dsm_raft_message *m, uint64_t inde
 static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
   uint64_t from = m->index < raft->log.last ? m->index : raft->log.last;
   uint64_t hint_term;
-  uint64_t hint = dsm__raft_log_agreement(&raft->log, from, m->log_term, &hint_term);
+  uint64_t hint = dsm__raft_log_match_index(&raft->log, from, m->log_term, &hint_term);
   dsm__raft_send_durable(raft, &(dsm_raft_message){.kind = DSM_RAFT_APPEND_REPLY,
                                                    .target = m->source,
                                                    .term = raft->term,

@@ -149,7 +149,7 @@ static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
     /* The follower's term there rules out every entry of ours with a greater one. */
     uint64_t from = hint < raft->log.last ? hint : raft->log.last;
     uint64_t term;
-    hint = dsm__raft_log_agreement(&raft->log, from, m->log_term, &term);
+    hint = dsm__raft_log_match_index(&raft->log, from, m->log_term, &term);
   }
   if (dsm__raft_progress_refused(p, m->index, hint)) send_append(raft, m->source, true);
 }

@@ -91,17 +91,17 @@ bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entr
   return true;
 }
 
-uint64_t dsm__raft_log_agreement(const dsm__raft_log *log, uint64_t index, uint64_t term,
-                                 uint64_t *agreed_term) {
+uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uint64_t term,
+                                   uint64_t *match_term) {
   for (uint64_t at = index;; at--) {
     uint64_t here;
     if (!dsm__raft_log_term(log, at, &here)) {
       /* Compacted, or not there yet: nothing is known about it, so it is the answer. */
-      *agreed_term = 0;
+      *match_term = 0;
       return at;
     }
     if (here <= term || at == 0) {
-      *agreed_term = here;
+      *match_term = here;
       return at;
     }
   }

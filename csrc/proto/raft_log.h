@@ -40,8 +40,8 @@ bool dsm__raft_log_term(const dsm__raft_log *log, uint64_t index, uint64_t *term
 bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entry *out);
 /* The largest index <= index whose term is <= term: where two logs can agree at the latest (the
  * fast backing-up at the end of section 5.3). */
-uint64_t dsm__raft_log_agreement(const dsm__raft_log *log, uint64_t index, uint64_t term,
-                                 uint64_t *agreed_term);
+uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uint64_t term,
+                                   uint64_t *match_term);
 
 static inline dsm__raft_slot *dsm__raft_log_slot(const dsm__raft_log *log, uint64_t index) {
   return &log->slots[index & (log->slot_capacity - 1)];

@@ -45,7 +45,7 @@ static void acknowledge(ref_raft *raft, const ref_raft_message *m, uint64_t inde
 static void refuse(ref_raft *raft, const ref_raft_message *m) {
   uint64_t from = m->index < raft->log.last ? m->index : raft->log.last;
   uint64_t hint_term;
-  uint64_t hint = ref__raft_log_agreement(&raft->log, from, m->log_term, &hint_term);
+  uint64_t hint = ref__raft_log_consensus(&raft->log, from, m->log_term, &hint_term);
   ref__raft_send_durable(raft, &(ref_raft_message){.kind = REF_RAFT_APPEND_REPLY,
                                                    .target = m->source,
                                                    .term = raft->term,

@@ -161,7 +161,7 @@ static void take_refusal(ref_raft *raft, const ref_raft_message *m) {
     /* No entry with a greater term than the follower's can match. */
     uint64_t from = hint < raft->log.last ? hint : raft->log.last;
     uint64_t term;
-    hint = ref__raft_log_agreement(&raft->log, from, m->log_term, &term);
+    hint = ref__raft_log_consensus(&raft->log, from, m->log_term, &term);
   }
   if (dsm__raft_progress_refused(p, m->index, hint))
     ref__raft_leader_send_append(raft, m->source, true);

@@ -96,17 +96,17 @@ bool ref__raft_log_entry(const ref__raft_log *log, uint64_t index, ref_raft_entr
   return true;
 }
 
-uint64_t ref__raft_log_agreement(const ref__raft_log *log, uint64_t index, uint64_t term,
-                                 uint64_t *agreed_term) {
+uint64_t ref__raft_log_consensus(const ref__raft_log *log, uint64_t index, uint64_t term,
+                                 uint64_t *match_term) {
   for (uint64_t at = index;; at--) {
     uint64_t here;
     if (!ref__raft_log_term(log, at, &here)) {
       /* The entry is compacted or absent, so it may match. */
-      *agreed_term = 0;
+      *match_term = 0;
       return at;
     }
     if (here <= term || at == 0) {
-      *agreed_term = here;
+      *match_term = here;
       return at;
     }
   }

@@ -42,8 +42,8 @@ bool ref__raft_log_term(const ref__raft_log *log, uint64_t index, uint64_t *term
 bool ref__raft_log_entry(const ref__raft_log *log, uint64_t index, ref_raft_entry *out);
 /* Returns the largest index <= `index` whose term is <= `term`. Two logs cannot match beyond it
  * (end of section 5.3). */
-uint64_t ref__raft_log_agreement(const ref__raft_log *log, uint64_t index, uint64_t term,
-                                 uint64_t *agreed_term);
+uint64_t ref__raft_log_consensus(const ref__raft_log *log, uint64_t index, uint64_t term,
+                                 uint64_t *match_term);
 bool ref__raft_log_valid(const ref__raft_log *log);
 
 static inline ref__raft_slot *ref__raft_log_slot(const ref__raft_log *log, uint64_t index) {

@@ -197,7 +197,7 @@ static unsigned origin(const dsm_space *space, const dsm_group *group, unsigned 
 static bool passes(dsm_call *call, const dsm_group *group, unsigned replica, const dsm_op *record,
                    uint64_t *due_ns) {
   const dsm_space *space = call->space;
-  if (dsm_links_clean(space) || dsm_group_agreed(group)) return true;
+  if (dsm_links_clean(space) || dsm_group_uses_consensus(group)) return true;
   unsigned from = origin(space, group, record->log), to = dsm_group_node(space, group, replica);
   uint64_t bytes = sizeof record->copy;
   if (record->flags & DSM_OP_ELSEWHERE) bytes += dsm_payload_bytes(call, group, record->payload);
@@ -209,7 +209,8 @@ static bool passes(dsm_call *call, const dsm_group *group, unsigned replica, con
 static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                          dsm_follow *self, uint64_t *end) {
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], end));
-  if (!dsm_group_agreed(group) || self->any_link || dsm_links_clean(call->space)) return DSM_OK;
+  if (!dsm_group_uses_consensus(group) || self->any_link || dsm_links_clean(call->space))
+    return DSM_OK;
   bool ok;
   uint64_t known = dsm_sync_get(call->space, &group->replicas[replica].state->member.known, &ok);
   if (!ok || known >= *end) return DSM_OK;

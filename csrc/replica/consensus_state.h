@@ -26,9 +26,9 @@ typedef struct dsm_consensus_shm {
   dsm_atomic_u32 waiters_high; /* no entry of `waiters` at or above this index was ever used */
   dsm_atomic_u32 store_full;   /* 1: the member cannot save its state because the store is full */
   uint64_t reserved[6];
-  dsm_atomic_u64 journal_end; /* sealed (agreement/journal.h) */
-  dsm_atomic_u64 spilled;     /* sealed (agreement/journal.h) */
-  dsm_atomic_u64 decision;    /* first seat only (agreement/decision_record.h) */
+  dsm_atomic_u64 journal_end; /* sealed (consensus/journal.h) */
+  dsm_atomic_u64 spilled;     /* sealed (consensus/journal.h) */
+  dsm_atomic_u64 decision;    /* first seat only (consensus/decision_record.h) */
   uint64_t reserved_too[5];
   dsm_atomic_u64 decisions[2][DSM_DECISION_WORDS];
   dsm_waiter_shm waiters[DSM_WAITERS_MAX];

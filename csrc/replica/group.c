@@ -47,9 +47,9 @@ dsm_status dsm_group_open(dsm_call *call, uint16_t region, dsm_group *out) {
                      .protocol = record->protocol,
                      .learners = record->learners,
                      .replication_factor = record->replicas};
-  bool ordered = dsm_group_ordered(out), agreed = dsm_group_agreed(out);
-  uint64_t records = ordered && !agreed ? 0 : DSM_OPLOG_SLOTS;
-  if (agreed) records += dsm_consensus_slots(out->protocol);
+  bool ordered = dsm_group_ordered(out), uses_consensus = dsm_group_uses_consensus(out);
+  uint64_t records = ordered && !uses_consensus ? 0 : DSM_OPLOG_SLOTS;
+  if (uses_consensus) records += dsm_consensus_slots(out->protocol);
   out->log_count = ordered ? 1 : out->replica_count;
   memcpy(out->nodes, record->replica_nodes, sizeof out->nodes);
   for (unsigned replica = 0; replica < out->replica_count; replica++) {

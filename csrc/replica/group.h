@@ -81,7 +81,7 @@ static inline bool dsm_group_ordered(const dsm_group *group) {
   return group->level == DSM_LEVEL_SEQUENTIAL;
 }
 
-static inline bool dsm_group_agreed(const dsm_group *group) {
+static inline bool dsm_group_uses_consensus(const dsm_group *group) {
   return DSM_UNLIKELY(group->protocol != DSM_PROTOCOL_DIRECT);
 }
 

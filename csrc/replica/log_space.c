@@ -27,7 +27,8 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
     dsm_follow some = {.limit = ROOM_MADE, .due_ns = UINT64_MAX};
     dsm_status status = dsm_replica_follow(&brief, group, who, &some);
     if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
-    bool unheard = status == DSM_OK && dsm_group_agreed(group); /* its member knows of no more */
+    bool unheard =
+        status == DSM_OK && dsm_group_uses_consensus(group); /* its member knows of no more */
     if ((status == DSM_LOCK_TIMEOUT && !is_stuck(group, log, position, STUCK_NS)) ||
         (unheard && !is_stuck(group, log, position, UNHEARD_NS))) {
       dsm_os_pause(BUSY_US); /* somebody applies just now: sleeping for the lock takes longer */

@@ -234,7 +234,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   /* Both are stored and merged as a whole, also beyond the group's logs. */
   memset(record->sums, 0, sizeof record->sums);
   if (record->operation != DSM_OP_TRANSACTION) memset(record->seen, 0, sizeof record->seen);
-  if (dsm_group_agreed(group)) {
+  if (dsm_group_uses_consensus(group)) {
     DSM_TRY(write_request(call, group, home, record));
     return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
   }
@@ -259,13 +259,14 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
 
 dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                            uint64_t *result) {
-  if (dsm_group_agreed(group) && record->log != 0) DSM_TRY(dsm_request_wait(call, group, record));
+  if (dsm_group_uses_consensus(group) && record->log != 0)
+    DSM_TRY(dsm_request_wait(call, group, record));
   dsm_status status = submit_done(call, group, home, record, result);
   if (status != DSM_RETRY) return status;
   dsm_follow all = DSM_FOLLOW_ALL;
   DSM_TRY(dsm_replica_follow(call, group, home, &all));
   status = submit_done(call, group, home, record, result);
-  if (dsm_group_agreed(group)) update_other_replicas(call->space, group, home);
+  if (dsm_group_uses_consensus(group)) update_other_replicas(call->space, group, home);
   return status;
 }
 
@@ -292,7 +293,7 @@ dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, ui
                     bool *behind) {
   *behind = false;
   /* The request of a killed client takes effect now. If this fails, no such write has returned. */
-  if (dsm_group_agreed(group)) dsm_requests_advance(call, group);
+  if (dsm_group_uses_consensus(group)) dsm_requests_advance(call, group);
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position, tail;
     stamps[log] = 0;

@@ -28,7 +28,7 @@ typedef struct dsm_applied_shm {
 
 #define DSM_PLACE_LOST DSM_SEAL_VALUE_MASK
 
-/* Of an agreed region: the member of its protocol that sits here (agreement/member.h). */
+/* Of an agreed region: the member of its protocol that sits here (consensus/member.h). */
 typedef struct dsm_member_shm {
   dsm_atomic_u64 ordered;      /* sealed: so many requests of this seat are in the ordered log */
   dsm_atomic_u64 known;        /* sealed: so many records of the ordered log its member knows of */

@@ -1,4 +1,4 @@
-# Runs protocols written in Python as members of consensus regions (csrc/agreement/member.h).
+# Runs protocols written in Python as members of consensus regions (csrc/consensus/member.h).
 #
 # A separate driver thread calls them with the GIL, as the simulator does: `step` for each message
 # and `tick` at intervals. A value to be decided arrives as a "propose" message from a client, and
@@ -18,7 +18,7 @@ import pickle
 from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import ClosedError
 
-cdef extern from "agreement/member.h" nogil:
+cdef extern from "consensus/member.h" nogil:
     enum:
         DSM_MESSAGE_BYTES
     size_t DSM_MESSAGE_HEAD_BYTES

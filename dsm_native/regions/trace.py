@@ -17,7 +17,7 @@ from dsm_native._native.queue import QueueCore
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native.exceptions import QueueEmptyError
 
-SLOTS = 4096  # DSM_TRACE_SLOTS in csrc/agreement/trace.h
+SLOTS = 4096  # DSM_TRACE_SLOTS in csrc/consensus/trace.h
 HEAD = struct.Struct("=QQIBBBB")
 LISTEN_NS = 1_000_000_000  # tracing ends this long after the last renewal
 

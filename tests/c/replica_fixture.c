@@ -34,13 +34,13 @@ replica_fixture replica_open(fixture *by, dsm_level level, uint8_t conflict) {
   return open_region(by, level, conflict, DSM_PROTOCOL_DIRECT);
 }
 
-replica_fixture replica_open_agreed(fixture *by) {
+replica_fixture replica_open_consensus(fixture *by) {
   return open_region(by, DSM_LEVEL_SEQUENTIAL, 0, DSM_PROTOCOL_RAFT);
 }
 
 static void agree(replica_fixture *self) {
   dsm_call *call = &self->by->call;
-  if (!dsm_group_agreed(&self->group)) return;
+  if (!dsm_group_uses_consensus(&self->group)) return;
   for (unsigned replica = 0; replica < REPLICAS; replica++) {
     uint64_t tail;
     if (dsm_oplog_tail(call, &self->group.logs[DSM_REQUESTS(replica)], &tail) == DSM_OK)
@@ -57,7 +57,7 @@ static dsm_status submit(replica_fixture *self, unsigned replica, uint64_t numbe
   fixture_key_make(&home, &key, number);
   record->key = key.key;
   dsm_call call = self->by->call;
-  if (dsm_group_agreed(&self->group)) call.wait_ms = 0; /* nobody would agree meanwhile */
+  if (dsm_group_uses_consensus(&self->group)) call.wait_ms = 0; /* nobody would agree meanwhile */
   dsm_status status = dsm_submit(&call, &self->group, replica, record, result);
   while (status == DSM_RETRY) {
     agree(self);

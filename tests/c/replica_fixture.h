@@ -16,7 +16,7 @@ typedef struct replica_fixture {
 /* Opens or makes the region "feed" of that level, with three seats. */
 replica_fixture replica_open(fixture *by, dsm_level level, uint8_t conflict);
 /* The same, for a region whose members agree; all that they are asked for is agreed on at once. */
-replica_fixture replica_open_agreed(fixture *by);
+replica_fixture replica_open_consensus(fixture *by);
 
 /* Changes of a key from a seat; *result is the version, or the sum. */
 dsm_status replica_put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,

@@ -40,7 +40,8 @@ static bool add_and_delete(replica_fixture *feed, unsigned replica) {
 }
 
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
-  return kind->agreed ? replica_open_agreed(by) : replica_open(by, kind->level, kind->conflict);
+  return kind->uses_consensus ? replica_open_consensus(by)
+                              : replica_open(by, kind->level, kind->conflict);
 }
 
 void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from) {

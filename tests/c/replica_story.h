@@ -13,7 +13,7 @@ typedef struct replica_kind {
   const char *name;
   dsm_level level;
   uint8_t conflict;
-  bool agreed;
+  bool uses_consensus;
 } replica_kind;
 
 #define REPLICA_KINDS 5u

@@ -36,7 +36,7 @@ int main(void) {
   snprintf(cluster_name, sizeof cluster_name, "ctest.repair.%d", (int)getpid());
   unsigned stride = rounds_all() ? 1 : 37;
   for (unsigned i = 0; i < REPLICA_KINDS; i++) {
-    if (replica_kinds[i].agreed) continue; /* its repair is that of a sequential region */
+    if (replica_kinds[i].uses_consensus) continue; /* its repair is that of a sequential region */
     for (unsigned at = 1 + i % stride; try_death(&replica_kinds[i], at);) at += stride;
   }
   for (unsigned i = 0; rounds_all() && i < sizeof points / sizeof *points; i++)

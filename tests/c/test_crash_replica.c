@@ -27,7 +27,7 @@ static bool try_death(const replica_kind *kind, unsigned at) {
   crash_child_dies(child);
   crash_child_tell(0);
   /* The fixture's requests to an agreed region wait for no lock, not for a dying one's either. */
-  if (at % 2 && !kind->agreed) replica_story_work(kind, tally, &owner, 1);
+  if (at % 2 && !kind->uses_consensus) replica_story_work(kind, tally, &owner, 1);
   bool killed = crash_child_killed(child);
   replica_story_judge(kind, tally, &owner);
   fixture_close(&owner, true);

@@ -1,5 +1,5 @@
 /* The lock-free side of consensus regions: publishing cuts, waking clients, and the journal. */
-#include "../../csrc/agreement/journal.h"
+#include "../../csrc/consensus/journal.h"
 #include "../../csrc/mem/lock.h"
 #include "../../csrc/replica/request.h"
 #include "../../csrc/replica/waiters.h"
@@ -25,7 +25,7 @@ static void destroy_cluster(fixture *owner) {
 static void requests_are_ordered_as_decided(void) {
   static const unsigned replicas[] = {2, 0, 2, 1, 0, 1};
   fixture owner = create_cluster();
-  dsm_group group = replica_open_agreed(&owner).group;
+  dsm_group group = replica_open_consensus(&owner).group;
   uint64_t counts[3] = {0};
   CHECK_EQUAL(dsm_sync_take(&owner.call, &group.logs[0].sync), DSM_OK);
   for (unsigned i = 0; i < 6; i++) {
@@ -47,7 +47,7 @@ static void requests_are_ordered_as_decided(void) {
 
 static void a_decision_posts_only_its_waiters(void) {
   fixture owner = create_cluster();
-  dsm_group group = replica_open_agreed(&owner).group;
+  dsm_group group = replica_open_consensus(&owner).group;
   dsm_consensus_shm *state = dsm_consensus_state(&group, 1);
   dsm_waiter_shm *first = dsm_waiter_enter(state, DSM_WAIT_DECISION, 1);
   dsm_waiter_shm *second = dsm_waiter_enter(state, DSM_WAIT_DECISION, 2);
@@ -66,7 +66,7 @@ static void a_decision_posts_only_its_waiters(void) {
 /* The journal against a plain array. It is reopened at intervals, as after a kill. */
 static void the_journal_keeps_the_latest_values(uint32_t value_bytes, bool spills) {
   fixture owner = create_cluster();
-  dsm_group group = replica_open_agreed(&owner).group;
+  dsm_group group = replica_open_consensus(&owner).group;
   dsm_space *space = owner.call.space;
   uint64_t latest[NUMBERS] = {0}, value[128], seed;
   uint32_t length;

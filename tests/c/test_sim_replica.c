@@ -62,7 +62,7 @@ static void stamps_only_rise(void) {
 static void changes_arrive(dsm_level level) {
   dsm_sim_start(1);
   fixture owner = world();
-  replica_fixture feed = level ? replica_open(&owner, level, 0) : replica_open_agreed(&owner);
+  replica_fixture feed = level ? replica_open(&owner, level, 0) : replica_open_consensus(&owner);
   uint64_t version, later, sum;
   CHECK_EQUAL(replica_put(&feed, 1, 0, 7, 64, &version), DSM_OK);
   CHECK_EQUAL(replica_get(&feed, 1, 0).seed, 7);
@@ -201,7 +201,7 @@ static void answers_wait(dsm_level level, bool wait) {
 static void requests_are_withdrawn(void) {
   dsm_sim_start(7);
   fixture owner = world();
-  replica_fixture feed = replica_open_agreed(&owner);
+  replica_fixture feed = replica_open_consensus(&owner);
   fixture home = owner;
   fixture_key key;
   uint64_t result;
@@ -261,11 +261,11 @@ static void a_source_has_lost_a_log_too(void) {
 }
 
 /* The logs go round at once, whether a writer is slow or dead; if he comes back he is told. */
-static void outcomes_wait_for_their_writers(bool agreed) {
+static void outcomes_wait_for_their_writers(bool uses_consensus) {
   dsm_sim_start(1);
   fixture owner = world();
-  replica_fixture feed =
-      agreed ? replica_open_agreed(&owner) : replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
+  replica_fixture feed = uses_consensus ? replica_open_consensus(&owner)
+                                        : replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
   dsm_op late = {.operation = DSM_OP_ADD, .argument = 5, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
   uint64_t result, added = 0;
   CHECK_EQUAL(dsm_link_set(&owner.call, 0, 2, &cut), DSM_OK);

@@ -68,14 +68,14 @@ static void try_kind(const replica_kind *kind) {
 }
 
 static void request_large(crash_story *story, fixture *by) {
-  replica_fixture feed = replica_open_agreed(by);
+  replica_fixture feed = replica_open_consensus(by);
   uint64_t result;
   (void)story;
   CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 9000, &result), DSM_OK);
 }
 
 static void overtake(crash_story *story, fixture *by, bool rescued) {
-  replica_fixture feed = replica_open_agreed(by);
+  replica_fixture feed = replica_open_consensus(by);
   uint64_t result;
   (void)story, (void)rescued;
   fixture_retire_dead(by);
@@ -94,7 +94,7 @@ static void try_overtaking(void) {
   fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
-  replica_open_agreed(&owner);
+  replica_open_consensus(&owner);
   crash_story_tell(&story, owner);
   dsm_sim_stop();
 }

@@ -24,8 +24,8 @@ MAY_INCLUDE = {
     "proto": {"proto", "base"},
     "reference": {"reference", "proto", "base"},
     "replica": {"replica", "object", "stripe", "sync", "base", "mem", "os"},
-    "agreement": {
-        "agreement",
+    "consensus": {
+        "consensus",
         "replica",
         "object",
         "stripe",

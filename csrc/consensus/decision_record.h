@@ -6,8 +6,8 @@
  *
  *   I  the word names the step, the seat and the buffer, and the buffer's checksum covers the word
  */
-#ifndef DSM_AGREEMENT_DECISION_RECORD_H
-#define DSM_AGREEMENT_DECISION_RECORD_H
+#ifndef DSM_CONSENSUS_DECISION_RECORD_H
+#define DSM_CONSENSUS_DECISION_RECORD_H
 
 #include "steps.h"
 

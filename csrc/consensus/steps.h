@@ -9,8 +9,8 @@
  * The protocol names a leader. Other members send it their cuts, and propose them themselves after
  * a timeout that grows with the round trip. A read asks a majority of the members.
  */
-#ifndef DSM_AGREEMENT_STEPS_H
-#define DSM_AGREEMENT_STEPS_H
+#ifndef DSM_CONSENSUS_STEPS_H
+#define DSM_CONSENSUS_STEPS_H
 
 #include "member.h"
 

@@ -3,8 +3,8 @@
  * Members put each message into a named queue while a listener renews its deadline, so tracing ends
  * when the listener dies. Without a listener a message costs one load. A slow listener misses some.
  */
-#ifndef DSM_AGREEMENT_TRACE_H
-#define DSM_AGREEMENT_TRACE_H
+#ifndef DSM_CONSENSUS_TRACE_H
+#define DSM_CONSENSUS_TRACE_H
 
 #include "member.h"
 

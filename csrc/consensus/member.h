@@ -15,8 +15,8 @@
  * Such a member returns in the next epoch. Once every member has left the old epoch, all restart
  * without votes from the published cuts. Only the driver's thread may call these functions.
  */
-#ifndef DSM_AGREEMENT_MEMBER_H
-#define DSM_AGREEMENT_MEMBER_H
+#ifndef DSM_CONSENSUS_MEMBER_H
+#define DSM_CONSENSUS_MEMBER_H
 
 #include "../replica/request.h"
 #include "journal.h"

@@ -13,8 +13,8 @@
  *
  * Only the thread that drives the member may call these functions.
  */
-#ifndef DSM_AGREEMENT_JOURNAL_H
-#define DSM_AGREEMENT_JOURNAL_H
+#ifndef DSM_CONSENSUS_JOURNAL_H
+#define DSM_CONSENSUS_JOURNAL_H
 
 #include "../replica/consensus_state.h"
 

@@ -1,6 +1,6 @@
 /* Encodes and decodes Raft's messages between members. A log entry is a cut (member.h). */
-#ifndef DSM_AGREEMENT_RAFT_MESSAGE_H
-#define DSM_AGREEMENT_RAFT_MESSAGE_H
+#ifndef DSM_CONSENSUS_RAFT_MESSAGE_H
+#define DSM_CONSENSUS_RAFT_MESSAGE_H
 
 #include "../proto/raft.h"
 #include "member.h"
