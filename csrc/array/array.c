@@ -65,7 +65,7 @@ void dsm_array_fill_words(const dsm_array *array) {
     dsm_store_relaxed_u64(&dsm_array_session(array, i)->state,
                           dsm_seal(0, dsm_array_session_salt(array, i)));
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++)
-    dsm_store_relaxed_u64(&dsm_array_tile(array, tile)->stamp,
+    dsm_store_relaxed_u64(&dsm_array_tile(array, tile)->sequence,
                           dsm_seal(0, dsm_array_tile_salt(array, tile)));
 }
 

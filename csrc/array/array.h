@@ -57,10 +57,10 @@ _Static_assert(sizeof(dsm_array_header_shm) == 616, "the description follows at 
 
 /* One tile: a run of rows that is taken as a whole. */
 typedef struct dsm_array_tile_shm {
-  dsm_atomic_u32 lock;   /* session + 1 of who has it, and DSM_ARRAY_AWAITED; 0: free */
-  dsm_atomic_u32 torn;   /* pid of a writer that was killed in it and left no image; 0: whole */
-  dsm_atomic_u64 stamp;  /* sealed; odd while it is held for writing, grows with every change */
-  dsm_atomic_u32 imaged; /* 1: the undo image has memory here */
+  dsm_atomic_u32 lock;     /* session + 1 of who has it, and DSM_ARRAY_AWAITED; 0: free */
+  dsm_atomic_u32 torn;     /* pid of a writer that was killed in it and left no image; 0: whole */
+  dsm_atomic_u64 sequence; /* sealed; odd while it is held for writing, grows with every change */
+  dsm_atomic_u32 imaged;   /* 1: the undo image has memory here */
   uint32_t reserved;
   uint64_t reserved_words[5];
 } dsm_array_tile_shm;
@@ -167,8 +167,8 @@ static inline uint32_t dsm_array_holder(const dsm_array *array, uint64_t tile) {
 }
 
 /* The stamp of a tile; *ok is false, and the stamp 0, if it does not verify. */
-static inline uint64_t dsm_array_stamp(const dsm_array *array, uint64_t tile, bool *ok) {
-  return dsm_unseal(dsm_load_acquire_u64(&dsm_array_tile(array, tile)->stamp),
+static inline uint64_t dsm_array_sequence(const dsm_array *array, uint64_t tile, bool *ok) {
+  return dsm_unseal(dsm_load_acquire_u64(&dsm_array_tile(array, tile)->sequence),
                     dsm_array_tile_salt(array, tile), ok);
 }
 

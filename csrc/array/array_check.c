@@ -83,13 +83,13 @@ static void check_words(const check *self, uint64_t tile) {
       report_repair(self, "released a tile's lock");
     }
   }
-  uint64_t raw = dsm_load_acquire_u64(&words->stamp);
+  uint64_t raw = dsm_load_acquire_u64(&words->sequence);
   dsm_unseal(raw, dsm_array_tile_salt(array, tile), &ok);
-  if (ok || dsm_load_acquire_u64(&words->stamp) != raw) return;
+  if (ok || dsm_load_acquire_u64(&words->sequence) != raw) return;
   problem(self, "a tile's sequence number is corrupt", tile, raw);
   if (!self->repair) return;
-  uint64_t stamp = (dsm_array_stamp_greatest(array) | 1) + 1;
-  dsm_store_seq_cst_u64(&words->stamp, dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
+  uint64_t sequence = (dsm_array_sequence_max(array) | 1) + 1;
+  dsm_store_seq_cst_u64(&words->sequence, dsm_seal(sequence, dsm_array_tile_salt(array, tile)));
   report_repair(self, "reset a tile's sequence number");
 }
 

@@ -44,23 +44,23 @@ void dsm_array_session_wake(const dsm_array *array, uint32_t session) {
                    UINT32_MAX);
 }
 
-bool dsm_array_stamp_raise(const dsm_array *array, uint64_t tile, bool held) {
+bool dsm_array_sequence_advance(const dsm_array *array, uint64_t tile, bool held) {
   bool ok;
-  dsm_atomic_u64 *word = &dsm_array_tile(array, tile)->stamp;
+  dsm_atomic_u64 *word = &dsm_array_tile(array, tile)->sequence;
   uint64_t salt = dsm_array_tile_salt(array, tile);
-  uint64_t stamp = dsm_unseal(dsm_load_relaxed_u64(word), salt, &ok);
+  uint64_t sequence = dsm_unseal(dsm_load_relaxed_u64(word), salt, &ok);
   if (!ok) return false;
-  stamp = held ? (stamp + 1) | 1 : stamp + (stamp & 1); /* a reader leaves it even */
-  dsm_store_seq_cst_u64(word, dsm_seal(stamp & DSM_SEAL_VALUE_MASK, salt));
+  sequence = held ? (sequence + 1) | 1 : sequence + (sequence & 1); /* a reader leaves it even */
+  dsm_store_seq_cst_u64(word, dsm_seal(sequence & DSM_SEAL_VALUE_MASK, salt));
   return true;
 }
 
-uint64_t dsm_array_stamp_greatest(const dsm_array *array) {
+uint64_t dsm_array_sequence_max(const dsm_array *array) {
   uint64_t greatest = 0;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
     bool ok;
-    uint64_t stamp = dsm_array_stamp(array, tile, &ok);
-    if (stamp > greatest) greatest = stamp;
+    uint64_t sequence = dsm_array_sequence(array, tile, &ok);
+    if (sequence > greatest) greatest = sequence;
   }
   return greatest;
 }
@@ -174,7 +174,7 @@ void dsm_array_unlock(const dsm_array *array, uint64_t tile) {
 static void release_tiles(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   for (uint64_t tile = first; tile <= last; tile++) {
     if (dsm_array_holder(array, tile) != session + 1) continue;
-    dsm_array_stamp_raise(array, tile, false);
+    dsm_array_sequence_advance(array, tile, false);
     DSM_CRASH_POINT("tile.released");
     dsm_array_unlock(array, tile);
   }

@@ -16,10 +16,10 @@ void dsm_array_phase_set(const dsm_array *array, uint32_t session, dsm_array_pha
 void dsm_array_session_wake(const dsm_array *array, uint32_t session);
 
 /* The next odd (held) or even stamp. False if it does not verify: then it stays as it is. */
-bool dsm_array_stamp_raise(const dsm_array *array, uint64_t tile, bool held);
+bool dsm_array_sequence_advance(const dsm_array *array, uint64_t tile, bool held);
 
 /* The greatest of the stamps that verify. */
-uint64_t dsm_array_stamp_greatest(const dsm_array *array);
+uint64_t dsm_array_sequence_max(const dsm_array *array);
 /* DSM_TORN, with tile and pid, if one of these tiles is. */
 dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t first,
                                 uint64_t last);

@@ -10,12 +10,12 @@
 
 typedef struct seen {
   uint32_t holder; /* session + 1, or 0 */
-  uint64_t stamp, state;
+  uint64_t sequence, state;
 } seen;
 
 static seen look(const dsm_array *array, uint64_t tile) {
   const dsm_array_tile_shm *words = dsm_array_tile(array, tile);
-  seen found = {.stamp = dsm_load_acquire_u64(&words->stamp)};
+  seen found = {.sequence = dsm_load_acquire_u64(&words->sequence)};
   found.holder = dsm_array_holder(array, tile);
   if (found.holder >= 1 && found.holder <= DSM_ARRAY_SESSIONS)
     found.state = dsm_load_acquire_u64(&dsm_array_session(array, found.holder - 1)->state);
@@ -23,7 +23,8 @@ static seen look(const dsm_array *array, uint64_t tile) {
 }
 
 static bool same(seen left, seen right) {
-  return left.holder == right.holder && left.stamp == right.stamp && left.state == right.state;
+  return left.holder == right.holder && left.sequence == right.sequence &&
+         left.state == right.state;
 }
 
 /* Bytes of the tile that must come from the image, a copy: [*from, *to), empty if none. */
@@ -89,7 +90,7 @@ static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t
                                 uint64_t last) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
   bool ok = dsm_array_trusted(array);
-  for (uint64_t tile = first; tile <= last && ok; tile++) dsm_array_stamp(array, tile, &ok);
+  for (uint64_t tile = first; tile <= last && ok; tile++) dsm_array_sequence(array, tile, &ok);
   return ok ? DSM_OK
             : dsm_fail(call, DSM_CORRUPT, "the array's primary replica is corrupt", -1, -1, first,
                        last);
@@ -124,7 +125,7 @@ dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
 
 uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile) {
   bool ok;
-  return dsm_array_stamp(array, tile, &ok) >> 1;
+  return dsm_array_sequence(array, tile, &ok) >> 1;
 }
 
 void dsm_array_usage_read(const dsm_array *array, dsm_array_usage *out) {

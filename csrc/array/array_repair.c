@@ -22,12 +22,12 @@ typedef struct repair {
 } repair;
 
 /* Stamps that do not verify, and of those the ones that are zero. */
-static uint64_t stamps_unsound(const dsm_array *array, uint64_t *zero) {
+static uint64_t sequences_invalid(const dsm_array *array, uint64_t *zero) {
   uint64_t unsound = 0;
   *zero = 0;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
     bool ok;
-    uint64_t raw = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->stamp);
+    uint64_t raw = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->sequence);
     dsm_unseal(raw, dsm_array_tile_salt(array, tile), &ok);
     unsound += !ok;
     *zero += raw == 0;
@@ -37,7 +37,7 @@ static uint64_t stamps_unsound(const dsm_array *array, uint64_t *zero) {
 
 bool dsm_array_words_valid(const dsm_array *array) {
   uint64_t zero;
-  bool hold = stamps_unsound(array, &zero) == 0;
+  bool hold = sequences_invalid(array, &zero) == 0;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++)
     hold &= dsm_array_holder(array, tile) <= DSM_ARRAY_SESSIONS;
   return hold;
@@ -83,7 +83,7 @@ static dsm_status doubt(repair *self) {
 static dsm_status check_primary(repair *self) {
   dsm_array *array = &self->old;
   bool there = array->segments[0].base != NULL;
-  uint64_t zero = 0, unsound = there ? stamps_unsound(array, &zero) : 1;
+  uint64_t zero = 0, unsound = there ? sequences_invalid(array, &zero) : 1;
   bool lost = array->lost & 1;
   if (lost && unsound == 0 && dsm_array_header(array, 0)->magic != DSM_ARRAY_DOUBTED) {
     repair_header(self);
@@ -109,16 +109,16 @@ static dsm_status judge(repair *self) {
 }
 
 /* With the tiles held: stamps that do not verify go on above all others. */
-static void repair_stamps(const repair *self) {
+static void repair_sequences(const repair *self) {
   const dsm_array *array = &self->old;
   if (!self->holds || dsm_array_words_valid(array)) return;
-  uint64_t stamp = (dsm_array_stamp_greatest(array) + 1) | 1;
+  uint64_t sequence = (dsm_array_sequence_max(array) + 1) | 1;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
     bool ok;
-    dsm_array_stamp(array, tile, &ok);
+    dsm_array_sequence(array, tile, &ok);
     if (ok) continue;
-    dsm_store_seq_cst_u64(&dsm_array_tile(array, tile)->stamp,
-                          dsm_seal(stamp, dsm_array_tile_salt(array, tile)));
+    dsm_store_seq_cst_u64(&dsm_array_tile(array, tile)->sequence,
+                          dsm_seal(sequence, dsm_array_tile_salt(array, tile)));
     self->done->copies++;
   }
 }
@@ -224,8 +224,8 @@ static void carry_words(const repair *self) {
       dsm_store_relaxed_u32(&to->imaged, image_stays ? dsm_load_relaxed_u32(&from->imaged) : 0);
     if (!(self->fresh & 1)) continue;
     uint64_t salt = dsm_array_tile_salt(old, tile);
-    uint64_t stamp = dsm_unseal(dsm_load_relaxed_u64(&from->stamp), salt, &ok);
-    dsm_store_relaxed_u64(&to->stamp, dsm_seal((stamp | 1) + 1, salt));
+    uint64_t sequence = dsm_unseal(dsm_load_relaxed_u64(&from->sequence), salt, &ok);
+    dsm_store_relaxed_u64(&to->sequence, dsm_seal((sequence | 1) + 1, salt));
     dsm_store_relaxed_u32(&to->torn, dsm_load_relaxed_u32(&from->torn));
   }
   if ((self->fresh & 1) && !(old->lost & 1) && dsm_array_is_raw(old)) dsm_array_raw(new);
@@ -272,7 +272,7 @@ static dsm_status replace(repair *self) {
   if (!self->fresh && dsm_array_words_valid(&self->old)) return DSM_OK;
   DSM_TRY(hold(self));
   DSM_CRASH_POINT("repair.held");
-  repair_stamps(self);
+  repair_sequences(self);
   if (!self->fresh) return DSM_OK;
   if (self->holds) carry_words(self);
   repair_blocks(self);

@@ -130,7 +130,7 @@ static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_ar
 static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
                             uint64_t tile) {
   DSM_TRY(lock_tile(call, array, block, tile));
-  bool sound = dsm_array_stamp_raise(array, tile, true);
+  bool sound = dsm_array_sequence_advance(array, tile, true);
   DSM_CRASH_POINT("tile.stamped");
   if (sound || block->holds) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "a tile's sequence number is corrupt", -1, -1, tile, 0);
@@ -204,9 +204,9 @@ static dsm_status look_at_tiles(dsm_call *call, const dsm_array *array, dsm_arra
     /* Withdrawn first: the writer may be waiting for us. */
     dsm_array_phase_set(array, block->session, DSM_ARRAY_CLAIMED);
     dsm_array_session_wake(array, block->session);
-    uint64_t stamp = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->stamp);
-    block->writers_met += stamp != block->stamp_met;
-    block->stamp_met = stamp;
+    uint64_t sequence = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->sequence);
+    block->writers_met += sequence != block->awaited_sequence;
+    block->awaited_sequence = sequence;
     dsm_status status = await_tile(call, array, tile, word, until, false);
     return status == DSM_OK ? DSM_RETRY : status;
   }

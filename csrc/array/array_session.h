@@ -59,8 +59,8 @@ typedef struct dsm_array_block {
   uint64_t first, last; /* tiles */
   uint64_t low, high;   /* bytes */
   uint64_t taken;       /* tiles from `first` on that are held */
-  uint64_t stamp_met;   /* of the tile that a reader waited for last */
-  uint32_t writers_met; /* how often that was another */
+  uint64_t awaited_sequence; /* of the tile that a reader waited for last */
+  uint32_t writers_met;      /* how often that was another */
 } dsm_array_block;
 
 /* A block over the bytes [low, high); an empty range takes no tile. */

@@ -35,7 +35,7 @@ cdef extern from "node/registry.h" nogil:
 cdef extern from *:
     """
     #include "node/spawner.h"
-    static inline bool dsm__stamped(const dsm_space *space) {
+    static inline bool dsm__has_stamps(const dsm_space *space) {
       return dsm_load_acquire_u64(&dsm_space_control(space)->clock) != 0;
     }
     static inline bool dsm__untended(const dsm_space *space) {
@@ -44,7 +44,7 @@ cdef extern from *:
     }
     """
     bint dsm__untended(const dsm_space *space) noexcept nogil
-    bint dsm__stamped(const dsm_space *space) noexcept nogil
+    bint dsm__has_stamps(const dsm_space *space) noexcept nogil
 
 
 cdef double seconds_of(object timeout) except? -1:
@@ -65,9 +65,9 @@ cdef object take = None
 cdef object handed = None
 
 
-cdef inline bint stamped(Handle handle) noexcept:
+cdef inline bint has_stamps(Handle handle) noexcept:
     # Whether there is anything to hand over. That the handle is closed, the call itself will tell.
-    return handle.cluster != NULL and dsm__stamped(handle.space)
+    return handle.cluster != NULL and dsm__has_stamps(handle.space)
 
 
 def on_handover(giving, taking, handing):
@@ -80,13 +80,13 @@ def on_handover(giving, taking, handing):
 def give_by(Handle handle, *by):
     """Before others go on by what `by` names."""
     handle_ready(handle)
-    if give is not None and stamped(handle):
+    if give is not None and has_stamps(handle):
         give(handle, *by)
 
 
 def take_by(Handle handle, bint died, *by):
     """After we could go on by it."""
-    if take is not None and stamped(handle):
+    if take is not None and has_stamps(handle):
         take(handle, died, *by)
 
 
@@ -225,12 +225,12 @@ cdef class SyncCore:
 
     cdef int gives(self) except -1:
         # Whoever is let go on by this sees what we have seen of replicated regions.
-        if give is not None and stamped(self.handle):
+        if give is not None and has_stamps(self.handle):
             give(self.handle, KINDS[self.sync.kind], self.name)
         return 0
 
     cdef int takes_along(self, bint died) except -1:
-        if take is not None and stamped(self.handle):
+        if take is not None and has_stamps(self.handle):
             take(self.handle, died, KINDS[self.sync.kind], self.name)
         return 0
 
@@ -240,7 +240,7 @@ cdef class SyncCore:
 
     cdef object sent(self, object value):
         # What to send in the value's place.
-        if handed is None or not stamped(self.handle):
+        if handed is None or not has_stamps(self.handle):
             return value
         return handed(self.handle, value)
 
