@@ -103,7 +103,7 @@ void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *
 
 /* The protocol cannot continue without its state, so this retries while the journal cannot spill.
  */
-void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes, uint32_t length) {
+void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes, uint32_t length) {
   while (!dsm_member_stops(member)) {
     dsm_status status = dsm_journal_write(&member->journal, number, bytes, length);
     report_store_full(member, status == DSM_STORE_FULL);

@@ -98,7 +98,7 @@ static inline dsm_member_shm *dsm_member_words(const dsm_member *member) {
 }
 
 /* Whether there is something that it must find again. */
-static inline bool dsm_member_has_kept(const dsm_member *member) {
+static inline bool dsm_member_has_saved_state(const dsm_member *member) {
   return dsm_load_relaxed_u32(&dsm_member_words(member)->born) > member->epoch;
 }
 
@@ -128,9 +128,9 @@ void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *
                      uint32_t bytes);
 
 /* Saves a value in the journal. Returns when it is safe, or when dsm_member_stops(). */
-void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes, uint32_t length);
+void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes, uint32_t length);
 
-static inline dsm_status dsm_member_kept(dsm_member *member, uint32_t number, void *bytes,
+static inline dsm_status dsm_member_load(dsm_member *member, uint32_t number, void *bytes,
                                          uint32_t capacity, uint32_t *length) {
   return dsm_journal_read(&member->journal, number, bytes, capacity, length);
 }

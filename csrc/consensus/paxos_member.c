@@ -26,12 +26,12 @@
 #define REMIND_US 100000u /* a leader tells again what was chosen, for who has missed it */
 #define OWN_MAX 8u
 
-enum { KEPT_ACCEPTOR = 1 };
+enum { SAVED_ACCEPTOR = 1 };
 
-typedef struct kept_acceptor {
+typedef struct saved_acceptor {
   uint64_t incarnation;
   dsm_acceptor acceptor;
-} kept_acceptor;
+} saved_acceptor;
 
 typedef struct paxos_state {
   dsm_steps steps;
@@ -68,8 +68,8 @@ static unsigned leader_of(const dsm_member *member) {
 
 static void keep(dsm_member *member) {
   const paxos_state *self = member->state;
-  kept_acceptor kept = {self->identity.incarnation, self->acceptor};
-  dsm_member_keep(member, KEPT_ACCEPTOR, &kept, sizeof kept);
+  saved_acceptor saved = {self->identity.incarnation, self->acceptor};
+  dsm_member_save(member, SAVED_ACCEPTOR, &saved, sizeof saved);
 }
 
 static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t count) {
@@ -196,16 +196,16 @@ static void paxos_close(dsm_member *member) {
 }
 
 static dsm_status load(dsm_member *member, paxos_state *self) {
-  kept_acceptor kept = {0};
+  saved_acceptor saved = {0};
   uint32_t length;
   dsm_status status = DSM_OK;
-  if (dsm_member_has_kept(member))
-    status = dsm_member_kept(member, KEPT_ACCEPTOR, &kept, sizeof kept, &length);
+  if (dsm_member_has_saved_state(member))
+    status = dsm_member_load(member, SAVED_ACCEPTOR, &saved, sizeof saved, &length);
   if (status == DSM_NOT_FOUND) status = DSM_NO_REPLICAS;
-  self->acceptor = kept.acceptor;
+  self->acceptor = saved.acceptor;
   self->identity = (dsm_proposer_identity){.node = member->replica,
-                                           .incarnation = (uint32_t)kept.incarnation + 1};
-  self->steps.asking.ticket = (kept.incarnation + 1) << 32;
+                                           .incarnation = (uint32_t)saved.incarnation + 1};
+  self->steps.asking.ticket = (saved.incarnation + 1) << 32;
   return status;
 }
 

@@ -19,16 +19,16 @@
 #define TURN_US 5000u  /* for each of those who may take a dead leader's place */
 #define FRESH_US 1000u /* between looks whether the members of a new region are there */
 
-enum { KEPT_VOTE = 1, KEPT_SNAPSHOT = 2, KEPT_ENTRIES = 16 };
+enum { SAVED_VOTE = 1, SAVED_SNAPSHOT = 2, SAVED_ENTRIES = 16 };
 
-typedef struct kept_vote {
+typedef struct saved_vote {
   uint64_t term, vote;
-} kept_vote;
+} saved_vote;
 
-typedef struct kept_entry {
+typedef struct saved_entry {
   uint64_t index, term, cut, kind;
   uint64_t before; /* term of the entry before: what it follows no more was cut off */
-} kept_entry;
+} saved_entry;
 
 typedef struct raft_state {
   dsm_raft *raft;
@@ -45,11 +45,12 @@ typedef struct raft_state {
  */
 
 static void keep_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_entry *entry) {
-  kept_entry kept = {.index = entry->index, .term = entry->term, .kind = entry->kind};
-  dsm_raft_term_at(raft, entry->index - 1, &kept.before);
-  if (entry->payload_bytes == sizeof kept.cut) memcpy(&kept.cut, entry->payload, sizeof kept.cut);
-  dsm_member_keep(member, KEPT_ENTRIES + (uint32_t)(entry->index % LOG_ENTRIES), &kept,
-                  sizeof kept);
+  saved_entry saved = {.index = entry->index, .term = entry->term, .kind = entry->kind};
+  dsm_raft_term_at(raft, entry->index - 1, &saved.before);
+  if (entry->payload_bytes == sizeof saved.cut)
+    memcpy(&saved.cut, entry->payload, sizeof saved.cut);
+  dsm_member_save(member, SAVED_ENTRIES + (uint32_t)(entry->index % LOG_ENTRIES), &saved,
+                  sizeof saved);
 }
 
 /* Discards the entries that the snapshot has replaced. */
@@ -58,18 +59,18 @@ static void discard_entries(dsm_member *member, const raft_state *self) {
   uint64_t index = self->snapshot.index + 1;
   while (dsm_raft_entry_at(self->raft, index, &entry)) index++;
   for (; index <= self->snapshot.index + LOG_ENTRIES; index++)
-    dsm_journal_discard(&member->journal, KEPT_ENTRIES + (uint32_t)(index % LOG_ENTRIES));
+    dsm_journal_discard(&member->journal, SAVED_ENTRIES + (uint32_t)(index % LOG_ENTRIES));
 }
 
 static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
   if (out->persist_vote) {
     dsm_raft_state state;
     dsm_raft_state_get(self->raft, &state);
-    kept_vote vote = {state.term, state.vote};
-    dsm_member_keep(member, KEPT_VOTE, &vote, sizeof vote);
+    saved_vote vote = {state.term, state.vote};
+    dsm_member_save(member, SAVED_VOTE, &vote, sizeof vote);
   }
   if (out->persist_snapshot) {
-    dsm_member_keep(member, KEPT_SNAPSHOT, &self->snapshot, sizeof self->snapshot);
+    dsm_member_save(member, SAVED_SNAPSHOT, &self->snapshot, sizeof self->snapshot);
     discard_entries(member, self);
   }
   for (uint64_t i = out->persist_first; out->persist_entries && i <= out->persist_last; i++) {
@@ -79,17 +80,17 @@ static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs
 }
 
 static dsm_status load(dsm_member *member, raft_state *self) {
-  kept_vote vote;
-  kept_entry kept;
+  saved_vote vote;
+  saved_entry saved;
   uint32_t length;
   uint64_t last_term = 0, index = 0;
-  self->fresh = !dsm_member_has_kept(member);
+  self->fresh = !dsm_member_has_saved_state(member);
   if (self->fresh) return DSM_OK;
-  dsm_status status = dsm_member_kept(member, KEPT_VOTE, &vote, sizeof vote, &length);
+  dsm_status status = dsm_member_load(member, SAVED_VOTE, &vote, sizeof vote, &length);
   if (status == DSM_NOT_FOUND) return DSM_NO_REPLICAS; /* a vote is the first thing that is kept */
   DSM_TRY(status);
   DSM_TRY(dsm_raft_load_vote(self->raft, vote.term, (uint8_t)vote.vote));
-  status = dsm_member_kept(member, KEPT_SNAPSHOT, &self->snapshot, sizeof self->snapshot, &length);
+  status = dsm_member_load(member, SAVED_SNAPSHOT, &self->snapshot, sizeof self->snapshot, &length);
   if (status == DSM_OK) {
     dsm_raft_snapshot snapshot = {self->snapshot.index, self->snapshot.term};
     DSM_TRY(dsm_raft_load_snapshot(self->raft, &snapshot));
@@ -100,13 +101,13 @@ static dsm_status load(dsm_member *member, raft_state *self) {
     return status;
   }
   for (index++;; index++) {
-    status = dsm_member_kept(member, KEPT_ENTRIES + (uint32_t)(index % LOG_ENTRIES), &kept,
-                             sizeof kept, &length);
+    status = dsm_member_load(member, SAVED_ENTRIES + (uint32_t)(index % LOG_ENTRIES), &saved,
+                             sizeof saved, &length);
     if (status == DSM_NOT_FOUND) return DSM_OK;
     DSM_TRY(status);
-    if (kept.index != index || kept.before != last_term) return DSM_OK;
-    last_term = kept.term;
-    dsm_raft_entry entry = dsm_raft_cut_entry(index, kept.term, kept.kind, &kept.cut);
+    if (saved.index != index || saved.before != last_term) return DSM_OK;
+    last_term = saved.term;
+    dsm_raft_entry entry = dsm_raft_cut_entry(index, saved.term, saved.kind, &saved.cut);
     DSM_TRY(dsm_raft_load_entry(self->raft, &entry));
   }
 }

@@ -103,7 +103,7 @@ bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
   return owner_ended(cluster) && !dsm_lifetime_hand_over(cluster);
 }
 
-bool dsm_lifetime_kept(const dsm_cluster *cluster) {
+bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
   return dsm_lifetime_linger_ms(&cluster->space) >= DSM_LINGER_SERVED ||
          dsm_os_file_locked(&cluster->space.control, KEEPING);
 }
@@ -119,7 +119,7 @@ static bool due(const dsm_cluster *cluster) {
 
 bool dsm_lifetime_over(const dsm_cluster *cluster) {
   return dsm_header_guard_detached(&cluster->guard, &cluster->space) &&
-         !dsm_lifetime_kept(cluster) && due(cluster);
+         !dsm_lifetime_needs_nodes(cluster) && due(cluster);
 }
 
 bool dsm_lifetime_expired(const dsm_cluster *cluster) {

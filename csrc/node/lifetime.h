@@ -41,7 +41,7 @@ bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
 /* By the owner, before he leaves without ending it: true if somebody else keeps the cluster. */
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster);
 /* Whether nodes are of use: somebody keeps the cluster, or it is to stay without. */
-bool dsm_lifetime_kept(const dsm_cluster *cluster);
+bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster);
 /* Whether the time has come to end a cluster that nobody keeps: for a node; for who finds none. */
 bool dsm_lifetime_over(const dsm_cluster *cluster);
 bool dsm_lifetime_expired(const dsm_cluster *cluster);

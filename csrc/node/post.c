@@ -99,14 +99,15 @@ static bool hold_back(dsm_post *post, const dsm_message *message) {
       dsm_link_passed(post->space, message->node, post->node, message->sent_ns, message->sent_ns,
                       &due_ns))
     return false;
-  held *kept = due_ns == UINT64_MAX || post->held_count == HELD_MAX ? NULL : malloc(sizeof *kept);
-  if (!kept) return true; /* cut, or lost for want of room */
-  kept->due_ns = due_ns;
-  memcpy(&kept->message, message, message->bytes);
+  held *delayed =
+      due_ns == UINT64_MAX || post->held_count == HELD_MAX ? NULL : malloc(sizeof *delayed);
+  if (!delayed) return true; /* cut, or lost for want of room */
+  delayed->due_ns = due_ns;
+  memcpy(&delayed->message, message, message->bytes);
   held **place = &post->held;
   while (*place && (*place)->due_ns <= due_ns) place = &(*place)->next;
-  kept->next = *place;
-  *place = kept;
+  delayed->next = *place;
+  *place = delayed;
   post->held_count++;
   return true;
 }

@@ -58,14 +58,14 @@ static bool takes_stripes(dsm_call *call, unsigned node, uint64_t lost) {
 }
 
 /* The route without the node and the lost: others that are up take the last places, as far
- * as there are. *kept: how many of the old ones are left. */
+ * as there are. *survivors: how many of the old ones are left. */
 static uint32_t choose(dsm_call *call, const dsm_route *route, uint64_t gone, uint32_t stripe,
-                       uint8_t *nodes, uint32_t *kept) {
+                       uint8_t *nodes, uint32_t *survivors) {
   uint32_t count = 0;
   uint64_t used = gone;
   for (uint32_t i = 0; i < route->count; i++)
     if (!(gone >> route->nodes[i] & 1)) nodes[count++] = route->nodes[i];
-  *kept = count;
+  *survivors = count;
   for (uint32_t i = 0; i < count; i++) used |= 1ull << nodes[i];
   for (uint32_t i = 0; i < call->space->node_count && count < route->count; i++) {
     unsigned other = (stripe + i) % call->space->node_count;
@@ -86,21 +86,21 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
                          uint64_t lost, dsm_event *done) {
   dsm_route route;
   uint8_t nodes[DSM_REPLICAS_MAX + 1];
-  uint32_t kept;
+  uint32_t survivors;
   DSM_TRY(route_of(call, stripe, &route));
   if (!dsm_route_names(&route, node)) return DSM_OK;
-  uint32_t count = choose(call, &route, lost | 1ull << node, stripe, nodes, &kept);
+  uint32_t count = choose(call, &route, lost | 1ull << node, stripe, nodes, &survivors);
   if (count == 0)
     return dsm_fail(call, DSM_STORE_FULL, "there is no other node", (int)node, stripe, 0, 0);
-  if (loss != DSM_LOSS_UNNAMED && (kept == 0 || loss == DSM_LOSS_ASKED)) {
+  if (loss != DSM_LOSS_UNNAMED && (survivors == 0 || loss == DSM_LOSS_ASKED)) {
     /* What can be found there is; the loss of the rest is noted. */
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
     if (dsm_stripe_repair(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
   }
   dsm_move move;
-  bool arrived = false, only_copy = kept == 0 && loss != DSM_LOSS_UNNAMED;
+  bool arrived = false, only_copy = survivors == 0 && loss != DSM_LOSS_UNNAMED;
   dsm_move_begin(&move, stripe, nodes, count, only_copy ? 0 : lost);
-  move.salvages = kept == 0;
+  move.salvages = survivors == 0;
   for (uint32_t step = 0; !arrived && step < STEPS_MAX; step++) {
     DSM_TRY(dsm_move_step(call, &move, &arrived));
     DSM_CRASH_POINT("rebuild.step");

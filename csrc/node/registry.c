@@ -187,8 +187,8 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
     dsm_sync_close_all(call, participant);
     dsm_mailboxes_forget(dsm_space_mailboxes(call->space), participant);
     DSM_CRASH_POINT("registry.unpinned");
-    bool kept = kind == DSM_PARTICIPANT_NODE || kind == DSM_PARTICIPANT_OWNER;
-    dsm_store_release_u32(&slot->kind, kept ? DSM_PARTICIPANT_DEAD : DSM_PARTICIPANT_FREE);
+    bool retains_slot = kind == DSM_PARTICIPANT_NODE || kind == DSM_PARTICIPANT_OWNER;
+    dsm_store_release_u32(&slot->kind, retains_slot ? DSM_PARTICIPANT_DEAD : DSM_PARTICIPANT_FREE);
     *retired = true;
   }
   dsm_registry_drop(call);

@@ -153,7 +153,7 @@ void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns) 
     if (next->process.pid) tend(call, node, next, now_ns);
     if (!next->process.pid && now_ns >= next->start_at_ns && wanted(call, node) &&
         dsm_node_coordinator_absent(call->space, node) &&
-        dsm_registry_ended(call->space, 1 + node) && dsm_lifetime_kept(cluster))
+        dsm_registry_ended(call->space, 1 + node) && dsm_lifetime_needs_nodes(cluster))
       start(self, node, now_ns);
   }
 }

@@ -84,10 +84,10 @@ static dsm_status take_whole(dsm_call *call, dsm_lock_shm *lock) {
 
 /* The route without the nodes that are not to be touched. */
 static dsm_route without(const dsm_route *route, uint64_t lost) {
-  dsm_route kept = {.word = route->word};
+  dsm_route surviving = {.word = route->word};
   for (uint32_t i = 0; i < route->count; i++)
-    if (!(lost >> route->nodes[i] & 1)) kept.nodes[kept.count++] = route->nodes[i];
-  return kept;
+    if (!(lost >> route->nodes[i] & 1)) surviving.nodes[surviving.count++] = route->nodes[i];
+  return surviving;
 }
 
 static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lost,
@@ -127,10 +127,10 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
 static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
                          bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  dsm_route kept = without(route, lost);
+  dsm_route surviving = without(route, lost);
   DSM_TRY(dsm_nodes_whole(call));
   dsm_status status =
-      must_repair ? repair(call, stripe, &kept) : release_reserved(call, stripe, &kept);
+      must_repair ? repair(call, stripe, &surviving) : release_reserved(call, stripe, &surviving);
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_DAMAGE))))
     return status;
@@ -216,6 +216,6 @@ void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
 
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
                              const dsm_route *route) {
-  dsm_route kept = without(route, lost);
-  dsm_stripe_drop(call, stripe, &kept);
+  dsm_route surviving = without(route, lost);
+  dsm_stripe_drop(call, stripe, &surviving);
 }

@@ -173,9 +173,9 @@ static bool swap(plan *self, uint32_t stripe, uint32_t place, uint32_t node) {
   return true;
 }
 
-/* Brings the receiver up to `wanted` of a place, from donors above their `kept`. */
+/* Brings the receiver up to `wanted` of a place, from donors above their `minimum`. */
 static void receive(plan *self, uint32_t place, uint32_t node, uint32_t wanted,
-                    const uint32_t *kept) {
+                    const uint32_t *minimum) {
   rank(self, node);
   for (uint32_t round = 0; round < 2; round++)
     for (uint32_t at = 0; at < self->usable; at++)
@@ -183,7 +183,7 @@ static void receive(plan *self, uint32_t place, uint32_t node, uint32_t wanted,
         if (self->ranks[stripe] != at) continue;
         if (self->load[place][node] >= wanted) return;
         uint32_t donor = self->lists[stripe].nodes[place];
-        if (donor == node || self->load[place][donor] <= kept[donor]) continue;
+        if (donor == node || self->load[place][donor] <= minimum[donor]) continue;
         bool has = place_of(self, stripe, node) < COPIES;
         if (round == 0 && has) swap(self, stripe, place, node);
         if (round == 0 || has) continue;

@@ -49,15 +49,15 @@ void dsm__raft_read_first_commit(dsm_raft *raft) {
 
 void dsm__raft_read_round_confirmed(dsm_raft *raft) {
   uint64_t round = dsm_quorum_committed(raft->config.voters, raft->round_confirmed);
-  uint32_t kept = 0;
+  uint32_t remaining = 0;
   for (uint32_t i = 0; i < raft->read_count; i++) {
     dsm__raft_pending_read read = raft->reads[i];
     if (read.index != 0 && read.round <= round)
       dsm__raft_read_done(raft, read.source, read.context, read.index);
     else
-      raft->reads[kept++] = read;
+      raft->reads[remaining++] = read;
   }
-  raft->read_count = kept;
+  raft->read_count = remaining;
 }
 
 dsm_status dsm_raft_read_index(dsm_raft *raft, uint64_t context, uint64_t now) {

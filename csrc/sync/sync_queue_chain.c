@@ -7,7 +7,7 @@
 #define SLOTS DSM__QUEUE_SLOTS
 #define TURN_BITS 20 /* an end: block | low bits of the number of the 64 positions */
 #define TURN_MASK ((1u << TURN_BITS) - 1)
-#define SPARES_KEPT 8u
+#define SPARES_MAX 8u
 
 _Static_assert(SLOTS == 64, "positions are divided by shifting");
 _Static_assert(DSM__PLACES_PER_BLOCK <= 1u << DSM__PLACE_BITS, "a place's number fits");
@@ -77,7 +77,7 @@ static dsm_status trim(dsm_call *call, const dsm_sync *sync) {
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_TAIL], &tail));
   uint64_t most = ((tail - head) & DSM_SEAL_VALUE_MASK) / SLOTS;
   if (most > DSM_SYNC_BLOCKS_AT_ONCE) most = DSM_SYNC_BLOCKS_AT_ONCE;
-  if (most < SPARES_KEPT) most = SPARES_KEPT;
+  if (most < SPARES_MAX) most = SPARES_MAX;
   for (;;) {
     DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
     if (spares <= most) return DSM_OK;

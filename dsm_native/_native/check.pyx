@@ -51,24 +51,24 @@ cdef extern from "mem/repair_counts.h" nogil:
 # What a check tells is kept as faults while locks are held (I-4: no Python object is made then),
 # and told afterwards; beyond this many they are only counted.
 cdef enum:
-    FAULTS_KEPT = 256
+    FAULTS_MAX = 256
 
 
 cdef struct Faults:
     uint32_t count
     uint32_t repairs
-    dsm_fault kept[FAULTS_KEPT]
-    dsm_fault repaired[FAULTS_KEPT]
+    dsm_fault unrepaired[FAULTS_MAX]
+    dsm_fault repaired[FAULTS_MAX]
 
 
 cdef void keep_fault(void *context, const dsm_fault *told) noexcept nogil:
     cdef Faults *faults = <Faults *>context
     if told.repaired:
-        if faults.repairs < FAULTS_KEPT:
+        if faults.repairs < FAULTS_MAX:
             faults.repaired[faults.repairs] = told[0]
             faults.repairs += 1
-    elif faults.count < FAULTS_KEPT:
-        faults.kept[faults.count] = told[0]
+    elif faults.count < FAULTS_MAX:
+        faults.unrepaired[faults.count] = told[0]
         faults.count += 1
 
 
@@ -84,7 +84,7 @@ def check_segments(Handle handle, bint repair):
     with nogil:
         status = dsm_check(&call.raw, repair, keep_fault, &faults, &report)
     call.check(status, handle.name)
-    texts = [fault_text(&faults.kept[i]) for i in range(faults.count)]
+    texts = [fault_text(&faults.unrepaired[i]) for i in range(faults.count)]
     repairs = [fault_text(&faults.repaired[i]) for i in range(faults.repairs)]
     return (report.stripes, report.objects, report.value_bytes, report.problems,
             report.repaired, texts, repairs, report.broken)
@@ -104,7 +104,7 @@ def check_mapping(ArrayMap seen, bint repair):
     raise_for(status, &call, seen.name)
     whom = f"array {seen.name!r}: "
     return (report.problems, report.repaired,
-            [whom + fault_text(&faults.kept[i]) for i in range(faults.count)],
+            [whom + fault_text(&faults.unrepaired[i]) for i in range(faults.count)],
             [whom + fault_text(&faults.repaired[i]) for i in range(faults.repairs)])
 
 

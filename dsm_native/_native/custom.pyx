@@ -51,13 +51,13 @@ cdef extern from "consensus/member.h" nogil:
         void (*died)(dsm_member *member, unsigned replica, uint64_t now_us) noexcept
     void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
                          uint32_t bytes) noexcept
-    void dsm_member_keep(dsm_member *member, uint32_t number, const void *bytes,
+    void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes,
                          uint32_t length) noexcept
-    dsm_status dsm_member_kept(dsm_member *member, uint32_t number, void *bytes, uint32_t room,
+    dsm_status dsm_member_load(dsm_member *member, uint32_t number, void *bytes, uint32_t room,
                                uint32_t *length) noexcept
     void dsm_member_decide(dsm_member *member, dsm_cut cut) noexcept
     void dsm_member_publish(dsm_member *member) noexcept
-    bint dsm_member_has_kept(const dsm_member *member) noexcept
+    bint dsm_member_has_saved_state(const dsm_member *member) noexcept
     void dsm_member_fall_silent(dsm_member *member) noexcept
     void dsm_member_answer(dsm_member *member, uint64_t upto) noexcept
     cdef struct dsm_cluster_custom "dsm_cluster":
@@ -68,7 +68,7 @@ cdef extern from "node/cluster_state.h" nogil:
 
 cdef enum:
     WRITE_BYTES = 1 << 16
-    KEPT_BYTES = WRITE_BYTES + 16  # with the rank
+    SAVED_BYTES = WRITE_BYTES + 16  # with the rank
     TICK_US = 10000
 
 cdef object find_factory = None  # (region's number) -> how its protocol is made
@@ -87,17 +87,17 @@ cdef class Speaker:
     cdef uint64_t rank
 
     cdef int begin(self, uint64_t now) except -1:
-        cdef bytearray buffer = bytearray(KEPT_BYTES)
+        cdef bytearray buffer = bytearray(SAVED_BYTES)
         cdef unsigned char[::1] window = buffer
         cdef uint32_t length = 0, number
         cdef dsm_status status
-        if dsm_member_has_kept(self.member) and self.member.journal.count == 0:
+        if dsm_member_has_saved_state(self.member) and self.member.journal.count == 0:
             raise RuntimeError("cannot start the member: its saved state is lost; call readmit()")
         saved = []
         self.numbers, self.free = {}, []
         for number in range(self.member.journal.count):
             with nogil:
-                status = dsm_member_kept(self.member, number, &window[0], KEPT_BYTES, &length)
+                status = dsm_member_load(self.member, number, &window[0], SAVED_BYTES, &length)
             if status != DSM_OK:
                 raise RuntimeError(
                     "cannot start the member: part of its saved state is lost; call readmit()")
@@ -131,11 +131,11 @@ cdef class Speaker:
             data = pickle.dumps((rank, key, value))
         cdef const unsigned char *start = data
         cdef uint32_t length = <uint32_t>len(data)
-        if length > KEPT_BYTES:
+        if length > SAVED_BYTES:
             raise ValueError(f"cannot persist {key!r}: the pickle exceeds {WRITE_BYTES:,} bytes; "
                              f"split the value across several keys")
         with nogil:
-            dsm_member_keep(self.member, number, start, length)
+            dsm_member_save(self.member, number, start, length)
         return 0
 
     cdef int send(self, message, list own) except -1:

@@ -54,7 +54,7 @@ cdef class Access:
     cdef Encoded plain
     cdef dsm_part part
     cdef unsigned char scratch[8]
-    cdef object keep, key, kept_key, region, value, buffer
+    cdef object keep, key, stored_key, region, value, buffer
 
     cdef int encode(self, object value, bint allow_pickle) except -1:
         # The value as it is now; changing it later changes nothing.
@@ -430,7 +430,7 @@ cdef class TransactionView:
             return <Access>found
         access = Access.__new__(Access)
         if not encode_ascii_key(key, self.core.handle.space, self.index, &access.raw.key):
-            access.kept_key = encode_sought_key(key, access.scratch, self.core.handle, self.index,
+            access.stored_key = encode_sought_key(key, access.scratch, self.core.handle, self.index,
                                                 &access.raw.key)
         access.key = key
         access.region = self.region_handle

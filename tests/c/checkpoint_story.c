@@ -73,7 +73,7 @@ void checkpoint_story_change(fixture *by, uint32_t step) {
   fixture_require(status == DSM_OK || status == DSM_NOT_FOUND, "a change");
 }
 
-void checkpoint_story_require_nothing_kept(fixture *by) {
+void checkpoint_story_require_nothing_saved(fixture *by) {
   const dsm_space *space = by->call.space;
   const dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
   fixture_require(dsm_load_relaxed_u64(&dsm_space_control(space)->snapshot) == 0, "no cut is open");
@@ -89,7 +89,7 @@ void checkpoint_story_judge(fixture *by, bool retire) {
   cut_take(&later, by);
   checkpoint_story_look(by, now);
   checkpoint_story_require_same(later.sink.items, now, "the next checkpoint holds what there is");
-  checkpoint_story_require_nothing_kept(by);
+  checkpoint_story_require_nothing_saved(by);
   fixture_retire_dead(by);
   for (uint32_t stripe = 0; stripe < CUT_STRIPES; stripe++) move(by, stripe, 0);
   fixture_check_clean(by);

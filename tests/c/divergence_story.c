@@ -49,15 +49,15 @@ round_result divergence_round(replica_fixture *feed, bool recompute) {
 void divergence_require_exact_digests(replica_fixture *feed) {
   const dsm_group *group = &feed->group;
   uint64_t bytes = dsm_digest_cell_bytes(group->replica_count);
-  uint8_t *kept = malloc(group->replica_count * bytes);
+  uint8_t *saved = malloc(group->replica_count * bytes);
   for (unsigned replica = 0; replica < group->replica_count; replica++)
-    memcpy(kept + replica * bytes, group->replicas[replica].digest->cells, bytes);
+    memcpy(saved + replica * bytes, group->replicas[replica].digest->cells, bytes);
   fixture_require(divergence_round(feed, true).repaired == 0, "no difference was hidden");
   for (unsigned replica = 0; replica < group->replica_count; replica++)
-    fixture_require(memcmp(kept + replica * bytes, group->replicas[replica].digest->cells, bytes) ==
-                        0,
-                    "a digest describes its objects");
-  free(kept);
+    fixture_require(
+        memcmp(saved + replica * bytes, group->replicas[replica].digest->cells, bytes) == 0,
+        "a digest describes its objects");
+  free(saved);
 }
 
 void divergence_create(const replica_kind *kind, fixture *by) {

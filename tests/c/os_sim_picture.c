@@ -20,11 +20,11 @@ dsm_sim_picture *dsm_sim_picture_take(void) {
   picture->world = *world;
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     const sim_segment *segment = &world->segments[i];
-    uint64_t count = dsm__sim_pages(segment), kept = 0;
+    uint64_t count = dsm__sim_pages(segment), backed_count = 0;
     if (!segment->base) continue;
-    for (uint64_t page = 0; page < count; page++) kept += segment->backed[page];
+    for (uint64_t page = 0; page < count; page++) backed_count += segment->backed[page];
     picture->backed[i] = malloc(count);
-    picture->pages[i] = malloc(kept * DSM_PAGE_BYTES + 1);
+    picture->pages[i] = malloc(backed_count * DSM_PAGE_BYTES + 1);
     DSM_ASSERT(picture->backed[i] && picture->pages[i]);
     memcpy(picture->backed[i], segment->backed, count);
     uint8_t *at = picture->pages[i];

@@ -184,11 +184,11 @@ static void try_directory(void) {
   CHECK_EQUAL(array_repair_story_make(&owner, 2, true), DSM_OK);
   CHECK_EQUAL(dsm_array_find(&owner.call, "other", 5, &entry, &number), DSM_NOT_FOUND);
   dsm_array_directory_shm *directory = dsm_space_arrays(owner.call.space);
-  dsm_array_entry_shm kept = directory->entries[0];
-  memset(&directory->entries[0], 0, sizeof kept);
+  dsm_array_entry_shm saved = directory->entries[0];
+  memset(&directory->entries[0], 0, sizeof saved);
   CHECK_EQUAL(dsm_array_find(&owner.call, "grid", 4, &entry, &number), DSM_CORRUPT);
   CHECK_EQUAL(dsm_array_find(&owner.call, "other", 5, &entry, &number), DSM_CORRUPT);
-  directory->entries[0] = kept;
+  directory->entries[0] = saved;
   CHECK_EQUAL(dsm_array_find(&owner.call, "grid", 4, &entry, &number), DSM_OK);
   fixture_close(&owner, true);
   dsm_sim_stop();

@@ -48,7 +48,7 @@ static dsm_balance_report step(world *self) {
 }
 
 /* The writer has the stripe for so many steps, and then changes all that is in it. */
-static dsm_balance_report steps_kept_out(world *self, unsigned steps) {
+static dsm_balance_report steps_blocked(world *self, unsigned steps) {
   dsm_route route;
   dsm_balance_report report = {0};
   dsm_sim_process_run(self->writer_pid);
@@ -72,12 +72,12 @@ static void end(world *self) {
   dsm_sim_stop();
 }
 
-static void a_move_ends_although_every_second_step_is_kept_out(void) {
+static void a_move_ends_although_every_second_step_is_blocked(void) {
   world self;
   bool moved = false;
   begin(&self);
   for (unsigned i = 0; i < STEPS_MAX && !moved; i++) {
-    steps_kept_out(&self, 1);
+    steps_blocked(&self, 1);
     moved = step(&self).moved_stripes == 1;
   }
   CHECK(moved);
@@ -87,14 +87,14 @@ static void a_move_ends_although_every_second_step_is_kept_out(void) {
 static void who_keeps_the_stripe_is_named_and_not_waited_for(void) {
   world self;
   begin(&self);
-  dsm_balance_report report = steps_kept_out(&self, STEPS_MAX);
+  dsm_balance_report report = steps_blocked(&self, STEPS_MAX);
   CHECK_EQUAL(report.blocked_by.pid, self.writer_pid);
   CHECK(!self.balancer.moving);
   end(&self);
 }
 
 int main(void) {
-  a_move_ends_although_every_second_step_is_kept_out();
+  a_move_ends_although_every_second_step_is_blocked();
   who_keeps_the_stripe_is_named_and_not_waited_for();
   return check_result("sim_balance");
 }

@@ -91,7 +91,7 @@ static bool try_death(void *context, unsigned at) {
   } else {
     checkpoint_story_require_same(taken.sink.items, self->expected,
                                   "the checkpoint is the instant of its cut");
-    checkpoint_story_require_nothing_kept(&self->taker);
+    checkpoint_story_require_nothing_saved(&self->taker);
     judge(self, true);
   }
   if (self->dead != self->writer_pid) dsm_sim_process_kill(self->writer_pid);
@@ -175,7 +175,7 @@ static void try_full(void) {
   item now[CUT_KEYS];
   checkpoint_story_look(&by, now);
   checkpoint_story_require_same(taken.sink.items, now, "the next one is whole");
-  checkpoint_story_require_nothing_kept(&by);
+  checkpoint_story_require_nothing_saved(&by);
   fixture_close(&by, true);
   dsm_sim_stop();
 }
@@ -196,7 +196,7 @@ static void try_without_pins(void) {
   CHECK(taken.done);
   cut_close(&taken, &by);
   checkpoint_story_require_same(taken.sink.items, then, "what was there at its begin");
-  checkpoint_story_require_nothing_kept(&by);
+  checkpoint_story_require_nothing_saved(&by);
   fixture_close(&by, true);
   dsm_sim_stop();
 }

@@ -191,13 +191,13 @@ static void give_name_back(void *context) {
  * whole, and an item that was put is found by the name that it was put by. */
 static bool try_naming(void *context, unsigned at) {
   bool deletes = *(bool *)context, more;
-  dsm_sync kept, unused, found, other;
+  dsm_sync retained, unused, found, other;
   dsm_sync_item item;
   dsm_sim_process_run(world.owner_pid);
-  CHECK_EQUAL(open_queue(&world.owner, "kept", 0, &kept), DSM_OK);
-  CHECK_EQUAL(dsm_sync_queue_put(&world.owner.call, &kept, 6, "k", 1, &more), DSM_OK);
+  CHECK_EQUAL(open_queue(&world.owner, "kept", 0, &retained), DSM_OK);
+  CHECK_EQUAL(dsm_sync_queue_put(&world.owner.call, &retained, 6, "k", 1, &more), DSM_OK);
   CHECK_EQUAL(open_queue(&world.owner, "unused", 0, &unused), DSM_OK);
-  dsm_sync_close(world.owner.call.space, kept.index);
+  dsm_sync_close(world.owner.call.space, retained.index);
   if (!deletes) dsm_sync_close(world.owner.call.space, unused.index);
   dsm_sim_process_run(world.victim_pid);
   char name[] = "new";
@@ -213,7 +213,7 @@ static bool try_naming(void *context, unsigned at) {
   CHECK_EQUAL(dsm_sync_queue_put(&world.first.call, &found, 6, "x", 1, &more), DSM_OK);
   CHECK_EQUAL(dsm_sync_queue_get(&world.first.call, &other, &item), DSM_RETRY);
   CHECK_EQUAL(open_queue(&world.first, "kept", 0, &other), DSM_OK);
-  CHECK_EQUAL(other.index, kept.index);
+  CHECK_EQUAL(other.index, retained.index);
   CHECK_EQUAL(dsm_sync_queue_get(&world.first.call, &other, &item), DSM_OK);
   CHECK_EQUAL(item.bytes[0], 'k');
   uint32_t count;
@@ -248,13 +248,13 @@ static void delete_and_close(fixture *by, const dsm_sync *sync) {
 /* A kill while deleted objects are freed and their records are reused loses no memory, leaves no
  * old bytes for the next object, and does not touch a neighbor. */
 static bool try_releasing(void *context, unsigned at) {
-  dsm_sync kept, array, queue, next;
+  dsm_sync retained, array, queue, next;
   bool more;
   (void)context;
   fixture *by = &world.owner;
   dsm_sim_process_run(world.owner_pid);
-  CHECK_EQUAL(open_numbered(by, 1, 8, &kept), DSM_OK);
-  kept.heap[0] = 7;
+  CHECK_EQUAL(open_numbered(by, 1, 8, &retained), DSM_OK);
+  retained.heap[0] = 7;
   CHECK_EQUAL(open_queue(by, "deleted", 0, &queue), DSM_OK);
   CHECK_EQUAL(dsm_sync_queue_put(&by->call, &queue, 6, "k", 1, &more), DSM_OK);
   uint64_t before = dsm_sim_backed_bytes() - DSM_SYNC_BLOCK_BYTES;
@@ -276,7 +276,7 @@ static bool try_releasing(void *context, unsigned at) {
   delete_and_close(by, &next);
   dsm_sync_release_deleted(&by->call, next.index);
   CHECK(dsm_sim_backed_bytes() <= before + DSM_PAGE_BYTES); /* the scan backs one page of words */
-  CHECK_EQUAL(kept.heap[0], 7);
+  CHECK_EQUAL(retained.heap[0], 7);
   return left;
 }
 

@@ -86,8 +86,8 @@ void stage_open(stage *self, const scenario *scenario, uint32_t replicas) {
 }
 
 void stage_close(stage *self) {
-  for (uint64_t i = 0; i < self->kept_count; i++) picture_free(&self->kept[i].bytes);
-  free(self->kept);
+  for (uint64_t i = 0; i < self->saved_count; i++) picture_free(&self->saved[i].bytes);
+  free(self->saved);
   picture_lay(&self->before, &self->victim);
   outside_unlink(&self->victim);
   outside_unlink(&self->copy);

@@ -17,13 +17,13 @@ typedef struct step_counts {
 } step_counts;
 
 /* A state kept for later: what recovery will meet, and where the victim was. */
-typedef struct kept_state {
+typedef struct saved_state {
   picture bytes; /* empty if another kept state has the same digest */
   uint64_t step, digest;
   trace_place place;
   uint32_t thread;
   survivor_outcome outcome;
-} kept_state;
+} saved_state;
 
 typedef struct stage {
   outside victim, copy, second; /* the three clusters */
@@ -32,8 +32,8 @@ typedef struct stage {
   world world;
   change change;
   const scenario *scenario;
-  kept_state *kept;
-  uint64_t kept_count, kept_room;
+  saved_state *saved;
+  uint64_t saved_count, saved_capacity;
 } stage;
 
 void stage_open(stage *self, const scenario *scenario, uint32_t replicas);

@@ -67,20 +67,20 @@ static uint64_t recovery_digest(const stage *self) {
 }
 
 static void keep(stage *self, const trace *run, uint64_t digest, bool bytes) {
-  if (self->kept_count == self->kept_room) {
-    self->kept_room = self->kept_room ? self->kept_room * 2 : 64;
-    self->kept = realloc(self->kept, self->kept_room * sizeof *self->kept);
-    if (!self->kept) give_up("out of memory");
+  if (self->saved_count == self->saved_capacity) {
+    self->saved_capacity = self->saved_capacity ? self->saved_capacity * 2 : 64;
+    self->saved = realloc(self->saved, self->saved_capacity * sizeof *self->saved);
+    if (!self->saved) give_up("out of memory");
   }
-  kept_state *state = &self->kept[self->kept_count++];
-  *state = (kept_state){
+  saved_state *state = &self->saved[self->saved_count++];
+  *state = (saved_state){
       .step = run->steps, .place = run->place, .digest = digest, .thread = (uint32_t)run->child};
   if (bytes) picture_copy(&run->shadow, &state->bytes);
 }
 
 static bool seen(const stage *self, uint64_t digest) {
-  for (uint64_t i = 0; i < self->kept_count; i++)
-    if (self->kept[i].digest == digest && self->kept[i].bytes.count) return true;
+  for (uint64_t i = 0; i < self->saved_count; i++)
+    if (self->saved[i].digest == digest && self->saved[i].bytes.count) return true;
   return false;
 }
 
@@ -126,7 +126,7 @@ step_counts step_change(stage *self, step_thoroughness thoroughness) {
     lay_dead(self, &run.shadow, &self->copy, (uint32_t)run.child);
     uint64_t digest = recovery_digest(self);
     keep(self, &run, digest, thoroughness == STEP_LONG || !seen(self, digest));
-    self->kept[self->kept_count - 1].outcome =
+    self->saved[self->saved_count - 1].outcome =
         verify_state(self, &self->copy, "change", run.steps, &counts);
   }
   finish(self, &run, "change", &counts);
@@ -144,8 +144,8 @@ static dsm_status recover(dsm_call *call, const void *context) {
 
 step_counts step_recovery(stage *self) {
   step_counts counts = {0};
-  for (uint64_t i = 0; i < self->kept_count; i++) {
-    const kept_state *from = &self->kept[i];
+  for (uint64_t i = 0; i < self->saved_count; i++) {
+    const saved_state *from = &self->saved[i];
     if (!from->bytes.count) continue;
     trace run = {0};
     lay_dead(self, &from->bytes, &self->copy, from->thread);

@@ -25,20 +25,20 @@ static void count_verdict(step_counts *counts, const char *wrong, survivor_outco
 step_counts step_kill(stage *self) {
   step_counts counts = {0};
   trace run = {0};
-  for (uint64_t i = 0; i < self->kept_count; i++) {
+  for (uint64_t i = 0; i < self->saved_count; i++) {
     survivor_outcome outcome = SAW_OLD;
     picture_lay(&self->before, &self->victim);
     world_value_ready(self->change.target, &self->change.after);
     trace_start(&run, &self->victim, operate, self);
-    trace_run_to(&run, &self->kept[i].place);
+    trace_run_to(&run, &self->saved[i].place);
     uint32_t participant = run.participant;
     trace_kill(&run);
     counts.instructions += run.steps;
     const char *wrong =
         survivor_verify(self->victim.name, &self->world, &self->change, participant, &outcome);
-    if (!wrong && outcome != self->kept[i].outcome) wrong = "the kill and its copy differ";
+    if (!wrong && outcome != self->saved[i].outcome) wrong = "the kill and its copy differ";
     count_verdict(&counts, wrong, outcome);
-    if (wrong) step_report(self, "SIGKILL", self->kept[i].step, wrong);
+    if (wrong) step_report(self, "SIGKILL", self->saved[i].step, wrong);
   }
   trace_close(&run);
   return counts;
