@@ -97,16 +97,16 @@ dsm_status dsm_array_create(dsm_call *call, const dsm_array_geometry_shm *geomet
   *out = (dsm_array){
       .geometry = *geometry, .number = geometry->segment_number, .entry = DSM_ARRAYS_MAX};
   for (uint32_t copy = 0; copy < DSM_ARRAY_COPIES_MAX; copy++) out->segments[copy].handle = -1;
-  dsm_array_geometry_shm *made = &out->geometry;
-  made->cluster_id = call->space->config.cluster_id;
-  made->copies = made->replicas == 1 && made->undo ? 2 : made->replicas;
-  if (made->tile_bytes)
-    made->tile_count = (made->data_bytes + made->tile_bytes - 1) / made->tile_bytes;
+  dsm_array_geometry_shm *created = &out->geometry;
+  created->cluster_id = call->space->config.cluster_id;
+  created->copies = created->replicas == 1 && created->undo ? 2 : created->replicas;
+  if (created->tile_bytes)
+    created->tile_count = (created->data_bytes + created->tile_bytes - 1) / created->tile_bytes;
   if (!dsm_array_lay_out(out, &bytes))
-    return dsm_fail(call, DSM_USAGE, "bytes of an array", -1, -1, made->data_bytes,
+    return dsm_fail(call, DSM_USAGE, "bytes of an array", -1, -1, created->data_bytes,
                     DSM_ARRAY_BYTES_MAX);
   dsm_status status = DSM_OK;
-  for (uint32_t copy = 0; copy < made->copies && status == DSM_OK; copy++)
+  for (uint32_t copy = 0; copy < created->copies && status == DSM_OK; copy++)
     status = dsm_array_create_copy(call, out, copy, description);
   if (status == DSM_OK) dsm_array_fill_words(out);
   if (status != DSM_OK) dsm_array_close(out);

@@ -134,7 +134,7 @@ static dsm_status verify_segment(dsm_call *call, const dsm_os_segment *segment, 
   return DSM_OK;
 }
 
-static bool being_made(const dsm_os_segment *segment) {
+static bool is_being_created(const dsm_os_segment *segment) {
   const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment->base;
   return dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&header->magic) ==
          DSM_MAKING_MAGIC;
@@ -161,7 +161,7 @@ static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
   if (status != DSM_OK)
     return dsm_fail(call, status == DSM_NO_CLUSTER ? DSM_RETRY : status,
                     "node segment cannot be opened", (int)node, -1, 0, 0);
-  status = being_made(out)
+  status = is_being_created(out)
                ? dsm_fail(call, DSM_RETRY, "node segment is being made", (int)node, -1, 0, 0)
                : verify_segment(call, out, node, segment_number);
   if (status != DSM_OK) dsm_os_segment_close(out);

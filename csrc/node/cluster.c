@@ -201,7 +201,7 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
 }
 
 /* What a killed maker has left: nobody but us looks at it. */
-static dsm_status clear_half_made(const dsm_space *space, const char *name) {
+static dsm_status remove_incomplete(const dsm_space *space, const char *name) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   bool removed;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
@@ -218,12 +218,12 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   const dsm_space *space = call->space;
   bool exclusive = dsm_os_file_lock(&space->control, 0, DSM_OS_EXCLUSIVE);
   dsm_status status = check_control(call, cluster, name);
-  if (status == DSM_NO_CLUSTER) return exclusive ? clear_half_made(space, name) : DSM_RETRY;
+  if (status == DSM_NO_CLUSTER) return exclusive ? remove_incomplete(space, name) : DSM_RETRY;
   if (status == DSM_CORRUPT || status == DSM_LAYOUT || status == DSM_USAGE) {
     /* Damaged, of another version or PID namespace: only the presence lock tells. */
     if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
     if (which == DSM_CLEAR_ANY) return DSM_OK;
-    return deserted ? clear_half_made(space, name) : DSM_EXISTS;
+    return deserted ? remove_incomplete(space, name) : DSM_EXISTS;
   }
   DSM_TRY(status); /* our own trouble, which says nothing of it */
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);

@@ -154,9 +154,9 @@ static void destroy(dsm_cluster *cluster, const char *name) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = &cluster->space;
   for (int node = DSM_NODES_MAX - 1; node >= -1; node--) {
-    const dsm_os_segment *made = &space->segments[1 + node];
+    const dsm_os_segment *created = &space->segments[1 + node];
     dsm_segment_name(segment, name, node);
-    if (made->base) dsm_os_segment_unlink_own(segment, made);
+    if (created->base) dsm_os_segment_unlink_own(segment, created);
   }
   dsm__cluster_free(cluster);
 }

@@ -3,8 +3,8 @@
 
 #include "../mem/nodes.h"
 
-static dsm_event made(const dsm_space *space, dsm_event_kind kind, dsm_fact fact,
-                      uint32_t participant, uint32_t incarnation) {
+static dsm_event new_event(const dsm_space *space, dsm_event_kind kind, dsm_fact fact,
+                           uint32_t participant, uint32_t incarnation) {
   const dsm_participant_shm *slot = dsm_space_participant(space, participant);
   bool node = participant >= 1 && participant <= DSM_NODES_MAX;
   return (dsm_event){.kind = kind,
@@ -68,7 +68,7 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
                         : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
                         : has_left(call, participant) ? DSM_EVENT_LEFT
                                                       : DSM_EVENT_DEAD;
-  dsm_event event = made(space, told, DSM_FACT_DEATH, participant, incarnation);
+  dsm_event event = new_event(space, told, DSM_FACT_DEATH, participant, incarnation);
   find(slot, noticed_ns, &event);
   /* From here on nobody is served; one that never served leaves the time of the one before it. */
   if (told != DSM_EVENT_LEFT && dsm_load_relaxed_u32(&slot->ready) == 1)
@@ -94,7 +94,7 @@ dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_numbe
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   if (incarnation) dsm_report_death(call, 1 + node, incarnation, 0);
   if (reported_left(space, node)) return DSM_OK;
-  dsm_event event = made(space, DSM_EVENT_LEFT, DSM_FACT_LEFT, node, incarnation);
+  dsm_event event = new_event(space, DSM_EVENT_LEFT, DSM_FACT_LEFT, node, incarnation);
   event.value = segment_number;
   event.node = (int32_t)node;
   event.pid = 0;
@@ -104,7 +104,7 @@ dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_numbe
 dsm_status dsm_report_repair(dsm_call *call, uint32_t participant, uint32_t incarnation) {
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   dsm_event event =
-      made(call->space, DSM_EVENT_REPAIRED, DSM_FACT_REPAIR, participant, incarnation);
+      new_event(call->space, DSM_EVENT_REPAIRED, DSM_FACT_REPAIR, participant, incarnation);
   if (is_no_member(slot, incarnation) || has_left(call, participant)) return DSM_OK;
   event.amount = dsm_load_relaxed_u32(&slot->repaired);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
@@ -115,7 +115,8 @@ dsm_status dsm_report_exit(dsm_call *call, uint32_t node, uint32_t pid, int32_t 
   uint32_t participant = 1 + node;
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-  dsm_event event = made(call->space, DSM_EVENT_EXITED, DSM_FACT_EXIT, participant, incarnation);
+  dsm_event event =
+      new_event(call->space, DSM_EVENT_EXITED, DSM_FACT_EXIT, participant, incarnation);
   if (event.pid != pid) { /* it ended before it had joined */
     event.fact = DSM_FACT_NONE;
     event.incarnation = 0;
@@ -132,7 +133,7 @@ dsm_status dsm_report_serving(dsm_call *call, uint32_t repaired) {
   /* An id that is used again has had processes of another node. */
   bool first = incarnation == 1 || dsm_load_relaxed_u64(&slot->died_ns) == 0;
   dsm_event_kind kind = first ? DSM_EVENT_JOINED : DSM_EVENT_REPLACED;
-  dsm_event event = made(call->space, kind, DSM_FACT_SERVING, self, incarnation);
+  dsm_event event = new_event(call->space, kind, DSM_FACT_SERVING, self, incarnation);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
   event.amount = repaired;
   return dsm_event_post(call, &event);
@@ -148,8 +149,8 @@ dsm_status dsm_report_suspicion(dsm_call *call, uint32_t participant, uint32_t i
   if (dsm_report_suspected(call->space, participant, incarnation) == suspected) return DSM_OK;
   uint64_t known = dsm_event_known(call->space, DSM_FACT_SUSPICION, participant);
   uint64_t fresh = dsm_suspicion(incarnation, 0);
-  dsm_event event = made(call->space, suspected ? DSM_EVENT_SUSPECTED : DSM_EVENT_CLEARED,
-                         DSM_FACT_SUSPICION, participant, incarnation);
+  dsm_event event = new_event(call->space, suspected ? DSM_EVENT_SUSPECTED : DSM_EVENT_CLEARED,
+                              DSM_FACT_SUSPICION, participant, incarnation);
   event.value = (known > fresh ? known : fresh) + 1;
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
@@ -159,7 +160,8 @@ dsm_status dsm_report_suspicion(dsm_call *call, uint32_t participant, uint32_t i
 
 dsm_status dsm_report_fence(dsm_call *call, uint32_t participant, uint32_t incarnation) {
   if (dsm_event_known(call->space, DSM_FACT_FENCED, participant) >= incarnation) return DSM_OK;
-  dsm_event event = made(call->space, DSM_EVENT_FENCED, DSM_FACT_FENCED, participant, incarnation);
+  dsm_event event =
+      new_event(call->space, DSM_EVENT_FENCED, DSM_FACT_FENCED, participant, incarnation);
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
       since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->heartbeat_ns));

@@ -5,9 +5,9 @@
 #include "follow.h"
 
 #define BUSY_US 50u
-#define STUCK_NS 2000000000ull          /* whoever has the seat in hand is stopped */
-#define UNHEARD_NS 100000000ull         /* a member of an agreed group is cut off */
-#define ROOM_MADE (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
+#define STUCK_NS 2000000000ull            /* whoever has the seat in hand is stopped */
+#define UNHEARD_NS 100000000ull           /* a member of an agreed group is cut off */
+#define SPACE_FREED (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
 
 /* Whether the oldest record that a seat lacks is so old that the log goes on without it. */
 static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t patience) {
@@ -22,9 +22,9 @@ dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
   while (dsm_os_monotonic_ns() < until_ns) {
     DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
     DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &who));
-    if (tail - position <= DSM_OPLOG_SLOTS - ROOM_MADE) return DSM_OK;
+    if (tail - position <= DSM_OPLOG_SLOTS - SPACE_FREED) return DSM_OK;
     dsm_call brief = dsm_call_make(call->space, 0);
-    dsm_follow some = {.limit = ROOM_MADE, .due_ns = UINT64_MAX};
+    dsm_follow some = {.limit = SPACE_FREED, .due_ns = UINT64_MAX};
     dsm_status status = dsm_replica_follow(&brief, group, who, &some);
     if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
     bool unheard =

@@ -134,18 +134,19 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
     return 0
 
 
-cdef object create_segments(ArrayMap made, uint32_t entry, uint64_t segment_number, object asked):
+cdef object create_segments(ArrayMap created, uint32_t entry, uint64_t segment_number,
+                            object asked):
     cdef dsm_array_geometry_shm geometry
-    cdef dsm_call call = dsm_call_make(&made.cluster.space, DSM_LOCK_SLICE_MS)
+    cdef dsm_call call = dsm_call_make(&created.cluster.space, DSM_LOCK_SLICE_MS)
     cdef dsm_status status
     fill_geometry(&geometry, asked, segment_number)
     description = asked["description"].encode()
     cdef const char *text = description
     with nogil:
-        status = dsm_array_create(&call, &geometry, text, &made.array)
-    raise_for(status, &call, made.name)
-    made.mapped = True
-    made.array.entry = entry
+        status = dsm_array_create(&call, &geometry, text, &created.array)
+    raise_for(status, &call, created.name)
+    created.mapped = True
+    created.array.entry = entry
 
 
 cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
@@ -175,7 +176,7 @@ cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) ex
 
 def create_array(Handle handle, str name, asked, timeout=None):
     """The mapping of a new array, zeroed; None if the name exists by now."""
-    cdef ArrayMap made = ArrayMap.make(handle, name)
+    cdef ArrayMap created = ArrayMap.make(handle, name)
     cdef Patience patience = Patience(handle, timeout)
     cdef dsm_status status
     cdef uint32_t entry = 0
@@ -192,18 +193,18 @@ def create_array(Handle handle, str name, asked, timeout=None):
             break
         sleep(PAUSE_S)
     try:
-        create_segments(made, entry, segment_number, asked)
-        publish_entry(made, entry, segment_number)
+        create_segments(created, entry, segment_number, asked)
+        publish_entry(created, entry, segment_number)
     finally:
-        complete_entry(made, entry)
-    return made
+        complete_entry(created, entry)
+    return created
 
 
 def replace_array(ArrayMap old, asked, fill, timeout=None):
     """Puts new segments in the place of `old`, filled by fill(new mapping); without `asked`,
     nothing. The new mapping; False if the name no longer means `old`. Writers and readers of `old`
     are waited for and kept away until it is done."""
-    cdef ArrayMap made = ArrayMap.make(old.handle, old.name)
+    cdef ArrayMap created = ArrayMap.make(old.handle, old.name)
     cdef Patience patience = Patience(old.handle, timeout)
     cdef dsm_status status
     cdef uint64_t segment_number = 0, current = old.array.number
@@ -220,9 +221,9 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
     try:
         block = old.begin(0, old.data_bytes, True, timeout, holds=True)
         if asked is not None:
-            create_segments(made, entry, segment_number, asked)
-            fill(made)
-            made.replicate()
+            create_segments(created, entry, segment_number, asked)
+            fill(created)
+            created.replicate()
         publish_entry(old, entry, segment_number if asked is not None else 0)
     finally:
         try:
@@ -230,7 +231,7 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
         finally:
             if block is not None:
                 block.cancel()
-    return made if asked is not None else None
+    return created if asked is not None else None
 
 
 def array_names(Handle handle):

@@ -216,12 +216,12 @@ cdef class MembershipMessage:
 
 
 cdef MembershipMessage _message(const dsm_membership_message *sent):
-    cdef MembershipMessage made = MembershipMessage.__new__(MembershipMessage)
-    made.source, made.target = sent.source, sent.target
-    made.kind, made.sequence, made.about = KINDS[sent.kind], sent.sequence, sent.about
-    made.news_count = sent.news_count
-    memcpy(made.raw, sent.news, sent.news_count * sizeof(dsm_member_update))
-    return made
+    cdef MembershipMessage wrapped = MembershipMessage.__new__(MembershipMessage)
+    wrapped.source, wrapped.target = sent.source, sent.target
+    wrapped.kind, wrapped.sequence, wrapped.about = KINDS[sent.kind], sent.sequence, sent.about
+    wrapped.news_count = sent.news_count
+    memcpy(wrapped.raw, sent.news, sent.news_count * sizeof(dsm_member_update))
+    return wrapped
 
 
 cdef class MembershipNode:

@@ -99,8 +99,8 @@ def reduce_array(array):
     if dtype.hasobject or dtype.num < 0 or array.nbytes < LARGE_BYTES and dtype.byteorder != ">":
         return writable(array.__reduce_ex__(5))
     if type(array).__name__ == "MaskedArray":
-        made = partial(type(array), keep_mask=False, fill_value=array._fill_value)
-        return made, (array.data, array.mask)
+        constructor = partial(type(array), keep_mask=False, fill_value=array._fill_value)
+        return constructor, (array.data, array.mask)
     if type(array) is not numpy.ndarray:
         return numpy.ndarray.view, (numpy.asarray(array), type(array))
     if (array.flags.c_contiguous or array.flags.f_contiguous) and dtype.num < NUMPY_VOID:

@@ -37,12 +37,12 @@ static bool has(const dsm_placement_list *list, uint32_t copies, uint32_t node) 
 }
 
 /* Copies that are made: nodes in a list that were not in it before. */
-static uint64_t copies_made(uint32_t stripes, uint32_t copies) {
-  uint64_t made = 0;
+static uint64_t copies_created(uint32_t stripes, uint32_t copies) {
+  uint64_t created = 0;
   for (uint32_t stripe = 0; stripe < stripes; stripe++)
     for (uint32_t place = 0; place < copies; place++)
-      made += !has(&before[stripe], DSM_PLACEMENT_COPIES_MAX, lists[stripe].nodes[place]);
-  return made;
+      created += !has(&before[stripe], DSM_PLACEMENT_COPIES_MAX, lists[stripe].nodes[place]);
+  return created;
 }
 
 static uint32_t usable(void) {
@@ -100,10 +100,10 @@ static void come_and_go(uint32_t stripes, uint32_t copies, uint32_t virtual_node
     uint64_t leaves = load_of(stripes, node, 0, copies);
     weights[node] = adds ? 1000 : 0;
     plan(stripes, copies, virtual_nodes);
-    uint64_t made = copies_made(stripes, copies);
+    uint64_t created = copies_created(stripes, copies);
     uint64_t ideal = adds ? (uint64_t)stripes * copies / usable() : leaves;
-    CHECK(made * 100 <= ideal * 105 + 400);
-    CHECK(!adds || made * 100 + 400 >= ideal * 90);
+    CHECK(created * 100 <= ideal * 105 + 400);
+    CHECK(!adds || created * 100 + 400 >= ideal * 90);
     check_lists(stripes, copies);
     check_even(stripes, copies, 2);
     plan(stripes, copies, virtual_nodes);
@@ -121,7 +121,7 @@ static void weights_count(void) {
   CHECK(load_of(1024, 3, 0, 1) >= 511);
   weights[3] = 1000;
   plan(1024, 1, 160);
-  uint64_t moves = copies_made(1024, 1);
+  uint64_t moves = copies_created(1024, 1);
   CHECK(moves >= 255 && moves <= 258);
   check_even(1024, 1, 1);
   /* More than a copy of every stripe nobody can have. */
@@ -142,7 +142,7 @@ static void holes_are_filled(void) {
   lists[9].nodes[0] = DSM_PLACEMENT_NOBODY;
   plan(512, 2, 160);
   check_lists(512, 2);
-  CHECK_EQUAL(copies_made(512, 2) <= 4, 1);
+  CHECK_EQUAL(copies_created(512, 2) <= 4, 1);
 }
 
 /* The naive twin of a first plan with one replica: scan all points for the nearest one clockwise

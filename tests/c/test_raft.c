@@ -58,17 +58,17 @@ static dsm_raft_config config_of(uint8_t node) {
 
 /* A letter owns copies of all that its message points to. */
 static envelope *copy_message(dsm_raft *from, const dsm_raft_message *message) {
-  envelope *made = calloc(1, sizeof *made);
-  made->message = *message;
+  envelope *created = calloc(1, sizeof *created);
+  created->message = *message;
   for (uint32_t i = 0; i < message->entry_count; i++) {
-    CHECK(dsm_raft_entry_at(from, message->index + 1 + i, &made->entries[i]));
-    if (made->entries[i].payload_bytes > 0)
-      memcpy(made->payloads[i], made->entries[i].payload, made->entries[i].payload_bytes);
-    made->entries[i].payload = made->payloads[i];
+    CHECK(dsm_raft_entry_at(from, message->index + 1 + i, &created->entries[i]));
+    if (created->entries[i].payload_bytes > 0)
+      memcpy(created->payloads[i], created->entries[i].payload, created->entries[i].payload_bytes);
+    created->entries[i].payload = created->payloads[i];
   }
-  made->message.entries = made->entries;
-  if (message->kind == DSM_RAFT_SNAPSHOT) made->machine = machines_saved[message->source];
-  return made;
+  created->message.entries = created->entries;
+  if (message->kind == DSM_RAFT_SNAPSHOT) created->machine = machines_saved[message->source];
+  return created;
 }
 
 static void post(dsm_raft *from, const dsm_raft_message *messages, uint32_t count) {

@@ -332,7 +332,7 @@ static void follow_meanwhile(const char *point) {
 
 /* Who maps a node while it gets another segment does not take the half-made one for a damaged one
  * of the segment before, and write its header anew. */
-static void a_half_made_segment_is_left_alone(void) {
+static void an_incomplete_segment_is_left_alone(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();
   dsm_os_segment old;
@@ -451,7 +451,7 @@ int main(void) {
   what_is_refused();
   a_stopped_mover_blocks_its_stripe_alone();
   a_lost_node_is_left_out();
-  a_half_made_segment_is_left_alone();
+  an_incomplete_segment_is_left_alone();
   killed_anywhere(false);
   killed_anywhere(true);
   return check_result("sim_nodes");

@@ -31,7 +31,7 @@ typedef struct deed {
   const char *what;
   void (*act)(scene *self);
   void (*prepare)(scene *self); /* what another process has done before; or NULL */
-  uint32_t made;                /* segments that there are more then */
+  uint32_t created;             /* segments that there are more then */
 } deed;
 
 static void open_array(scene *self) {
@@ -192,7 +192,7 @@ int main(void) {
         if (at > 0) dsm_sim_fail_after(at - 1, always ? UINT64_MAX : 1);
         deeds[i].act(&self);
         if (at == 0) calls = dsm_sim_calls() - first;
-        judge(&self, segments + deeds[i].made);
+        judge(&self, segments + deeds[i].created);
       }
     printf("who %s makes %u calls\n", deeds[i].what, (unsigned)calls);
   }

@@ -225,7 +225,7 @@ static void requests_are_withdrawn(void) {
 }
 
 /* Seat 1 has chosen seat 0, which has since taken its place from seat 2, and no objects yet. */
-static void a_source_is_being_made_up(void) {
+static void a_source_is_resynchronizing(void) {
   dsm_sim_start(1);
   fixture owner = world();
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
@@ -315,7 +315,7 @@ static void a_payload_is_lost(dsm_level level, bool applied) {
 int main(void) {
   outcomes_wait_for_their_writers(false);
   outcomes_wait_for_their_writers(true);
-  a_source_is_being_made_up();
+  a_source_is_resynchronizing();
   a_source_has_lost_a_log_too();
   stamps_only_rise();
   changes_arrive(DSM_LEVEL_STRONG); /* agreed */

@@ -51,12 +51,12 @@ void world_value(uint32_t index, const item *item, uint8_t *out) {
 /* The bytes of the value that is put next, made once: the stepped process finds them ready. */
 const uint8_t *world_value_ready(uint32_t index, const item *it) {
   static uint8_t bytes[WORLD_VALUE_BYTES_MAX];
-  static item made;
-  static uint32_t made_index;
-  if (!made.present || made_index != index || memcmp(&made, it, sizeof made) != 0) {
+  static item created;
+  static uint32_t created_index;
+  if (!created.present || created_index != index || memcmp(&created, it, sizeof created) != 0) {
     world_value(index, it, bytes);
-    memcpy(&made, it, sizeof made);
-    made_index = index;
+    memcpy(&created, it, sizeof created);
+    created_index = index;
   }
   return bytes;
 }

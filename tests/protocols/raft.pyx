@@ -151,22 +151,22 @@ cdef class Raft:
         return known
 
     cdef RaftMessage message_object(self, const dsm_raft_message *m):
-        cdef RaftMessage made = RaftMessage.__new__(RaftMessage)
+        cdef RaftMessage wrapped = RaftMessage.__new__(RaftMessage)
         cdef RaftEntry entry
         cdef uint32_t i
-        made.kind_code = m.kind
-        made.source, made.target = m.source, m.target
-        made.term, made.index, made.log_term = m.term, m.index, m.log_term
-        made.commit, made.hint, made.context = m.commit, m.hint, m.context
-        made.reject, made.force = m.reject, m.force
-        made.entries = PyTuple_New(m.entry_count)
+        wrapped.kind_code = m.kind
+        wrapped.source, wrapped.target = m.source, m.target
+        wrapped.term, wrapped.index, wrapped.log_term = m.term, m.index, m.log_term
+        wrapped.commit, wrapped.hint, wrapped.context = m.commit, m.hint, m.context
+        wrapped.reject, wrapped.force = m.reject, m.force
+        wrapped.entries = PyTuple_New(m.entry_count)
         for i in range(m.entry_count):
             entry = self.entry_object(m.index + 1 + i)
             Py_INCREF(entry)
-            PyTuple_SET_ITEM(made.entries, i, entry)
-        if made.kind == "snapshot":
-            made.snapshot = self.snapshot()
-        return made
+            PyTuple_SET_ITEM(wrapped.entries, i, entry)
+        if wrapped.kind == "snapshot":
+            wrapped.snapshot = self.snapshot()
+        return wrapped
 
     cdef tuple message_objects(self, const dsm_raft_message *messages, uint32_t count):
         if count == 0:

@@ -55,12 +55,12 @@ cdef class RaftEntry:
 
 
 cdef RaftEntry entry_from_c(const dsm_raft_entry *entry):
-    cdef RaftEntry made = RaftEntry.__new__(RaftEntry)
-    made.index = entry.index
-    made.term = entry.term
-    made.payload = PyBytes_FromStringAndSize(<const char *>entry.payload, entry.payload_bytes)
-    made.kind_code = entry.kind
-    return made
+    cdef RaftEntry wrapped = RaftEntry.__new__(RaftEntry)
+    wrapped.index = entry.index
+    wrapped.term = entry.term
+    wrapped.payload = PyBytes_FromStringAndSize(<const char *>entry.payload, entry.payload_bytes)
+    wrapped.kind_code = entry.kind
+    return wrapped
 
 
 cdef enum:
