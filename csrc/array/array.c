@@ -9,7 +9,7 @@
 #include "../mem/file_name.h"
 #include "../base/crash.h"
 #include "../base/hash.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "../mem/user.h"
 
 static uint64_t page_round(uint64_t bytes) {
@@ -82,9 +82,9 @@ dsm_status dsm_array_create_copy(dsm_call *call, dsm_array *array, uint32_t copy
   /* Backups have no words of tiles; an undo image gets memory tile by tile. */
   bool only_image = copy >= array->geometry.replicas;
   uint64_t head = copy == 0 ? array->data : only_image ? array->sessions : array->tiles;
-  DSM_TRY(store_full(call, dsm_room_take(call, segment, 0, head), head));
+  DSM_TRY(store_full(call, dsm_backing_acquire(call, segment, 0, head), head));
   if (copy < array->geometry.replicas && array->geometry.data_bytes > 0)
-    DSM_TRY(store_full(call, dsm_room_take(call, segment, array->data, bytes - array->data),
+    DSM_TRY(store_full(call, dsm_backing_acquire(call, segment, array->data, bytes - array->data),
                        bytes - array->data));
   DSM_CRASH_POINT("array.backed");
   fill_header(array, copy, description);

@@ -2,7 +2,7 @@
 #include "array_phase.h"
 
 #include "../base/crash.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "array_directory.h"
 #include "array_notifier.h"
 #include "page_diff.h"
@@ -83,7 +83,7 @@ static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_a
     uint64_t offset = tile * geometry->tile_bytes;
     uint64_t bytes = geometry->data_bytes - offset;
     if (bytes > geometry->tile_bytes) bytes = geometry->tile_bytes;
-    dsm_status status = dsm_room_take(call, &array->segments[1], array->data + offset, bytes);
+    dsm_status status = dsm_backing_acquire(call, &array->segments[1], array->data + offset, bytes);
     DSM_TRY(dsm_fail_if_full(call, status, "no space for the undo image of a tile", -1, bytes));
     DSM_CRASH_POINT("array.image_backed");
     dsm_store_release_u32(imaged, 1);

@@ -145,7 +145,7 @@ static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, u
   }
 }
 
-dsm_status dsm_cache_make_room(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
+dsm_status dsm_cache_evict_for(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
                                uint32_t *spare) {
   for (uint32_t evicted = 0; call->wait_ms || evicted < EVICTIONS_UNWAITED; evicted++) {
     dsm_victim victim;
@@ -159,7 +159,7 @@ dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache) {
   uint32_t spare = 0;
   if (dsm_cache_weight(call->space, cache) <= dsm_cache_bound(call->space, cache).limit)
     return DSM_OK;
-  dsm_status status = dsm_cache_make_room(call, cache, 0, 0, &spare);
+  dsm_status status = dsm_cache_evict_for(call, cache, 0, 0, &spare);
   if (spare) dsm_ticket_free(call->space, cache, spare);
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
@@ -200,17 +200,17 @@ static uint64_t largest_below(const dsm_space *space, uint64_t *below, uint64_t 
 static bool could_fit(dsm_call *call, uint64_t bytes, uint64_t freed) {
   const dsm_space *space = call->space;
   if (bytes <= SMALL_OBJECT_BYTES || bytes <= freed) return true;
-  uint64_t room = freed + dsm_os_room_bytes();
+  uint64_t available = freed + dsm_os_available_bytes();
   for (unsigned node = 0; node < space->node_count; node++) {
     dsm_arena_usage usage;
     dsm_call own = dsm_call_make(call->space, 0);
     if (dsm_space_present(space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK) {
       uint64_t spare = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
       if (spare + freed < bytes) return false;
-      room += usage.free_pages * DSM_ARENA_PAGE_BYTES;
+      available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
     }
   }
-  return bytes <= room;
+  return bytes <= available;
 }
 
 dsm_status dsm_caches_yield(dsm_call *call, uint64_t bytes, uint32_t count, uint64_t keep) {

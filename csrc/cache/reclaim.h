@@ -14,7 +14,7 @@
 /* Evicts until `needed` more weight fits the bound. The entry with the hash `keep` stays.
  * *spare: the last victim's ticket, which the caller places or frees.
  * DSM_NOT_FOUND: only dirty or held entries are left. DSM_LOCK_TIMEOUT: call again. */
-dsm_status dsm_cache_make_room(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
+dsm_status dsm_cache_evict_for(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
                                uint32_t *spare);
 /* Evicts until the cache is within its bound, as far as it can. DSM_LOCK_TIMEOUT: call again. */
 dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache);

@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 #include "../mem/lock.h"
 #include "../mem/region_record.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 
 #define NUMBER_MASK ((1u << DSM_TICKET_BITS) - 1)
 #define SMALL_SHARE 10u  /* SMALL holds a tenth of the evictable weight */
@@ -168,7 +168,7 @@ uint32_t dsm_tickets_refresh(const dsm_space *space, dsm_cache *cache) {
 
 static dsm_status back(dsm_call *call, uint64_t page, uint64_t pages) {
   uint64_t offset = dsm_cache_page_offset(call->space, page), bytes = pages * DSM_PAGE_BYTES;
-  return dsm_fail_if_full(call, dsm_room_take(call, &call->space->control, offset, bytes),
+  return dsm_fail_if_full(call, dsm_backing_acquire(call, &call->space->control, offset, bytes),
                           "no space for the cache's metadata", -1, bytes);
 }
 

@@ -332,7 +332,7 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
   }
   for (uint32_t batch = 1; status == DSM_OK;) {
     if (self.needed) {
-      status = dsm_cache_make_room(call, cache, self.needed, key->hash, &self.spare);
+      status = dsm_cache_evict_for(call, cache, self.needed, key->hash, &self.spare);
       self.overdraw = status == DSM_NOT_FOUND;
       if (status != DSM_OK && !self.overdraw) break;
     }

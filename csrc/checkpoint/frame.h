@@ -64,7 +64,7 @@ static inline uint64_t dsm_padded(uint64_t bytes) {
   return (bytes + 7) & ~7ull;
 }
 
-static inline uint64_t dsm_frame_room(uint64_t payload_bytes) {
+static inline uint64_t dsm_frame_bytes_padded(uint64_t payload_bytes) {
   return sizeof(dsm_frame) + ((payload_bytes + DSM_FRAME_ALIGN - 1) & ~(DSM_FRAME_ALIGN - 1ull));
 }
 

@@ -83,7 +83,7 @@ static void begin_stripe(dsm_checkpoint_scan *scan) {
 /* One slice under the lock. *same: nothing of the stripe is to be written. */
 static dsm_status hold(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *part, bool *same) {
   dsm_route route;
-  DSM_TRY(dsm_scan_room_for_marks(call, scan));
+  DSM_TRY(dsm_scan_reserve_marks(call, scan));
   DSM_TRY(dsm_stripe_take(call, scan->stripe, &route));
   dsm_status status = enter(call, scan, &route);
   *same = scan->incremental && scan->gen == scan->after;
@@ -116,7 +116,7 @@ static dsm_status slices(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *
 /* Objects that changes saved: nothing of theirs moves any more, so no lock. */
 static dsm_status write_saved(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
   dsm_slice part;
-  DSM_TRY(dsm_scan_room_for_marks(call, scan));
+  DSM_TRY(dsm_scan_reserve_marks(call, scan));
   DSM_TRY(dsm_slice_open(frames, &part));
   dsm_status status = dsm_slice_preimage(call, scan, &part);
   if (status == DSM_OK) dsm_slice_seal(frames, scan, &part);
@@ -164,7 +164,7 @@ dsm_status dsm_checkpoint_scan_fill(dsm_call *call, dsm_checkpoint_scan *scan, d
                                     bool *done) {
   *done = false;
   while (scan->stripe < call->space->stripe_count) {
-    if (frames->capacity - frames->used < DSM_CHECKPOINT_SCAN_ROOM) return DSM_OK;
+    if (frames->capacity - frames->used < DSM_CHECKPOINT_SCAN_BUFFER_MIN) return DSM_OK;
     DSM_TRY(step(call, scan, frames));
   }
   *done = true;

@@ -23,7 +23,7 @@
 
 #define DSM_CHECKPOINT_SCAN_SLOTS 256u         /* looked at in one slice */
 #define DSM_CHECKPOINT_SCAN_BYTES (128u << 10) /* copied in one slice, but for the last object */
-#define DSM_CHECKPOINT_SCAN_ROOM (512u << 10)  /* a buffer must have, for one slice */
+#define DSM_CHECKPOINT_SCAN_BUFFER_MIN (512u << 10) /* a buffer must have, for one slice */
 
 /* A large value on its way: where it lies, and how much of it was written. */
 typedef struct dsm_scan_value {
@@ -50,7 +50,7 @@ typedef struct dsm_checkpoint_scan {
   bool scanned;   /* the stripe's slots are done */
   uint64_t saved; /* the next saved object; 0: none left */
   dsm_mark *marks;
-  uint64_t mark_count, mark_room, marks_done;
+  uint64_t mark_count, mark_capacity, marks_done;
   uint64_t objects, value_bytes, stripes; /* written so far */
   bool hidden[DSM_REGIONS_MAX];           /* regions that are not saved */
   dsm_scan_value large;

@@ -15,16 +15,16 @@
 #define AHEAD_SLOTS 4u
 #define AHEAD_BYTES 2048u /* of one object; the processor itself sees where the rest is */
 
-dsm_status dsm_scan_room_for_marks(dsm_call *call, dsm_checkpoint_scan *scan) {
-  if (!scan->incremental || scan->mark_room - scan->mark_count >= DSM_CHECKPOINT_SCAN_SLOTS)
+dsm_status dsm_scan_reserve_marks(dsm_call *call, dsm_checkpoint_scan *scan) {
+  if (!scan->incremental || scan->mark_capacity - scan->mark_count >= DSM_CHECKPOINT_SCAN_SLOTS)
     return DSM_OK;
-  uint64_t room = scan->mark_room ? scan->mark_room * 2 : 4 * DSM_CHECKPOINT_SCAN_SLOTS;
-  dsm_mark *larger = realloc(scan->marks, room * sizeof *larger);
+  uint64_t capacity = scan->mark_capacity ? scan->mark_capacity * 2 : 4 * DSM_CHECKPOINT_SCAN_SLOTS;
+  dsm_mark *larger = realloc(scan->marks, capacity * sizeof *larger);
   if (!larger)
     return dsm_fail(call, DSM_OS, "no memory for the checkpoint's list of keys", -1, scan->stripe,
-                    room, 0);
+                    capacity, 0);
   scan->marks = larger;
-  scan->mark_room = room;
+  scan->mark_capacity = capacity;
   return DSM_OK;
 }
 

@@ -11,8 +11,8 @@ typedef struct dsm_slice {
 } dsm_slice;
 
 /* Room for the marks of one slice. DSM_OS. */
-dsm_status dsm_scan_room_for_marks(dsm_call *call, dsm_checkpoint_scan *scan);
-/* DSM_USAGE if the buffer has no room for a slice: DSM_CHECKPOINT_SCAN_ROOM was not kept. */
+dsm_status dsm_scan_reserve_marks(dsm_call *call, dsm_checkpoint_scan *scan);
+/* DSM_USAGE if the buffer has no room for a slice: DSM_CHECKPOINT_SCAN_BUFFER_MIN was not kept. */
 dsm_status dsm_slice_open(dsm_frames *frames, dsm_slice *out);
 /* Copies objects from scan->slot on, until the slice is full, a large value was met (scan->large)
  * or the slots are done (scan->scanned). The stripe's lock is held. */

@@ -4,7 +4,7 @@
 #include "../array/array_directory.h"
 #include "../base/crash.h"
 #include "../mem/nodes.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
 

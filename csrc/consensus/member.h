@@ -51,7 +51,7 @@ typedef struct dsm_member dsm_member;
 typedef struct dsm_protocol {
   const char *name;
   /* A message in words, as snprintf; for traces. Behind a tab its numbers, as name=1 other=2. */
-  int (*describe)(const dsm_message *message, char *text, size_t room);
+  int (*describe)(const dsm_message *message, char *text, size_t capacity);
   /* Makes member->state, from what was kept if it was. DSM_NO_REPLICAS: that is lost. */
   dsm_status (*open)(dsm_member *member, uint64_t now_us);
   void (*close)(dsm_member *member);

@@ -294,11 +294,12 @@ static uint64_t rank_of(dsm_ballot ballot) {
   return ballot.counter << 19 | ballot.node << 16 | (uint16_t)ballot.incarnation;
 }
 
-static int describe(const dsm_message *message, char *text, size_t room) {
+static int describe(const dsm_message *message, char *text, size_t capacity) {
   static const char *const names[] = {"?",        "prepare", "promise", "accept",
                                       "accepted", "refuse",  "chosen"};
   dsm_paxos_message said;
-  if (message->kind >= sizeof names / sizeof *names) return dsm_steps_describe(message, text, room);
+  if (message->kind >= sizeof names / sizeof *names)
+    return dsm_steps_describe(message, text, capacity);
   memcpy(&said, message->body, sizeof said);
   dsm_step step = step_of(&said.value);
   char ballot[48] = "", number[32] = "";
@@ -306,7 +307,7 @@ static int describe(const dsm_message *message, char *text, size_t room) {
     snprintf(ballot, sizeof ballot, " ballot %" PRIu64 ".%u%s", said.ballot.counter,
              said.ballot.node, step.number ? "," : "");
   if (step.number) snprintf(number, sizeof number, " step %" PRIu64, step.number);
-  return snprintf(text, room,
+  return snprintf(text, capacity,
                   "%s%s%s\tballot=%" PRIu64 " accepted=%" PRIu64 " step=%" PRIu64 " value=%u",
                   names[message->kind], ballot, number, rank_of(said.ballot),
                   rank_of(said.accepted), step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));

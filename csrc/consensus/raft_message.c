@@ -97,7 +97,7 @@ bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out) {
   return true;
 }
 
-int dsm_raft_message_describe(const dsm_message *message, char *text, size_t room) {
+int dsm_raft_message_describe(const dsm_message *message, char *text, size_t capacity) {
   wire_message wire;
   wire_entry first = {0};
   char more[64] = "";
@@ -110,7 +110,7 @@ int dsm_raft_message_describe(const dsm_message *message, char *text, size_t roo
   } else if (wire.index) {
     snprintf(more, sizeof more, ", up to %" PRIu64, wire.index);
   }
-  return snprintf(text, room,
+  return snprintf(text, capacity,
                   "%s term %" PRIu64 "%s%s\tterm=%" PRIu64 " index=%" PRIu64 " log_term=%" PRIu64
                   " commit=%" PRIu64 " no=%u entry_term=%" PRIu64 " entry=%" PRIu64,
                   dsm_raft_message_name(message->kind), wire.term, more, wire.reject ? ", no" : "",

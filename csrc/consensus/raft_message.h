@@ -25,7 +25,7 @@ void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_r
                            const dsm_raft_message *message);
 /* False if it makes no sense. */
 bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out);
-int dsm_raft_message_describe(const dsm_message *message, char *text, size_t room);
+int dsm_raft_message_describe(const dsm_message *message, char *text, size_t capacity);
 
 dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                                   const uint64_t *cut);

@@ -128,8 +128,8 @@ bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *m
   return true;
 }
 
-int dsm_steps_describe(const dsm_message *message, char *text, size_t room) {
-  return snprintf(text, room,
+int dsm_steps_describe(const dsm_message *message, char *text, size_t capacity) {
+  return snprintf(text, capacity,
                   message->kind == DSM_MESSAGE_ASK ? "query the last decided step"
                                                    : "report the last decided step");
 }

@@ -73,6 +73,6 @@ void dsm_steps_answer(dsm_member *member, dsm_steps *self);
 bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *message,
                        unsigned leader, uint64_t number);
 
-int dsm_steps_describe(const dsm_message *message, char *text, size_t room);
+int dsm_steps_describe(const dsm_message *message, char *text, size_t capacity);
 
 #endif

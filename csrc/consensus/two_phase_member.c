@@ -304,14 +304,15 @@ static void two_phase_died(dsm_member *member, unsigned replica, uint64_t now_us
   go_on(member, now_us);
 }
 
-static int describe(const dsm_message *message, char *text, size_t room) {
+static int describe(const dsm_message *message, char *text, size_t capacity) {
   static const char *const names[] = {"?", "prepare", "vote", "commit", "abort", "acknowledge"};
   wire_message said;
-  if (message->kind >= sizeof names / sizeof *names) return dsm_steps_describe(message, text, room);
+  if (message->kind >= sizeof names / sizeof *names)
+    return dsm_steps_describe(message, text, capacity);
   memcpy(&said, message->body, sizeof said);
   const char *no = said.message.vote == DSM_VOTE_NO ? ": no" : "";
   uint64_t transaction = said.message.transaction, step = transaction >> 19;
-  return snprintf(text, room, "%s step %" PRIu64 "%s\tstep=%" PRIu64 " transaction=%" PRIu64,
+  return snprintf(text, capacity, "%s step %" PRIu64 "%s\tstep=%" PRIu64 " transaction=%" PRIu64,
                   names[message->kind], step, no, step, transaction);
 }
 

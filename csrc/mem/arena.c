@@ -5,10 +5,10 @@
 #include "lock.h"
 #include "nodes.h"
 #include "pin.h"
-#include "room.h"
+#include "backing.h"
 #include "run.h"
 
-#define ROOM_TRIES 3
+#define RECLAIM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* 256 KiB asked of the kernel at a time while small … */
 #define CHUNK_PAGES_MAX 8192u /* … growing to 8 MiB; longer runs are backed unlocked */
 #define CHUNK_FRACTION 32u    /* of the backed pages; bounds what is backed but unused */
@@ -175,8 +175,8 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
 /* The run is ours alone, so that one store under the stripe's lock makes it warm. */
 static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                        uint64_t page, uint64_t pages, dsm_atomic_u64 *target) {
-  dsm_status status = dsm_room_take(call, &call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                                    pages * DSM_ARENA_PAGE_BYTES);
+  dsm_status status = dsm_backing_acquire(
+      call, &call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES, pages * DSM_ARENA_PAGE_BYTES);
   DSM_CRASH_POINT("arena.warm");
   if (status == DSM_OK) {
     dsm_sealed_store(call->space, node + 1, &dsm_space_page(call->space, node, page)->run,
@@ -206,13 +206,13 @@ static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, ds
                               uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
   dsm_arena_usage usage;
   dsm_status status = take_once(call, node, stripe, kind, pages, target, cold_page);
-  for (int tries = 0; DSM_UNLIKELY(status == DSM_STORE_FULL) && tries < ROOM_TRIES; tries++) {
+  for (int tries = 0; DSM_UNLIKELY(status == DSM_STORE_FULL) && tries < RECLAIM_TRIES; tries++) {
     if (dsm_arena_usage_read(call, node, &usage) != DSM_OK ||
         usage.free_pages + usage.unbacked_pages < pages)
       break;
-    uint64_t given = tries + 1 < ROOM_TRIES
-                         ? dsm_room_make(call, pages * DSM_ARENA_PAGE_BYTES, (int)node)
-                         : dsm_room_empty(call, node);
+    uint64_t given = tries + 1 < RECLAIM_TRIES
+                         ? dsm_backing_reclaim(call, pages * DSM_ARENA_PAGE_BYTES, (int)node)
+                         : dsm_backing_release_free(call, node);
     if (given) status = take_once(call, node, stripe, kind, pages, target, cold_page);
   }
   return status;

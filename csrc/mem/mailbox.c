@@ -23,7 +23,7 @@ static uint32_t check_of(const dsm_record_shm *record, const void *payload, uint
   return (uint32_t)dsm_hash64(payload, record->bytes, salt);
 }
 
-static uint64_t room_of(uint32_t payload_bytes) {
+static uint64_t padded_bytes(uint32_t payload_bytes) {
   return sizeof(dsm_record_shm) + (((uint64_t)payload_bytes + 7) & ~7ull);
 }
 
@@ -38,7 +38,7 @@ static void write_record(dsm_ring_shm *ring, uint64_t at, const dsm_record_shm *
 
 dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
                            const void *payload) {
-  uint64_t need = room_of(record->bytes), start = *at % DSM_MAILBOX_RING_BYTES;
+  uint64_t need = padded_bytes(record->bytes), start = *at % DSM_MAILBOX_RING_BYTES;
   uint64_t used = *at - dsm_load_acquire_u64(&ring->head);
   if (need > DSM_MAILBOX_RECORD_BYTES_MAX) return DSM_USAGE;
   if (used > DSM_MAILBOX_RING_BYTES || start % 8 != 0) return DSM_CORRUPT;
@@ -69,7 +69,7 @@ dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm 
       if (left < sizeof *record) return DSM_CORRUPT;
       memcpy(record, ring->bytes + start, sizeof *record);
       *payload = ring->bytes + start + sizeof *record;
-      uint64_t need = room_of(record->bytes);
+      uint64_t need = padded_bytes(record->bytes);
       if (need > left || need > to_end || record->check != check_of(record, *payload, *at))
         return DSM_CORRUPT;
       if (record->kind != KIND_PADDING) {

@@ -3,7 +3,7 @@
 
 #include "../base/crash.h"
 #include "pin_table.h"
-#include "room.h"
+#include "backing.h"
 
 #define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
 #define RUN_MASK ((1ull << DSM_PIN_SEGMENT_SHIFT) - 1) /* node and page */
@@ -19,7 +19,7 @@ static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_
   uint64_t offset = pins + dsm_space_pin_index(participant, DSM_PINS_BLOCK) * 8;
   if (first > DSM_PINS_BLOCK) offset = pins + dsm_space_pin_index(participant, first) * 8;
   uint64_t last = pins + dsm_space_pin_index(participant, end - 1) * 8;
-  return dsm_room_take(&call, &space->control, offset, last + 8 - offset) == DSM_OK;
+  return dsm_backing_acquire(&call, &space->control, offset, last + 8 - offset) == DSM_OK;
 }
 
 static bool claim(dsm_space *space, uint32_t index, uint64_t word) {

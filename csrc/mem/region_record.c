@@ -3,7 +3,7 @@
 
 #include "../base/copy.h"
 #include "../base/crash.h"
-#include "room.h"
+#include "backing.h"
 
 const dsm_region_shm *dsm_region_record(const dsm_space *space, uint32_t region) {
   dsm_region_shm *record = dsm_space_region(space, region);
@@ -22,7 +22,7 @@ const dsm_region_shm *dsm_region_record(const dsm_space *space, uint32_t region)
 static dsm_status back(dsm_call *call, const dsm_os_segment *segment, uint64_t records,
                        uint32_t first, uint32_t end) {
   uint64_t bytes = (uint64_t)(end - first) * sizeof(dsm_region_shm);
-  return bytes ? dsm_room_take(call, segment, records + first * sizeof(dsm_region_shm), bytes)
+  return bytes ? dsm_backing_acquire(call, segment, records + first * sizeof(dsm_region_shm), bytes)
                : DSM_OK;
 }
 

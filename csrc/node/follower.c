@@ -33,7 +33,7 @@ struct dsm_follower {
   dsm_background background;
   dsm_atomic_u32 running; /* 1 while the thread may sleep on the semaphore */
   followed *groups;
-  uint32_t count, room;
+  uint32_t count, capacity;
   uint64_t regions; /* of them that were looked at */
   uint64_t tidy_ns;
 };
@@ -48,12 +48,12 @@ static void find_groups(dsm_follower *self) {
     /* Nodes are the members of consensus regions, and must hold none of their locks (applier.h). */
     if (!record || record->level == DSM_LEVEL_STRONG || record->protocol != DSM_PROTOCOL_DIRECT)
       continue;
-    if (self->count == self->room) {
-      uint32_t room = self->room ? self->room * 2 : 4;
-      followed *groups = realloc(self->groups, room * sizeof *groups);
+    if (self->count == self->capacity) {
+      uint32_t capacity = self->capacity ? self->capacity * 2 : 4;
+      followed *groups = realloc(self->groups, capacity * sizeof *groups);
       if (!groups) return;
       self->groups = groups;
-      self->room = room;
+      self->capacity = capacity;
     }
     followed *next = &self->groups[self->count];
     *next = (followed){0};

@@ -9,7 +9,7 @@
 #include "../mem/lock.h"
 #include "../mem/pin.h"
 #include "../mem/region_record.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "../mem/user.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
@@ -54,7 +54,7 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   dsm_user_share(space, &space->nodes[node]);
   space->segment_numbers[node] = segment_number;
   DSM_CRASH_POINT("create.node");
-  status = dsm_room_take(call, &space->nodes[node], 0, space->layout.pages);
+  status = dsm_backing_acquire(call, &space->nodes[node], 0, space->layout.pages);
   DSM_TRY(store_full(call, status, node, space->layout.pages));
   return fill(call, node, segment_number);
 }

@@ -7,7 +7,7 @@
 #include "../base/crash.h"
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "../repair/repair.h"
 #include "../object/repair.h"
 
@@ -32,8 +32,8 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   uint64_t bytes = (uint64_t)space->stripe_count * 8;
   if (region >= space->layout.region_max)
     return dsm_fail(call, DSM_TOO_MANY, "regions per cluster", -1, -1, space->layout.region_max, 0);
-  dsm_status status =
-      dsm_room_take(call, &space->control, space->layout.region_counts + region * bytes, bytes);
+  dsm_status status = dsm_backing_acquire(call, &space->control,
+                                          space->layout.region_counts + region * bytes, bytes);
   if (status == DSM_OK) status = dsm_region_record_back(call, region);
   DSM_TRY(dsm_fail_if_full(call, status, "no space for the region's counters", -1, bytes));
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)

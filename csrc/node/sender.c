@@ -1,7 +1,7 @@
 /* Tracks a node's current process for a sender, and manages the mailbox between them. */
 #include "sender.h"
 
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "registry.h"
 
 uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) {
@@ -25,10 +25,10 @@ dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
   const dsm_mailboxes_shm *all = dsm_space_mailboxes(space);
   const dsm_mailbox_shm *box = &all->boxes[space->participant][node];
   uint64_t offset = (uint64_t)((const uint8_t *)box - space->control.base);
-  dsm_status status = dsm_room_take(call, &space->control, offset, sizeof *box);
+  dsm_status status = dsm_backing_acquire(call, &space->control, offset, sizeof *box);
   offset = (uint64_t)((const uint8_t *)&all->traces[node] - space->control.base);
   if (status == DSM_OK)
-    status = dsm_room_take(call, &space->control, offset, sizeof all->traces[node]);
+    status = dsm_backing_acquire(call, &space->control, offset, sizeof all->traces[node]);
   return dsm_fail_if_full(call, status, "no space for a mailbox", (int)node, sizeof *box);
 }
 

@@ -37,9 +37,9 @@ static void free_list(char **list) {
   free(list);
 }
 
-static char **copy_list(const char *const *list, unsigned room, unsigned *count) {
+static char **copy_list(const char *const *list, unsigned extra, unsigned *count) {
   for (*count = 0; list[*count]; ++*count) continue;
-  char **copy = calloc(*count + room + 1, sizeof *copy);
+  char **copy = calloc(*count + extra + 1, sizeof *copy);
   for (unsigned i = 0; copy && i < *count; i++) {
     copy[i] = strdup(list[i]);
     if (!copy[i]) {

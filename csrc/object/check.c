@@ -43,7 +43,7 @@ typedef struct suspects {
     uint64_t page;
     uint32_t stripe;
   } * runs;
-  uint64_t count, room;
+  uint64_t count, capacity;
 } suspects;
 
 static void suspect(void *context, uint64_t page, const dsm_run *run) {
@@ -52,8 +52,8 @@ static void suspect(void *context, uint64_t page, const dsm_run *run) {
       dsm_verify_marked(self->verify, self->node, page))
     return;
   self->runs =
-      dsm_verify_grow(self->verify, self->runs, self->count, &self->room, sizeof *self->runs);
-  if (self->count == self->room) return;
+      dsm_verify_grow(self->verify, self->runs, self->count, &self->capacity, sizeof *self->runs);
+  if (self->count == self->capacity) return;
   self->runs[self->count].page = page;
   self->runs[self->count++].stripe = run->stripe;
 }

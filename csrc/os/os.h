@@ -108,7 +108,7 @@ dsm_status dsm_os_segment_alone(const char *name, bool *alone);
 /* Unlinks the named segment if no process holds its presence lock; *removed tells. */
 dsm_status dsm_os_segment_sweep(const char *name, bool *removed);
 /* Room that the file system of the segments has left, in bytes. */
-uint64_t dsm_os_room_bytes(void);
+uint64_t dsm_os_available_bytes(void);
 /* Size of that file system, or of the machine's memory if that is less. */
 uint64_t dsm_os_capacity_bytes(void);
 /* The effective user id, the real user id and the effective group id of this process. */
@@ -235,8 +235,8 @@ bool dsm_os_pipe_open(int *reader, int *writer);
 /* The writing end of another's pipe, by the number that it has there; -1: it cannot be had. */
 int dsm_os_pipe_reach(const dsm_os_process *process, int writer);
 bool dsm_os_pipe_write(int writer, const void *message, size_t bytes);
-/* As many bytes as there are, at most `room`: messages end to end, the last one perhaps in part. */
-size_t dsm_os_pipe_read(int reader, void *bytes, size_t room);
+/* As many bytes as there are, at most `capacity`: messages end to end, the last one perhaps in part. */
+size_t dsm_os_pipe_read(int reader, void *bytes, size_t capacity);
 
 uint64_t dsm_os_monotonic_ns(void);
 /* What the same clock showed at most 10 ms ago, in a fifth of the time. */
@@ -256,10 +256,10 @@ void dsm_os_processor_leave(void);
 int dsm_os_poller_open(void);
 bool dsm_os_poller_add(int poller, int descriptor, uint32_t tag);
 void dsm_os_poller_remove(int poller, int descriptor);
-/* Waits until one is readable, at most wait_ms; the tags of up to `room` that are. Returns how
+/* Waits until one is readable, at most wait_ms; the tags of up to `capacity` that are. Returns how
  * many.
  */
-unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t wait_ms);
+unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned capacity, uint32_t wait_ms);
 
 /* A counter that is readable while it is above zero; used to wake and to stop a service thread. */
 int dsm_os_event_open(void);

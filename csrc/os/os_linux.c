@@ -31,19 +31,19 @@
 static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
   struct stat info;
   if (fstat(descriptor, &info) < 0) return DSM_OS;
-  uint8_t *room = mmap(NULL, bytes + DSM_HUGE_BYTES, PROT_NONE,
-                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (room == MAP_FAILED) return DSM_OS;
-  uint8_t *aligned = room + (-(uintptr_t)room & (DSM_HUGE_BYTES - 1));
+  uint8_t *available = mmap(NULL, bytes + DSM_HUGE_BYTES, PROT_NONE,
+                            MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (available == MAP_FAILED) return DSM_OS;
+  uint8_t *aligned = available + (-(uintptr_t)available & (DSM_HUGE_BYTES - 1));
   void *base = mmap(aligned, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE | MAP_FIXED,
                     descriptor, 0);
   if (base == MAP_FAILED) {
-    munmap(room, bytes + DSM_HUGE_BYTES);
+    munmap(available, bytes + DSM_HUGE_BYTES);
     return DSM_OS;
   }
   uint8_t *end = aligned + ((bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1));
-  if (aligned > room) munmap(room, (size_t)(aligned - room));
-  munmap(end, (size_t)(room + bytes + DSM_HUGE_BYTES - end));
+  if (aligned > available) munmap(available, (size_t)(aligned - available));
+  munmap(end, (size_t)(available + bytes + DSM_HUGE_BYTES - end));
   madvise(base, bytes, MADV_DONTDUMP);
   *out =
       (dsm_os_segment){.base = base, .bytes = bytes, .file = identity(&info), .handle = descriptor};
@@ -238,7 +238,7 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
 
 /* Room for the range beside what is kept for late readers of memory that was given back: who finds
  * no page there would be ended by the kernel. */
-static bool has_room(uint64_t bytes) {
+static bool has_space(uint64_t bytes) {
   struct statvfs info;
   if (bytes > dsm_os_linux_memory_available(bytes)) return false;
   if (statvfs(SHM_FOLDER, &info) < 0 || info.f_blocks == 0) return true;
@@ -252,7 +252,7 @@ dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, u
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;
   /* What has its memory already needs no room. */
-  if (!has_room(bytes) &&
+  if (!has_space(bytes) &&
       lseek(segment->handle, (off_t)offset, SEEK_HOLE) < (off_t)(offset + bytes))
     return DSM_STORE_FULL;
   int result;
@@ -307,12 +307,12 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed) {
   return DSM_OK;
 }
 
-uint64_t dsm_os_room_bytes(void) {
+uint64_t dsm_os_available_bytes(void) {
   struct statvfs info;
   uint64_t memory = dsm_os_linux_memory_available(UINT64_MAX);
   if (statvfs(SHM_FOLDER, &info) < 0) return memory;
-  uint64_t room = (uint64_t)info.f_bavail * info.f_frsize;
-  return room < memory ? room : memory;
+  uint64_t available = (uint64_t)info.f_bavail * info.f_frsize;
+  return available < memory ? available : memory;
 }
 
 uint64_t dsm_os_capacity_bytes(void) {

@@ -41,7 +41,7 @@ bool dsm_os_pipe_write(int writer, const void *message, size_t bytes) {
   return write(writer, message, bytes) == (ssize_t)bytes;
 }
 
-size_t dsm_os_pipe_read(int reader, void *bytes, size_t room) {
-  ssize_t length = read(reader, bytes, room);
+size_t dsm_os_pipe_read(int reader, void *bytes, size_t capacity) {
+  ssize_t length = read(reader, bytes, capacity);
   return length > 0 ? (size_t)length : 0;
 }

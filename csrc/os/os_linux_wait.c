@@ -130,9 +130,9 @@ void dsm_os_poller_remove(int poller, int descriptor) {
   if (descriptor >= 0) epoll_ctl(poller, EPOLL_CTL_DEL, descriptor, NULL);
 }
 
-unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t wait_ms) {
+unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned capacity, uint32_t wait_ms) {
   struct epoll_event events[POLLED_MAX];
-  int limit = room < POLLED_MAX ? (int)room : POLLED_MAX;
+  int limit = capacity < POLLED_MAX ? (int)capacity : POLLED_MAX;
   int found = epoll_wait(poller, events, limit, (int)wait_ms);
   for (int i = 0; i < found; i++) tags[i] = events[i].data.u32;
   return found > 0 ? (unsigned)found : 0;

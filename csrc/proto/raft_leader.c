@@ -22,8 +22,8 @@ static void append_own(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count) 
   for (uint32_t i = 0; i < count; i++) {
     entries[i].index = raft->log.last + 1;
     entries[i].term = raft->term;
-    bool room = dsm__raft_log_append(&raft->log, &entries[i]);
-    DSM_ASSERT(room);
+    bool appended = dsm__raft_log_append(&raft->log, &entries[i]);
+    DSM_ASSERT(appended);
     if (raft->persist_first == 0) raft->persist_first = raft->log.last;
   }
   raft->self_acknowledge = raft->log.last;

@@ -121,8 +121,8 @@ static bool remember_key(dsm_repair *repair, unsigned node, uint64_t slot) {
     return true;
   }
   repair->keys =
-      dsm_verify_grow(verify, repair->keys, repair->key_count, &repair->key_room, sizeof key);
-  uint8_t *bytes = repair->key_count < repair->key_room ? malloc(key.length + 1u) : NULL;
+      dsm_verify_grow(verify, repair->keys, repair->key_count, &repair->key_capacity, sizeof key);
+  uint8_t *bytes = repair->key_count < repair->key_capacity ? malloc(key.length + 1u) : NULL;
   if (!bytes) return false;
   key.bytes = memcpy(bytes, key.bytes, key.length);
   repair->keys[repair->key_count++] = key;

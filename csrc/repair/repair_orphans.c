@@ -19,9 +19,9 @@ typedef struct finds {
     uint64_t page;
     dsm_run run;
   } * runs;
-  uint64_t run_count, run_room;
+  uint64_t run_count, run_capacity;
   dsm_repair_orphan *orphans;
-  uint64_t count, room;
+  uint64_t count, extent_bytes;
 } finds;
 
 static void visit(void *context, uint64_t page, const dsm_run *run) {
@@ -29,9 +29,9 @@ static void visit(void *context, uint64_t page, const dsm_run *run) {
   if (run->stripe != self->verify->stripe ||
       (run->kind != DSM_RUN_SLAB && run->kind != DSM_RUN_VALUE))
     return;
-  self->runs = dsm_verify_grow(self->verify, self->runs, self->run_count, &self->run_room,
+  self->runs = dsm_verify_grow(self->verify, self->runs, self->run_count, &self->run_capacity,
                                sizeof *self->runs);
-  if (self->run_count == self->run_room) return;
+  if (self->run_count == self->run_capacity) return;
   self->runs[self->run_count].page = page;
   self->runs[self->run_count++].run = *run;
 }
@@ -44,20 +44,20 @@ bool dsm_repair_object(dsm_verify *verify, unsigned node, uint64_t offset, dsm_h
   return dsm_verify_object(verify, node, slot, header, key);
 }
 
-static void keep(finds *self, uint64_t offset, uint64_t room) {
+static void keep(finds *self, uint64_t offset, uint64_t extent_bytes) {
   dsm_verify *verify = self->verify;
   dsm_header header;
   dsm_key key;
   dsm_found found;
   if (!dsm_repair_object(verify, self->node, offset, &header, &key)) return;
   uint64_t bytes = header.value_offset + header.value_bytes;
-  if (bytes > room ||
+  if (bytes > extent_bytes ||
       (dsm_table_find(verify->call, self->node, verify->stripe, &key, &found) == DSM_OK &&
        found.offset))
     return;
-  self->orphans =
-      dsm_verify_grow(verify, self->orphans, self->count, &self->room, sizeof *self->orphans);
-  if (self->count < self->room)
+  self->orphans = dsm_verify_grow(verify, self->orphans, self->count, &self->extent_bytes,
+                                  sizeof *self->orphans);
+  if (self->count < self->extent_bytes)
     self->orphans[self->count++] =
         (dsm_repair_orphan){offset, bytes, header.version, key, header.flags & DSM_OBJECT_ALIGNED};
 }

@@ -18,7 +18,7 @@ typedef struct dsm_repair_orphan {
 typedef struct dsm_repair {
   dsm_verify *verify;
   dsm_key *keys; /* copies, of dropped objects: their bytes held, their values did not */
-  uint64_t key_count, key_room;
+  uint64_t key_count, key_capacity;
   uint64_t pages[DSM_REPAIR_PAGES]; /* slabs of objects that were dropped from the present copy */
   uint32_t page_count;
   uint64_t unknown; /* slots that were dropped without a key */

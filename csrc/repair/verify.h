@@ -24,7 +24,7 @@ typedef struct dsm_verify {
   bool shallow;                    /* objects were verified: headers and keys are enough */
   uint64_t *marked[DSM_NODES_MAX]; /* bit per page: some copy refers to its run; NULL: not asked */
   dsm_verify_extent *extents;      /* small extents that the copy refers to, sorted */
-  uint64_t extent_count, extent_room;
+  uint64_t extent_count, extent_capacity;
   bool starved; /* we have no memory to go on: nothing is wrong by that, and nothing is repaired */
   dsm_verify_region *regions; /* freed by who made this, as the extents are */
   uint32_t region_count;
@@ -60,8 +60,8 @@ static inline void dsm_verify_unhush(dsm_verify *verify, const dsm_verify_voice 
 }
 
 /* A list of `count` items with room for one more: the same, or a larger one. Without memory it
- * stays as it is, *room too, and the check is starved. */
-void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,
+ * stays as it is, *capacity too, and the check is starved. */
+void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *capacity,
                       size_t item_bytes);
 
 /* Verifies header, key and value of the object in a slot. */

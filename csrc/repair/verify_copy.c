@@ -29,20 +29,20 @@ bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_hea
   return dsm_slot_object(verify->call, node, verify->stripe, slot, header, key) == DSM_OK;
 }
 
-void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *room,
+void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *capacity,
                       size_t item_bytes) {
-  if (count < *room) return items;
-  uint64_t more = *room ? *room * 2 : 64;
+  if (count < *capacity) return items;
+  uint64_t more = *capacity ? *capacity * 2 : 64;
   void *larger = realloc(items, more * item_bytes);
-  if (larger) *room = more;
+  if (larger) *capacity = more;
   verify->starved |= !larger;
   return larger ? larger : items;
 }
 
 void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes) {
   verify->extents = dsm_verify_grow(verify, verify->extents, verify->extent_count,
-                                    &verify->extent_room, sizeof *verify->extents);
-  if (verify->extent_count < verify->extent_room)
+                                    &verify->extent_capacity, sizeof *verify->extents);
+  if (verify->extent_count < verify->extent_capacity)
     verify->extents[verify->extent_count++] = (dsm_verify_extent){offset, bytes};
 }
 

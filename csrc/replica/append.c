@@ -32,7 +32,8 @@ dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned lo
 
 /* DSM_RETRY if the log is full. What everybody had applied when we looked last is kept beside the
  * tail, so that most changes look at one word. */
-dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
+dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned log,
+                               uint64_t tail) {
   dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
   uint64_t position;
   unsigned who;
@@ -70,10 +71,10 @@ static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t b
     return DSM_OK;
   }
   spare += backlog_bytes(call, group);
-  uint64_t room = dsm_os_room_bytes() / 2 + free_bytes / 2, wanted = (bytes + spare) / 2;
-  left = room < wanted ? 0 : room - wanted;
+  uint64_t available = dsm_os_available_bytes() / 2 + free_bytes / 2, wanted = (bytes + spare) / 2;
+  left = available < wanted ? 0 : available - wanted;
   dsm_store_relaxed_u64(credit, left < CREDIT_BYTES_MAX ? left : CREDIT_BYTES_MAX);
-  return room < wanted
+  return available < wanted
              ? dsm_fail(call, DSM_STORE_FULL, "the store is full", 0, -1, bytes + spare, 0)
              : DSM_OK;
 }

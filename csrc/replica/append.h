@@ -12,7 +12,7 @@
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                              uint64_t *position, unsigned *who);
 /* DSM_RETRY if the log is full. */
-dsm_status dsm_oplog_has_room(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
+dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
 /* Whether the record can become an object of every copy, and all nodes have memory for it; and for
  * so many bytes of values that are `waiting` for a decision. */
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,

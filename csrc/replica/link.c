@@ -4,7 +4,7 @@
 #include "link.h"
 
 #include "../base/hash.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 
 static dsm_link_shm *at(const dsm_space *space, unsigned from, unsigned to) {
   return dsm_space_links(space) + from * DSM_NODES_MAX + to;
@@ -25,7 +25,7 @@ dsm_link dsm_link_get(const dsm_space *space, unsigned from, unsigned to) {
 dsm_status dsm_link_set(dsm_call *call, unsigned from, unsigned to, const dsm_link *link) {
   const dsm_space *space = call->space;
   uint64_t bytes = (uint64_t)DSM_NODES_MAX * DSM_NODES_MAX * sizeof(dsm_link_shm);
-  DSM_TRY(dsm_room_take(call, &space->control, space->layout.links, bytes));
+  DSM_TRY(dsm_backing_acquire(call, &space->control, space->layout.links, bytes));
   dsm_link_shm *word = at(space, from, to);
   dsm_store_release_u64(&word->rates, link->kib_per_s | (uint64_t)link->loss << 32 |
                                           (uint64_t)link->repeat << 48);

@@ -16,7 +16,7 @@ static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, ui
          dsm_os_monotonic_ns() > oldest.written_ns + patience;
 }
 
-dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log) {
+dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned log) {
   uint64_t tail, position, until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   unsigned who = 0;
   while (dsm_os_monotonic_ns() < until_ns) {

@@ -6,6 +6,6 @@
 
 /* Applies records to the replicas that hold the log back. A replica that cannot follow loses its
  * position and is resynchronized later. DSM_RETRY: the log is still full after call->wait_ms. */
-dsm_status dsm_make_room(dsm_call *call, const dsm_group *group, unsigned log);
+dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned log);
 
 #endif

@@ -234,7 +234,7 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned replica,
   unsigned log = DSM_REQUESTS(replica);
   dsm_op_shm *slot = dsm_oplog_slot(group, log, position);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
-  DSM_TRY(dsm_oplog_has_room(call, group, 0, tail));
+  DSM_TRY(dsm_oplog_has_space(call, group, 0, tail));
   bool whole = dsm_oplog_read(group, log, position, &request) == DSM_OK;
   if (!whole) { /* damaged: its place is kept, so that all members count alike */
     request = (dsm_op){0};
@@ -302,7 +302,7 @@ dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group) {
     dsm_status status = move_decided(call, group);
     dsm_lock_drop(&group->logs[0].sync.record->lock);
     if (status != DSM_RETRY) return status;
-    DSM_TRY(dsm_make_room(call, group, 0));
+    DSM_TRY(dsm_oplog_free_space(call, group, 0));
   }
 }
 

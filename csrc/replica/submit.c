@@ -82,7 +82,7 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, d
   uint64_t tail;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &tail));
   DSM_TRY(dsm_op_acceptable(call, group, tail, 0, record));
-  DSM_TRY(dsm_oplog_has_room(call, group, log, tail));
+  DSM_TRY(dsm_oplog_has_space(call, group, log, tail));
   return dsm_oplog_append(call, group, log, tail, record);
 }
 
@@ -200,7 +200,7 @@ static dsm_status write_request(dsm_call *call, const dsm_group *group, unsigned
   for (;;) {
     bool fits = dsm_requests_fit(call, group);
     if (DSM_UNLIKELY(!fits)) dsm_requests_advance(call, group);
-    if (DSM_UNLIKELY(!fits) && dsm_make_room(call, group, 0) != DSM_OK) {
+    if (DSM_UNLIKELY(!fits) && dsm_oplog_free_space(call, group, 0) != DSM_OK) {
       if (call->wait_ms) dsm_os_pause(BUSY_US);
       return dsm_fail(call, DSM_LOCK_TIMEOUT, "the region's log is full", -1, -1, home, 0);
     }
@@ -249,7 +249,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
     if (status == DSM_RETRY && call->wait_ms == 0)
       return dsm_fail(call, DSM_LOCK_TIMEOUT, "the region's log is full", -1, -1, home, 0);
     if (status == DSM_RETRY)
-      status = dsm_make_room(call, group, dsm_group_ordered(group) ? 0 : home) == DSM_OK
+      status = dsm_oplog_free_space(call, group, dsm_group_ordered(group) ? 0 : home) == DSM_OK
                    ? DSM_RETRY
                    : dsm_fail(call, DSM_BEHIND, "the region's log is full", -1, -1, home, 0);
   } while (status == DSM_RETRY);

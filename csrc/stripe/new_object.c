@@ -8,10 +8,10 @@ dsm_status dsm_new_object_make(dsm_call *call, const dsm_key *key, const dsm_val
   if (key->length > DSM_KEY_BYTES_MAX)
     return dsm_fail(call, DSM_KEY_TOO_LONG, "the key is too long", -1, -1, key->length,
                     DSM_KEY_BYTES_MAX);
-  uint64_t room = call->space->layout.node_bytes - call->space->layout.data;
-  if (value->length >= DSM_VALUE_BYTES_MAX || value->length + key->length + 192 > room)
+  uint64_t capacity = call->space->layout.node_bytes - call->space->layout.data;
+  if (value->length >= DSM_VALUE_BYTES_MAX || value->length + key->length + 192 > capacity)
     return dsm_fail(call, DSM_STORE_FULL, "the value is larger than a node's segment", -1, -1,
-                    value->length, room);
+                    value->length, capacity);
   *out = (dsm_new_object){.flags = value->length >= DSM_LAZY_BYTES_MIN ? DSM_OBJECT_LAZY : 0};
   if (out->flags || sizeof(dsm_object_shm) + key->length + value->length > DSM_SLAB_BYTES_MAX)
     out->flags |= DSM_OBJECT_ALIGNED;

@@ -3,7 +3,7 @@
 
 #include "../base/crash.h"
 #include "../mem/region_record.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 
 #define LINE_MASK ((uint64_t)DSM_LINE_BYTES - 1)
 
@@ -15,12 +15,12 @@ static void invalidate(const dsm_space *space, uint64_t number) {
 static uint64_t take(dsm_call *call, uint64_t bytes) {
   const dsm_space *space = call->space;
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
-  uint64_t room = space->layout.saved_bytes, rounded = (bytes + LINE_MASK) & ~LINE_MASK;
-  if (dsm_load_relaxed_u64(&snapshot->saved_bytes) + rounded + DSM_LINE_BYTES > room) return 0;
+  uint64_t capacity = space->layout.saved_bytes, rounded = (bytes + LINE_MASK) & ~LINE_MASK;
+  if (dsm_load_relaxed_u64(&snapshot->saved_bytes) + rounded + DSM_LINE_BYTES > capacity) return 0;
   /* The first line stays empty, so that 0 names nothing. */
   uint64_t offset = dsm_fetch_add_relaxed_u64(&snapshot->saved_bytes, rounded) + DSM_LINE_BYTES;
   uint64_t end = offset + rounded;
-  if (end > room || end < offset) return 0;
+  if (end > capacity || end < offset) return 0;
   for (uint64_t backed = dsm_load_acquire_u64(&snapshot->backed_bytes); end > backed;) {
     dsm_preimage_reserve(call);
     uint64_t now = dsm_load_acquire_u64(&snapshot->backed_bytes);
@@ -131,20 +131,21 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
 dsm_status dsm_preimage_read(dsm_call *call, uint64_t offset, uint32_t stripe,
                              const dsm_preimage_shm **out) {
   const dsm_space *space = call->space;
-  uint64_t room = space->layout.saved_bytes;
+  uint64_t capacity = space->layout.saved_bytes;
   const dsm_preimage_shm *saved =
       (const dsm_preimage_shm *)(const void *)(space->control.base + space->layout.saved + offset);
   uint64_t backed = dsm_load_acquire_u64(&dsm_space_snapshot(space)->backed_bytes);
-  if (backed < room) room = backed;
-  bool good = offset % DSM_LINE_BYTES == 0 && offset < room && room - offset >= sizeof *saved &&
-              saved->bytes <= room - offset - sizeof *saved && saved->stripe == stripe &&
+  if (backed < capacity) capacity = backed;
+  bool good = offset % DSM_LINE_BYTES == 0 && offset < capacity &&
+              capacity - offset >= sizeof *saved &&
+              saved->bytes <= capacity - offset - sizeof *saved && saved->stripe == stripe &&
               saved->next != offset &&
               saved->check ==
                   dsm_hash64((const uint8_t *)saved + 8, sizeof *saved - 8 + saved->bytes, offset);
   *out = saved;
   return good ? DSM_OK
               : dsm_fail(call, DSM_CORRUPT, "an object saved for the checkpoint is corrupt", -1,
-                         stripe, offset, room);
+                         stripe, offset, capacity);
 }
 
 void dsm_preimage_reserve(dsm_call *call) {
@@ -155,7 +156,8 @@ void dsm_preimage_reserve(dsm_call *call) {
   uint64_t wanted = (used / DSM_PREIMAGE_AHEAD_BYTES + 2) * DSM_PREIMAGE_AHEAD_BYTES;
   if (wanted > space->layout.saved_bytes) wanted = space->layout.saved_bytes;
   if (backed >= wanted || used + DSM_PREIMAGE_AHEAD_BYTES / 2 <= backed) return;
-  if (dsm_room_take(call, &space->control, space->layout.saved + backed, wanted - backed) != DSM_OK)
+  if (dsm_backing_acquire(call, &space->control, space->layout.saved + backed, wanted - backed) !=
+      DSM_OK)
     return;
   while (backed < wanted && !dsm_cas_acq_rel_u64(&snapshot->backed_bytes, &backed, wanted))
     continue;

@@ -214,8 +214,9 @@ dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uin
   DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, &used));
   uint64_t filled = used % DSM_LIVE_ONE, live = used / DSM_LIVE_ONE;
   /* One slot stays empty, to end the probing; more of them where probing would be long. */
-  uint64_t room = table.size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table.capacity * 13 / 16;
-  if (table.slots && filled + more <= room) return DSM_OK;
+  uint64_t usable =
+      table.size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table.capacity * 13 / 16;
+  if (table.slots && filled + more <= usable) return DSM_OK;
   unsigned size = size_for(live + more);
   /* The inline table cannot be copied onto itself. */
   if (table.slots && table.size == DSM_TABLE_INLINE && size == DSM_TABLE_INLINE) size++;

@@ -2,7 +2,7 @@
 #include "sync_block.h"
 
 #include "../base/crash.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 
 #define NEXT_BITS 24 /* a word: number of the record + 1 | next block */
 #define NEXT_MASK ((1u << NEXT_BITS) - 1)
@@ -53,8 +53,9 @@ static dsm_status back_word(dsm_call *call, uint64_t block, uint64_t *pages) {
   uint64_t page = block / WORDS_PER_PAGE;
   if (page < *pages) return DSM_OK;
   *pages = page + 1;
-  return dsm_room_take(call, &call->space->control,
-                       call->space->layout.sync_blocks + page * DSM_PAGE_BYTES, DSM_PAGE_BYTES);
+  return dsm_backing_acquire(call, &call->space->control,
+                             call->space->layout.sync_blocks + page * DSM_PAGE_BYTES,
+                             DSM_PAGE_BYTES);
 }
 
 void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
@@ -91,7 +92,7 @@ static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
   const dsm_space *space = call->space;
   uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
   uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
-  dsm_status status = dsm_room_take(call, &space->control, offset, bytes);
+  dsm_status status = dsm_backing_acquire(call, &space->control, offset, bytes);
   return dsm_fail_if_full(call, status, "no room for the items of a queue", -1, bytes);
 }
 

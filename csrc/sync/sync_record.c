@@ -5,7 +5,7 @@
 
 #include "../base/crash.h"
 #include "../base/hash.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "sync_barrier.h"
 #include "sync_names.h"
 #include "sync_queue_chain.h"
@@ -41,7 +41,7 @@ void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out) {
 }
 
 dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
-  dsm_status status = dsm_room_take(call, &call->space->control, offset, bytes);
+  dsm_status status = dsm_backing_acquire(call, &call->space->control, offset, bytes);
   return dsm_fail_if_full(call, status, "no space for a named object", -1, bytes);
 }
 

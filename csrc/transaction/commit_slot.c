@@ -5,7 +5,7 @@
 #include "../mem/decision.h"
 #include "../mem/lock.h"
 #include "../mem/nodes.h"
-#include "../mem/room.h"
+#include "../mem/backing.h"
 #include "../object/stripe_lock.h"
 
 #define PENDING_STEP 256u /* a page of pending extents */
@@ -74,12 +74,12 @@ static dsm_status back(dsm_call *call, uint32_t record, uint64_t pending) {
   if (DSM_LIKELY(pending <= backed)) return DSM_OK;
   uint64_t log_bytes = DSM_PENDING_EXTENT_ENTRIES * sizeof(dsm_intent_entry_shm);
   uint64_t first = (uint64_t)record * DSM_PENDING_EXTENTS_MAX;
-  dsm_status status = dsm_room_take(
+  dsm_status status = dsm_backing_acquire(
       call, &space->control, space->layout.pending_extents + first * sizeof(dsm_pending_extent_shm),
       wanted * sizeof(dsm_pending_extent_shm));
   if (status == DSM_OK)
-    status = dsm_room_take(call, &space->control, space->layout.decision_logs + first * log_bytes,
-                           wanted * log_bytes);
+    status = dsm_backing_acquire(
+        call, &space->control, space->layout.decision_logs + first * log_bytes, wanted * log_bytes);
   if (status != DSM_OK)
     return dsm_fail(call, status, "no space for the transaction's log", -1, -1, wanted * log_bytes,
                     0);

@@ -58,7 +58,7 @@ dsm_status dsm_commit_find(dsm_commit *self, uint32_t first, uint32_t at) {
 }
 
 /* Slots for all insertions of the group at every replica; then they are found again. */
-static dsm_status make_room(dsm_commit *self, uint32_t first) {
+static dsm_status reserve_slots(dsm_commit *self, uint32_t first) {
   const dsm_access_group *group = &self->accesses[first]->group;
   uint32_t end = first + group->members;
   bool any_moved = false, any_lost = false;
@@ -145,7 +145,7 @@ static dsm_status prepare_group(dsm_commit *self, uint32_t first) {
   dsm_access_group *group = &self->accesses[first]->group;
   if (!group->writes) return DSM_OK;
   self->culprit = self->accesses[first];
-  DSM_TRY(make_room(self, first));
+  DSM_TRY(reserve_slots(self, first));
   DSM_TRY(next_gen(self, first));
   for (uint32_t at = first; at < first + group->members; at++) {
     self->culprit = self->accesses[at];

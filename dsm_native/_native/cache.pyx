@@ -917,8 +917,8 @@ cdef class CacheCore:
             request.trailer.fresh = nanoseconds(times[0])
             request.trailer.expires = nanoseconds(times[1])
         request.trailer.holder_count = <uint16_t>len(holders)
-        room = bytearray(len(holders) * sizeof(dsm_holder_shm))
-        request.holders = laid = <dsm_holder_shm *>PyByteArray_AS_STRING(room)
+        memory = bytearray(len(holders) * sizeof(dsm_holder_shm))
+        request.holders = laid = <dsm_holder_shm *>PyByteArray_AS_STRING(memory)
         for holder in holders:
             laid.purpose, laid.pid, laid.start_ticks, laid.serial = holder
             laid += 1
@@ -1110,8 +1110,8 @@ cdef class CacheCore:
         cdef bint everything = delay is None
         cdef uint32_t delay_ms = 0 if everything else <uint32_t>min(delay * 1000, 2e9), count = 0
         cdef uint32_t capacity = self.dirty_count() + 1024 if most is None else most
-        room = bytearray(4 * <size_t>capacity)
-        cdef uint32_t *numbers = <uint32_t *>PyByteArray_AS_STRING(room)
+        memory = bytearray(4 * <size_t>capacity)
+        cdef uint32_t *numbers = <uint32_t *>PyByteArray_AS_STRING(memory)
         while True:
             with nogil:
                 status = dsm_tickets_list_dirty(&patience.raw, &self.cache, delay_ms, everything,
@@ -1124,8 +1124,8 @@ cdef class CacheCore:
         cdef Patience patience = Patience(self.handle)
         cdef dsm_key key
         cdef dsm_status status
-        room = PyByteArray_FromStringAndSize(NULL, DSM_KEY_BYTES_MAX)
-        cdef uint8_t *buffer = <uint8_t *>PyByteArray_AS_STRING(room)
+        memory = PyByteArray_FromStringAndSize(NULL, DSM_KEY_BYTES_MAX)
+        cdef uint8_t *buffer = <uint8_t *>PyByteArray_AS_STRING(memory)
         cdef dsm_call quick = dsm_call_make(patience.raw.space, 0)
         status = dsm_cache_dirty_key(&quick, &self.cache, ticket, buffer, &key)
         patience.raw.fault = quick.fault

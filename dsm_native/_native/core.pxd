@@ -53,7 +53,7 @@ cdef extern from "os/os.h" nogil:
     uint64_t dsm_os_monotonic_ns() noexcept
     uint64_t dsm_os_recent_ns() noexcept
     uint64_t dsm_os_random_u64() noexcept
-    uint64_t dsm_os_room_bytes() noexcept
+    uint64_t dsm_os_available_bytes() noexcept
     unsigned dsm_os_user() noexcept
     dsm_status dsm_os_segment_alone(const char *name, cbool *alone) noexcept
     dsm_status dsm_os_segment_sweep(const char *name, cbool *removed) noexcept

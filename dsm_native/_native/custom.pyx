@@ -41,7 +41,7 @@ cdef extern from "consensus/member.h" nogil:
         dsm_member_group group
     ctypedef struct dsm_protocol:
         const char *name
-        int (*describe)(const dsm_message *message, char *text, size_t room) noexcept
+        int (*describe)(const dsm_message *message, char *text, size_t capacity) noexcept
         dsm_status (*open)(dsm_member *member, uint64_t now_us) noexcept
         void (*close)(dsm_member *member) noexcept
         void (*receive)(dsm_member *member, const dsm_message *message, uint64_t now_us) noexcept
@@ -53,7 +53,7 @@ cdef extern from "consensus/member.h" nogil:
                          uint32_t bytes) noexcept
     void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes,
                          uint32_t length) noexcept
-    dsm_status dsm_member_load(dsm_member *member, uint32_t number, void *bytes, uint32_t room,
+    dsm_status dsm_member_load(dsm_member *member, uint32_t number, void *bytes, uint32_t capacity,
                                uint32_t *length) noexcept
     void dsm_member_decide(dsm_member *member, dsm_cut cut) noexcept
     void dsm_member_publish(dsm_member *member) noexcept
@@ -269,11 +269,11 @@ cdef void custom_died(dsm_member *member, unsigned replica, uint64_t now_us) noe
     pass
 
 
-cdef int describe(const dsm_message *message, char *text, size_t room) noexcept with gil:
+cdef int describe(const dsm_message *message, char *text, size_t capacity) noexcept with gil:
     try:
         _, kind, body = pickle.loads(
             message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
-        said = f"{kind} {body!r}".expandtabs().encode()[:room]
+        said = f"{kind} {body!r}".expandtabs().encode()[:capacity]
     except BaseException:
         said = b"?"
     memcpy(text, <const char *>said, len(said))

@@ -7,7 +7,7 @@ from dsm_native._native.core cimport (
     DSM_NOT_FOUND, DSM_NOT_OWNER, DSM_OS,
     DSM_OVERFLOW, DSM_STATUS_COUNT, DSM_STORE_FULL, DSM_TOO_MANY, DSM_TORN, DSM_USAGE,
     DSM_VERSION_CONFLICT, DSM_WRONG_TYPE, dsm_fault,
-    dsm_os_process_state, dsm_os_room_bytes, dsm_status, dsm_status_exception,
+    dsm_os_process_state, dsm_os_available_bytes, dsm_status, dsm_status_exception,
     dsm_status_message, dsm_status_name,
 )
 from libc.errno cimport ENOMEM, errno
@@ -71,7 +71,7 @@ cdef str usage_text(const dsm_fault *fault, object subject):
 cdef str limit_text(uint64_t size, bint of_segment):
     # Describe the limit that refused `size` bytes. With `of_segment`, it may be segment_bytes.
     shm = os.statvfs("/dev/shm")
-    free, available = shm.f_bavail * shm.f_frsize, dsm_os_room_bytes()
+    free, available = shm.f_bavail * shm.f_frsize, dsm_os_available_bytes()
     if of_segment and available >= size + SPARE_BYTES:
         limit = "the cluster's segment_bytes"
     elif available + SPARE_BYTES < free:

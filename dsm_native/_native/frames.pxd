@@ -29,7 +29,7 @@ cdef extern from "checkpoint/frame.h" nogil:
         uint64_t used
         uint64_t written
         uint64_t file
-    uint64_t dsm_frame_room(uint64_t payload_bytes) noexcept
+    uint64_t dsm_frame_bytes_padded(uint64_t payload_bytes) noexcept
     uint8_t *dsm_frame_payload(const dsm_frames *frames, uint64_t payload_bytes) noexcept
     void dsm_frame_seal(dsm_frames *frames, const dsm_frame *head) noexcept
     dsm_status dsm_frame_head(const void *bytes, uint64_t offset, uint64_t file,

@@ -44,9 +44,9 @@ def random_number():
     return dsm_os_random_u64() | 1
 
 
-def frame_room(uint64_t payload):
+def frame_bytes_padded(uint64_t payload):
     """Bytes that a frame with so much payload takes in a file."""
-    return dsm_frame_room(payload)
+    return dsm_frame_bytes_padded(payload)
 
 
 cdef class FrameBuffer:
@@ -133,7 +133,8 @@ def frame_holds(data):
     PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
     if buffer.len >= <Py_ssize_t>sizeof(dsm_frame):
         memcpy(&head, buffer.buf, sizeof(head))
-        if head.bytes <= DSM_FRAME_BYTES_MAX and <uint64_t>buffer.len == dsm_frame_room(head.bytes):
+        if head.bytes <= DSM_FRAME_BYTES_MAX and <uint64_t>buffer.len == dsm_frame_bytes_padded(
+            head.bytes):
             # Some microseconds: to hand the GIL over would take longer beside a busy thread.
             good = dsm_frame_valid(buffer.buf, &head)
     PyBuffer_Release(&buffer)

@@ -28,7 +28,7 @@ from dsm_native.exceptions import NodeLostError, SystemCallError, UsageError
 
 cdef extern from "os/os.h" nogil:
     void dsm_os_thread_prompt()
-    uint64_t dsm_os_room_bytes() noexcept
+    uint64_t dsm_os_available_bytes() noexcept
 
 
 cdef extern from "node/lifetime.h" nogil:
@@ -225,7 +225,7 @@ def set_linger(Handle handle not None, uint64_t milliseconds):
 
 def available_bytes():
     """Return the bytes by which segments can still grow, within /dev/shm and the memory limit."""
-    return dsm_os_room_bytes()
+    return dsm_os_available_bytes()
 
 
 def areas(Handle handle):

@@ -61,7 +61,7 @@ cdef enum:
 
 cdef enum:
     ITEMS = 0  # consumers sleep on this word
-    ROOM = 1   # producers and callers of join sleep on this word
+    SPACE = 1   # producers and callers of join sleep on this word
 
 cdef object RETRY = object()
 cdef uint64_t next_serial = 0
@@ -127,11 +127,11 @@ cdef class QueueCore(SyncCore):
         if self.tries(&what):
             return 0
         # The final attempt waits for the lock: a held lock does not mean that the queue is full.
-        if (limit == 0 or not self.waits(&what, ROOM, limit)) and self.does(&what):
+        if (limit == 0 or not self.waits(&what, SPACE, limit)) and self.does(&what):
             raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
                                  f"(maxsize={self.maxsize})")
         if what.number:  # others who wait for room may not have been woken for it
-            dsm_sync_wake(&self.sync, ROOM, 1)
+            dsm_sync_wake(&self.sync, SPACE, 1)
         return 0
 
     def put(self, item, bint block=True, timeout=None):
@@ -402,4 +402,4 @@ cdef class QueueCore(SyncCore):
         """Waits until all items are done; whether they were in time."""
         cdef Attempt what
         what.action = FINISHED
-        return self.waits(&what, ROOM, seconds_of(timeout)) and self.goes_on()
+        return self.waits(&what, SPACE, seconds_of(timeout)) and self.goes_on()

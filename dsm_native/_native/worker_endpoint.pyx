@@ -32,8 +32,8 @@ from collections import deque
 from dsm_native.exceptions import CorruptError
 
 cdef object loads = pickle.loads
-cdef double ROOM_WAIT_S = 0.0005
-cdef int ROOM_LOOKS = 20
+cdef double SPACE_WAIT_S = 0.0005
+cdef int SPACE_POLLS = 20
 cdef uint64_t NEVER = <uint64_t>-1
 cdef object NOTHING = object()
 cdef object TAKEN = object()
@@ -142,7 +142,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Answers; False if there is nobody any more. Who takes nothing in may be stopped, or inside
         # a long call: then another thread goes on with it, so that he keeps nobody waiting.
-        cdef int looks = ROOM_LOOKS
+        cdef int looks = SPACE_POLLS
         cdef dsm_status status = self.publish(to, kind, codec, payload)
         while status == DSM_TOO_MANY:
             if not looks or self.stuck == to.sender:
@@ -152,7 +152,7 @@ cdef class WorkerEndpoint(Mailbox):
                 self.slow.answer_later(origin_of(to), kind, codec, payload)
                 return True
             looks -= 1
-            time.sleep(ROOM_WAIT_S)
+            time.sleep(SPACE_WAIT_S)
             status = self.publish(to, kind, codec, payload)
         return status == DSM_OK
 

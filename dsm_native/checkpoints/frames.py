@@ -20,9 +20,9 @@ from dsm_native._native.frames import (
     FRAME_HEAD_BYTES,
     FRAME_PAYLOAD_MAX,
     FrameBuffer,
+    frame_bytes_padded,
     frame_head,
     frame_holds,
-    frame_room,
     random_number,
     record_at,
 )
@@ -185,7 +185,7 @@ class FrameReader:
         if found is None:
             raise self.damaged("invalid frame header")
         kind, size, subject, first, second, file = found
-        padded_size = frame_room(size) - FRAME_HEAD_BYTES
+        padded_size = frame_bytes_padded(size) - FRAME_HEAD_BYTES
         rest = self._read_exactly(padded_size)
         if len(rest) < padded_size:
             raise self.damaged(f"the file ends within a frame of {padded_size:,} bytes")

@@ -16,8 +16,8 @@ from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_count
 from dsm_native._native.codec import without_stamp
 from dsm_native._native.frames import (
     FRAME_HEAD_BYTES,
+    frame_bytes_padded,
     frame_head,
-    frame_room,
     record_at,
     sorted_marks,
 )
@@ -119,7 +119,7 @@ class _File:
             elif kind == END:
                 self.lost = _read_lost(reader, self.frame(offset))
                 return
-            offset += frame_room(size)
+            offset += frame_bytes_padded(size)
 
     def frame(self, offset: int) -> Frame:
         """Read and verify the frame at an offset."""

@@ -64,8 +64,8 @@ void checkpoint_sink_read(checkpoint_sink *self, const dsm_frames *frames) {
       remember(self, &record, key, value);
     fixture_require(place <= head.bytes, "whole records");
     if (head.kind == DSM_FRAME_VALUE) read_value(self, &head, payload);
-    at += dsm_frame_room(head.bytes);
-    self->read += dsm_frame_room(head.bytes);
+    at += dsm_frame_bytes_padded(head.bytes);
+    self->read += dsm_frame_bytes_padded(head.bytes);
   }
 }
 

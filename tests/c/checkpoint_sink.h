@@ -28,7 +28,7 @@ typedef struct cut_taker {
   uint64_t number;
   dsm_checkpoint_scan walk;
   dsm_frames frames;
-  uint8_t buffer[DSM_CHECKPOINT_SCAN_ROOM + 128];
+  uint8_t buffer[DSM_CHECKPOINT_SCAN_BUFFER_MIN + 128];
   uint64_t gens[8];
   checkpoint_sink sink;
   bool done;

@@ -85,12 +85,12 @@ void fixture_key_make(const fixture *self, fixture_key *out, uint64_t number) {
 dsm_status fixture_put(fixture *self, uint64_t number, uint64_t seed, uint64_t bytes) {
   /* Static, so that a jump out of the call leaves no memory behind. */
   static uint8_t *buffer;
-  static uint64_t room;
+  static uint64_t available;
   fixture_key key;
   uint64_t version;
-  if (bytes > room) {
+  if (bytes > available) {
     buffer = realloc(buffer, bytes);
-    room = bytes;
+    available = bytes;
   }
   fixture_key_make(self, &key, number);
   if (bytes) pattern_fill(buffer, bytes, seed);

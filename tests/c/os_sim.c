@@ -14,7 +14,7 @@ void dsm_sim_start(uint64_t seed) {
   dsm_sim_stop();
   world->random_state = seed ^ 0x9E3779B97F4A7C15ull;
   world->now_ns = 1000000000u;
-  world->room_bytes = UINT64_MAX;
+  world->available_bytes = UINT64_MAX;
   world->refuse_at = world->fail_from = UINT64_MAX;
   dsm_sim_process_run(dsm_sim_process_new());
 }
@@ -52,7 +52,8 @@ static void unback(sim_segment *segment, uint64_t page, uint64_t pages) {
     if (!segment->backed[from]) continue;
     dsm__sim_protect(segment, from, page - from, false);
     world->backed_bytes -= (page - from) * DSM_PAGE_BYTES;
-    if (world->room_bytes != UINT64_MAX) world->room_bytes += (page - from) * DSM_PAGE_BYTES;
+    if (world->available_bytes != UINT64_MAX)
+      world->available_bytes += (page - from) * DSM_PAGE_BYTES;
   }
 }
 
@@ -247,8 +248,8 @@ dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, u
   uint64_t end = (offset + bytes + DSM_PAGE_BYTES - 1) / DSM_PAGE_BYTES;
   for (uint64_t page = first; page < end; page++) missing += !slot->backed[page];
   if (missing == 0) return DSM_OK;
-  if (missing * DSM_PAGE_BYTES > world->room_bytes) return DSM_STORE_FULL;
-  if (world->room_bytes != UINT64_MAX) world->room_bytes -= missing * DSM_PAGE_BYTES;
+  if (missing * DSM_PAGE_BYTES > world->available_bytes) return DSM_STORE_FULL;
+  if (world->available_bytes != UINT64_MAX) world->available_bytes -= missing * DSM_PAGE_BYTES;
   world->backed_bytes += missing * DSM_PAGE_BYTES;
   dsm__sim_protect(slot, first, end - first, true);
   return DSM_OK;
@@ -299,8 +300,8 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed) {
   return *removed ? dsm_os_segment_unlink(name) : DSM_OK;
 }
 
-uint64_t dsm_os_room_bytes(void) {
-  return world->room_bytes;
+uint64_t dsm_os_available_bytes(void) {
+  return world->available_bytes;
 }
 
 uint64_t dsm_os_capacity_bytes(void) {
@@ -343,8 +344,8 @@ void dsm_os_segments_give(const char *name, unsigned user) {
   (void)name, (void)user;
 }
 
-void dsm_sim_room_set(uint64_t bytes) {
-  world->room_bytes = bytes;
+void dsm_sim_available_set(uint64_t bytes) {
+  world->available_bytes = bytes;
 }
 
 void dsm_sim_fail_after(uint64_t calls, uint64_t count) {

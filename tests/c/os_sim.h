@@ -44,7 +44,7 @@ void dsm_sim_processor_set(uint32_t processor);
 void dsm_sim_while_waiting(void (*call)(void *argument), void *argument);
 
 /* Bytes that can still be backed. */
-void dsm_sim_room_set(uint64_t bytes);
+void dsm_sim_available_set(uint64_t bytes);
 /* Lets that many more calls for backing through and refuses the rest; UINT64_MAX: never. */
 void dsm_sim_refuse_after(uint64_t calls);
 /* Calls for backing so far. */

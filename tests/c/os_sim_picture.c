@@ -74,7 +74,7 @@ void dsm_sim_picture_restore(const dsm_sim_picture *picture) {
   to->running = from->running;
   to->now_ns = from->now_ns;
   to->random_state = from->random_state;
-  to->room_bytes = from->room_bytes;
+  to->available_bytes = from->available_bytes;
   to->backed_bytes = from->backed_bytes;
   to->back_calls = from->back_calls;
   to->refuse_at = from->refuse_at;

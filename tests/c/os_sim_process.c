@@ -274,10 +274,10 @@ bool dsm_os_pipe_write(int writer, const void *message, size_t bytes) {
   return false;
 }
 
-size_t dsm_os_pipe_read(int reader, void *bytes, size_t room) {
+size_t dsm_os_pipe_read(int reader, void *bytes, size_t capacity) {
   (void)reader;
   (void)bytes;
-  (void)room;
+  (void)capacity;
   return 0;
 }
 
@@ -312,9 +312,9 @@ static bool is_ready(const sim_handle *handle) {
   return life == SIM_DEAD || (life == SIM_ENDING && handle->kind == SIM_HANDLE_THREAD);
 }
 
-unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned room, uint32_t wait_ms) {
+unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned capacity, uint32_t wait_ms) {
   unsigned found = 0;
-  for (unsigned i = 0; i < SIM_HANDLES_MAX && found < room; i++) {
+  for (unsigned i = 0; i < SIM_HANDLES_MAX && found < capacity; i++) {
     const sim_handle *handle = &world->handles[i];
     if (handle->kind == SIM_HANDLE_FREE || handle->poller != 1 + poller) continue;
     if (is_ready(handle)) tags[found++] = handle->tag;

@@ -51,7 +51,7 @@ typedef struct sim_world {
   sim_handle handles[SIM_HANDLES_MAX];
   uint32_t running; /* pid */
   uint64_t now_ns, random_state, idle_calls;
-  uint64_t room_bytes, backed_bytes, back_calls, refuse_at;
+  uint64_t available_bytes, backed_bytes, back_calls, refuse_at;
   uint64_t calls, fail_from, fail_to;     /* calls that fail for a reason of the caller's own */
   uint32_t processors[SIM_PROCESSES_MAX]; /* by pid - 1; 0: the process's own */
   void (*while_waiting)(void *argument);

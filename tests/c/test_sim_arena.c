@@ -7,7 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/mem/room.h"
+#include "../../csrc/mem/backing.h"
 #include "../../csrc/mem/run.h"
 #include "os_sim.h"
 #include "check_main.h"
@@ -144,7 +144,7 @@ static void test_random(uint64_t random, unsigned steps, unsigned holders) {
   /* What the full store has given back lies between what it has kept; all of it is one again. */
   CHECK_EQUAL(compare_all().used, 0);
   CHECK_EQUAL(dsm__arena_lock(&self.call, NODE), DSM_OK);
-  dsm_room_empty(&self.call, NODE);
+  dsm_backing_release_free(&self.call, NODE);
   dsm__arena_unlock(&self.call, NODE);
   walk seen = compare_all();
   CHECK_EQUAL(seen.free_runs, 0);

@@ -76,7 +76,7 @@ static void refuse_at_every_call(const story *story, uint32_t replicas, bool loa
 
 /* Fills the cluster to the brim, twice: what was acknowledged is there, what was deleted is room.
  */
-static void fill_to_the_brim(uint32_t replicas, uint64_t room, uint64_t node_bytes) {
+static void fill_to_the_brim(uint32_t replicas, uint64_t available, uint64_t node_bytes) {
   enum { KEYS_MAX = 4000 };
   static item held[KEYS_MAX];
   uint64_t random = 7 + replicas;
@@ -85,7 +85,7 @@ static void fill_to_the_brim(uint32_t replicas, uint64_t room, uint64_t node_byt
   memset(held, 0, sizeof held);
   dsm_sim_start(replicas);
   fixture owner = fixture_create(&shape);
-  dsm_sim_room_set(room);
+  dsm_sim_available_set(available);
   for (int round = 0; round < 3; round++) {
     unsigned full = 0;
     for (uint64_t key = 0; key < KEYS_MAX && full < 50; key++) {

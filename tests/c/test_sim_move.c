@@ -182,7 +182,7 @@ static void damage_is_not_copied(void) {
 }
 
 /* Without room at the target nothing is lost, and the move goes on once there is. */
-static void without_room(void) {
+static void without_space(void) {
   fixture owner = begin(1);
   for (uint64_t key = 0; key < 40; key++)
     CHECK_EQUAL(fixture_put(&owner, key, 100 + key, 9000), DSM_OK);
@@ -192,12 +192,12 @@ static void without_room(void) {
   dsm_move move;
   bool done = false;
   dsm_move_begin(&move, 0, target, 1, 0);
-  dsm_sim_room_set(0);
+  dsm_sim_available_set(0);
   CHECK_EQUAL(dsm_move_step(&owner.call, &move, &done), DSM_STORE_FULL);
   for (uint64_t key = 0; key < 40; key++)
     CHECK(item_equal(fixture_get(&owner, key), (item){ITEM_VALUE, 9000, 100 + key}));
   fixture_check_clean(&owner);
-  dsm_sim_room_set(1ull << 40);
+  dsm_sim_available_set(1ull << 40);
   for (unsigned step = 0; !done && step < 500; step++)
     CHECK_EQUAL(dsm_move_step(&owner.call, &move, &done), DSM_OK);
   CHECK_EQUAL(move.bytes >= 40 * 9000, 1);
@@ -236,6 +236,6 @@ int main(void) {
     for (uint64_t seed = 1; seed <= 4; seed++) random_moves(replicas, seed);
   no_version_comes_twice();
   damage_is_not_copied();
-  without_room();
+  without_space();
   return check_result("sim_move");
 }

@@ -76,13 +76,13 @@ static uint64_t scan(fixture *by, uint8_t *seen, uint64_t keys) {
   uint64_t total = 0;
   memset(seen, 0, keys);
   for (uint32_t stripe = 0; stripe < by->call.space->stripe_count; stripe++) {
-    uint64_t room = 64, used;
-    uint8_t *buffer = malloc(room);
-    while (dsm_scan_stripe(&by->call, (uint16_t)by->region, stripe, buffer, room, &used) ==
+    uint64_t capacity = 64, used;
+    uint8_t *buffer = malloc(capacity);
+    while (dsm_scan_stripe(&by->call, (uint16_t)by->region, stripe, buffer, capacity, &used) ==
            DSM_TOO_MANY) {
-      CHECK(used > room);
-      room = used;
-      buffer = realloc(buffer, room);
+      CHECK(used > capacity);
+      capacity = used;
+      buffer = realloc(buffer, capacity);
     }
     for (uint64_t at = 0; at < used; total++) {
       uint64_t word;

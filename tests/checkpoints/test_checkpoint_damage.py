@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.frames import frame_head, frame_room
+from dsm_native._native.frames import frame_bytes_padded, frame_head
 from dsm_native.checkpoints import directory
 
 SEED = 20261
@@ -39,7 +39,7 @@ def frames_of(data):
     while offset < len(data):
         kind, size, *_, file = frame_head(data[offset : offset + 64], offset, file)
         found.append((offset, kind, size))
-        offset += frame_room(size)
+        offset += frame_bytes_padded(size)
     return found
 
 
@@ -145,9 +145,9 @@ def test_frames_out_of_their_place_are_refused():
         (left, right)
         for left in frames
         for right in frames
-        if left < right and frame_room(left[1]) == frame_room(right[1])
+        if left < right and frame_bytes_padded(left[1]) == frame_bytes_padded(right[1])
     )
-    room = frame_room(size)
+    room = frame_bytes_padded(size)
     swapped = bytearray(data)
     swapped[one : one + room], swapped[other : other + room] = (
         data[other : other + room],

@@ -17,7 +17,7 @@ import uuid
 import numpy as np
 
 import dsm_native as dsm
-from dsm_native._native.frames import FRAME_PAYLOAD_MAX, FrameBuffer, frame_room
+from dsm_native._native.frames import FRAME_PAYLOAD_MAX, FrameBuffer, frame_bytes_padded
 from dsm_native._native.handle import Handle
 from dsm_native._native.mirror import encoded_key
 from dsm_native._native.record_codec import dumps, loads
@@ -92,7 +92,7 @@ def join_frames(frames):
 
 
 def seal(frames):
-    buffer = FrameBuffer(sum(frame_room(len(frame[-1])) for frame in frames) + 4096, 1)
+    buffer = FrameBuffer(sum(frame_bytes_padded(len(frame[-1])) for frame in frames) + 4096, 1)
     for kind, subject, first, second, payload in frames:
         assert buffer.add(kind, payload, subject, first, second)
     return bytes(buffer)

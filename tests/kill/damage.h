@@ -72,7 +72,7 @@ typedef struct damage_image {
   damage_item doubt;
   struct {
     damage_range *ranges;
-    uint64_t count, room;
+    uint64_t count, capacity;
   } areas[AREA_COUNT];
 } damage_image;
 

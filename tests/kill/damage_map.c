@@ -14,10 +14,11 @@ const char *const damage_area_names[AREA_COUNT] = {
 static void append(damage_image *image, damage_area area, uint32_t segment, uint64_t offset,
                    uint64_t bytes) {
   uint64_t at = image->areas[area].count++;
-  if (at >= image->areas[area].room) {
-    image->areas[area].room = image->areas[area].room ? image->areas[area].room * 2 : 16;
+  if (at >= image->areas[area].capacity) {
+    image->areas[area].capacity =
+        image->areas[area].capacity ? image->areas[area].capacity * 2 : 16;
     image->areas[area].ranges =
-        realloc(image->areas[area].ranges, image->areas[area].room * sizeof(damage_range));
+        realloc(image->areas[area].ranges, image->areas[area].capacity * sizeof(damage_range));
     if (!image->areas[area].ranges) give_up("out of memory");
   }
   image->areas[area].ranges[at] = (damage_range){segment, offset, bytes};

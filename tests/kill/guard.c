@@ -32,14 +32,14 @@ static size_t whole_pages(size_t bytes) {
 
 void *__wrap_mmap(void *address, size_t bytes, int protection, int flags, int descriptor,
                   off_t offset) {
-  size_t room = whole_pages(bytes) + 2 * GUARD_BYTES;
+  size_t padded = whole_pages(bytes) + 2 * GUARD_BYTES;
   uint8_t *guards =
-      __real_mmap(NULL, room, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+      __real_mmap(NULL, padded, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (guards == MAP_FAILED) return MAP_FAILED;
   void *inside =
       __real_mmap(guards + GUARD_BYTES, bytes, protection, flags | MAP_FIXED, descriptor, offset);
   (void)address;
-  if (inside == MAP_FAILED) __real_munmap(guards, room);
+  if (inside == MAP_FAILED) __real_munmap(guards, padded);
   return inside;
 }
 

@@ -95,11 +95,11 @@ uint64_t outside_blocks(const outside *self) {
 
 static void append_page(picture *out, unsigned segment, uint32_t page, const uint8_t *bytes) {
   uint64_t at = out->segment[segment].page_count++;
-  if (at >= out->segment[segment].room) {
-    uint64_t room = out->segment[segment].room ? out->segment[segment].room * 2 : 64;
-    out->segment[segment].room = room;
-    out->segment[segment].pages = realloc(out->segment[segment].pages, room * sizeof(uint32_t));
-    out->segment[segment].bytes = realloc(out->segment[segment].bytes, room * DSM_PAGE_BYTES);
+  if (at >= out->segment[segment].capacity) {
+    uint64_t capacity = out->segment[segment].capacity ? out->segment[segment].capacity * 2 : 64;
+    out->segment[segment].capacity = capacity;
+    out->segment[segment].pages = realloc(out->segment[segment].pages, capacity * sizeof(uint32_t));
+    out->segment[segment].bytes = realloc(out->segment[segment].bytes, capacity * DSM_PAGE_BYTES);
     if (!out->segment[segment].pages || !out->segment[segment].bytes) give_up("out of memory");
   }
   out->segment[segment].pages[at] = page;

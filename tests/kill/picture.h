@@ -25,7 +25,7 @@ typedef struct outside {
 typedef struct picture {
   unsigned count;
   struct {
-    uint64_t page_count, room;
+    uint64_t page_count, capacity;
     uint32_t *pages; /* ascending page numbers */
     uint8_t *bytes;  /* page_count pages */
   } segment[SEGMENTS_MAX];

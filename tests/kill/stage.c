@@ -13,8 +13,8 @@
 
 static const char *const roles[3] = {"a", "b", "c"};
 
-static void role_name(char *out, size_t room, unsigned role) {
-  snprintf(out, room, "step-%d-%s", (int)getpid(), roles[role]);
+static void role_name(char *out, size_t capacity, unsigned role) {
+  snprintf(out, capacity, "step-%d-%s", (int)getpid(), roles[role]);
 }
 
 void stage_unlink_all(void) {

@@ -26,7 +26,7 @@ cdef class Raft:
     cdef dsm_raft *raft
     cdef void *memory
     cdef dsm_raft_entry *incoming
-    cdef uint32_t incoming_room
+    cdef uint32_t incoming_capacity
     cdef list known  # entries by index modulo the log's capacity: made once, shared by all messages
     cdef uint64_t known_mask
     cdef uint64_t durable_first, durable_last
@@ -46,14 +46,16 @@ cdef class Raft:
         config.seed = number(seed, "seed", U64_MAX)
         config.election_timeout_us = number(election_timeout_us, "election_timeout_us", SPAN_MAX)
         config.heartbeat_us = number(heartbeat_us, "heartbeat_us", SPAN_MAX)
-        config.log_capacity = room(log_capacity, "log_capacity")
-        config.payload_capacity_bytes = room(payload_capacity_bytes, "payload_capacity_bytes")
-        config.entries_per_message_max = room(entries_per_message_max, "entries_per_message_max")
-        config.payload_bytes_per_message_max = room(
+        config.log_capacity = checked_capacity(log_capacity, "log_capacity")
+        config.payload_capacity_bytes = checked_capacity(payload_capacity_bytes,
+                                                         "payload_capacity_bytes")
+        config.entries_per_message_max = checked_capacity(entries_per_message_max,
+                                                          "entries_per_message_max")
+        config.payload_bytes_per_message_max = checked_capacity(
             payload_bytes_per_message_max, "payload_bytes_per_message_max")
-        config.inflight_max = room(inflight_max, "inflight_max")
-        config.message_capacity = room(message_capacity, "message_capacity")
-        config.read_capacity = room(read_capacity, "read_capacity")
+        config.inflight_max = checked_capacity(inflight_max, "inflight_max")
+        config.message_capacity = checked_capacity(message_capacity, "message_capacity")
+        config.read_capacity = checked_capacity(read_capacity, "read_capacity")
         config.pre_vote, config.check_quorum = pre_vote, check_quorum
         config.voters, config.learners = mask(voters), mask(learners)
         cdef size_t size = dsm_raft_bytes(&config)
@@ -80,14 +82,14 @@ cdef class Raft:
         return self.raft
 
     cdef int reserve(self, uint32_t count) except -1:
-        if count <= self.incoming_room:
+        if count <= self.incoming_capacity:
             return 0
         PyMem_Free(self.incoming)
         self.incoming = <dsm_raft_entry *>PyMem_Malloc(count * sizeof(dsm_raft_entry))
         if self.incoming is NULL:
-            self.incoming_room = 0
+            self.incoming_capacity = 0
             raise MemoryError(f"no memory for {count} entries")
-        self.incoming_room = count
+        self.incoming_capacity = count
         return 0
 
     cdef int check(self, dsm_status status) except -1:

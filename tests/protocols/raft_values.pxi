@@ -67,7 +67,7 @@ cdef enum:
     SPAN_MAX = 0x40000000000  # 50 days of microseconds
 
 
-cdef uint32_t room(object value, str what) except? U32_MAX:
+cdef uint32_t checked_capacity(object value, str what) except? U32_MAX:
     return <uint32_t>number(value, what, U32_MAX)
 
 

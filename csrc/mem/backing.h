@@ -10,22 +10,22 @@
  *      Some kernel pages are reserved for this (os/os_linux.c), because a page fault without memory
  *      would kill the reader
  *
- * dsm_room_take and dsm_room_make skip arenas that are locked instead of waiting for them. Both may
+ * dsm_backing_acquire and dsm_backing_reclaim skip arenas that are locked instead of waiting for them. Both may
  * be killed anywhere.
  */
-#ifndef DSM_MEM_ROOM_H
-#define DSM_MEM_ROOM_H
+#ifndef DSM_MEM_BACKING_H
+#define DSM_MEM_BACKING_H
 
 #include "arena.h"
 
 /* As dsm_os_segment_back. With no arena's lock held. */
-dsm_status dsm_room_take(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
-                         uint64_t bytes);
+dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
+                               uint64_t bytes);
 /* Gives at least so many bytes of free runs back to the kernel, as far as there are; how many.
  * `held`: the node whose arena's lock is ours, or -1. */
-uint64_t dsm_room_make(dsm_call *call, uint64_t bytes, int held);
+uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held);
 /* Gives all free runs back of the arena whose lock is ours: what lies side by side, with memory and
  * without, becomes one run. */
-uint64_t dsm_room_empty(dsm_call *call, unsigned node);
+uint64_t dsm_backing_release_free(dsm_call *call, unsigned node);
 
 #endif

@@ -1,5 +1,5 @@
 /* Reclaims free memory from the arenas. */
-#include "room.h"
+#include "backing.h"
 
 #include "../base/crash.h"
 #include "run.h"
@@ -40,25 +40,25 @@ static uint64_t give_of(dsm_call *call, unsigned node, uint64_t bytes, uint64_t 
   return given;
 }
 
-uint64_t dsm_room_empty(dsm_call *call, unsigned node) {
+uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   dsm_call own = dsm_call_make(call->space, 0);
   return give_of(&own, node, UINT64_MAX, 1);
 }
 
 /* Whether it can be enough: what is asked for in vain costs nobody the memory that he has free. */
 static bool suffices(dsm_call *call, uint64_t bytes) {
-  uint64_t room = dsm_os_room_bytes();
-  for (unsigned node = 0; node < call->space->node_count && room < bytes; node++) {
+  uint64_t available = dsm_os_available_bytes();
+  for (unsigned node = 0; node < call->space->node_count && available < bytes; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
     /* Read without the locks: a stale count costs a vain try, or the caller's next one. */
     if (dsm_space_present(call->space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK)
-      room += usage.free_pages * DSM_ARENA_PAGE_BYTES;
+      available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
-  return room >= bytes;
+  return available >= bytes;
 }
 
-uint64_t dsm_room_make(dsm_call *call, uint64_t bytes, int held) {
+uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
   const dsm_space *space = call->space;
   uint64_t given = 0;
   if (!suffices(call, bytes)) return 0;
@@ -73,11 +73,11 @@ uint64_t dsm_room_make(dsm_call *call, uint64_t bytes, int held) {
   return given;
 }
 
-dsm_status dsm_room_take(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
-                         uint64_t bytes) {
+dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
+                               uint64_t bytes) {
   dsm_status status = dsm_os_segment_back(segment, offset, bytes);
   for (int tries = 0; status == DSM_STORE_FULL && tries < TRIES; tries++) {
-    if (dsm_room_make(call, bytes, -1) == 0) break;
+    if (dsm_backing_reclaim(call, bytes, -1) == 0) break;
     status = dsm_os_segment_back(segment, offset, bytes);
   }
   return status;
