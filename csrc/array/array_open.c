@@ -102,8 +102,8 @@ dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number, dsm_a
   *out = (dsm_array){.entry = entry, .number = number};
   for (uint32_t copy = 0; copy < DSM_ARRAY_COPIES_MAX; copy++) out->segments[copy].handle = -1;
   dsm_status status = look(call, out);
-  bool whole = status == DSM_OK && out->lost == 0 && out->unnamed == 0;
-  if (!whole && dsm_array_current(call->space, entry) != number) status = DSM_RETRY;
+  bool intact = status == DSM_OK && out->lost == 0 && out->unnamed == 0;
+  if (!intact && dsm_array_current(call->space, entry) != number) status = DSM_RETRY;
   if (status != DSM_OK) dsm_array_close(out);
   return status;
 }

@@ -282,12 +282,12 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
                     session, state);
   bool writing = phase == DSM_ARRAY_WRITING || phase == DSM_ARRAY_RESTORING;
   bool restorable = geometry->undo || phase == DSM_ARRAY_RESTORING;
-  bool whole = !writing || (restorable && dsm_array_copy_back(array, low, high));
+  bool intact = !writing || (restorable && dsm_array_copy_back(array, low, high));
   if (phase == DSM_ARRAY_IMAGING) dsm_array_copy_out(array, low, high);
   if (phase == DSM_ARRAY_PUBLISHING) dsm_array_publish_out(array, session);
   /* Half of what a doubted primary published is in the copies, and nobody knows the other half. */
-  if (phase == DSM_ARRAY_PUBLISHING && !dsm_array_trusted(array)) whole = false;
-  if (!whole) mark_torn(array, session, first, last);
+  if (phase == DSM_ARRAY_PUBLISHING && !dsm_array_trusted(array)) intact = false;
+  if (!intact) mark_torn(array, session, first, last);
   DSM_CRASH_POINT("array.recovered");
   release_tiles(array, session, first, last);
   if (phase == DSM_ARRAY_PUBLISHING || phase == DSM_ARRAY_DONE)

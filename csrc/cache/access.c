@@ -11,7 +11,7 @@
 dsm_status dsm_access_begin(dsm_access *self, dsm_call *call, dsm_cache *cache, uint64_t hash) {
   dsm_change *change = &self->put.change;
   self->cache = cache;
-  self->put.whole = NULL;
+  self->put.source_object = NULL;
   change->call = call;
   change->stripe = dsm_key_stripe(call->space, hash);
   change->transfer = 0;

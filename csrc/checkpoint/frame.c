@@ -43,7 +43,7 @@ bool dsm_frame_valid(const void *bytes, const dsm_frame *head) {
   return head->check == check_of(bytes, head->bytes);
 }
 
-bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool whole, uint64_t *at,
+bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool complete, uint64_t *at,
                      dsm_record *record, const uint8_t **key, const uint8_t **value) {
   if (*at == bytes) return false;
   uint64_t left = bytes - *at, start = *at;
@@ -58,7 +58,7 @@ bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool whole, uint64_
   left -= key_capacity;
   *key = payload + start + sizeof *record;
   *value = *key + key_capacity;
-  if (whole && dsm_padded(record->value_bytes) > left) return false;
-  *at = whole ? bytes - left + dsm_padded(record->value_bytes) : bytes - left;
+  if (complete && dsm_padded(record->value_bytes) > left) return false;
+  *at = complete ? bytes - left + dsm_padded(record->value_bytes) : bytes - left;
   return true;
 }

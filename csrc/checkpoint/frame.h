@@ -87,7 +87,7 @@ bool dsm_frame_valid(const void *bytes, const dsm_frame *head);
 
 /* Takes the next record off a payload, whose first *at bytes were taken. False at the end or, with
  * *at beyond it, if the bytes hold no whole record. `value` may be cut (a VALUE frame's). */
-bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool whole, uint64_t *at,
+bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool complete, uint64_t *at,
                      dsm_record *record, const uint8_t **key, const uint8_t **value);
 
 #endif

@@ -223,8 +223,8 @@ static void ask_for_group(const dsm_space *space, unsigned node, const dsm_table
 }
 
 /* Its length is believed for nothing else: an address that is not there is no fault. */
-static void ask_for_whole(const dsm_space *space, unsigned node, const dsm_table *table,
-                          uint32_t at) {
+static void prefetch_object(const dsm_space *space, unsigned node, const dsm_table *table,
+                            uint32_t at) {
   const dsm_object_shm *object = coming(space, node, table, at);
   if (!object) return;
   dsm_header header;
@@ -239,10 +239,10 @@ static void ask_ahead(const dsm_space *space, unsigned node, const dsm_table *ta
                       uint32_t looked) {
   if (looked == 0) {
     ask_for_group(space, node, table, at);
-    for (uint32_t i = 0; i < AHEAD_SLOTS; i++) ask_for_whole(space, node, table, at + i);
+    for (uint32_t i = 0; i < AHEAD_SLOTS; i++) prefetch_object(space, node, table, at + i);
   }
   if (looked % AHEAD_GROUP == 0) ask_for_group(space, node, table, at + AHEAD_GROUP);
-  ask_for_whole(space, node, table, at + AHEAD_SLOTS);
+  prefetch_object(space, node, table, at + AHEAD_SLOTS);
 }
 
 dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route,

@@ -79,7 +79,7 @@ static dsm_status prepare(dsm_call *call, uint64_t *number) {
 
 dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) {
   dsm_nodes_catch_up(call);
-  DSM_TRY(dsm_nodes_whole(call));
+  DSM_TRY(dsm_nodes_require_mapped(call));
   DSM_TRY(claim(call));
   dsm_status status = prepare(call, number);
   if (status != DSM_OK) dsm_store_release_u64(&dsm_space_snapshot(call->space)->owner, 0);

@@ -132,8 +132,8 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
     }
     page = next;
   }
-  uint32_t whole = 2;
-  if (log.status == DSM_OK) dsm_cas_acq_rel_u32(&arena->limbo_hint, &whole, 0);
+  uint32_t expected = 2;
+  if (log.status == DSM_OK) dsm_cas_acq_rel_u32(&arena->limbo_hint, &expected, 0);
   return log.status;
 }
 

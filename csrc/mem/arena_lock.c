@@ -39,7 +39,7 @@ dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
   }
   if (DSM_UNLIKELY(!dsm_space_present(call->space, node))) {
     dsm_lock_drop(lock);
-    DSM_TRY(dsm_nodes_whole(call));
+    DSM_TRY(dsm_nodes_require_mapped(call));
     return dsm_fail(call, DSM_CORRUPT, "the node does not exist", (int)node, -1, 0, 0);
   }
   if (DSM_UNLIKELY(must_repair)) {

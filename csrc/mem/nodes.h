@@ -91,7 +91,7 @@ static inline bool dsm_nodes_catch_up(dsm_call *call) {
 
 /* DSM_OS if we miss a node: one that we could not map for want of descriptors or memory. That says
  * nothing about the node, so until we have it we judge, repair and give up nothing. */
-static inline dsm_status dsm_nodes_whole(dsm_call *call) {
+static inline dsm_status dsm_nodes_require_mapped(dsm_call *call) {
   uint64_t missed = dsm_load_relaxed_u64(&call->space->nodes_missed);
   if (DSM_LIKELY(!missed)) return DSM_OK;
   return dsm_fail(call, DSM_OS, "cannot open the node's segment", __builtin_ctzll(missed), -1, 0,

@@ -292,7 +292,7 @@ uint32_t dsm_balancer_step(dsm_call *call, dsm_balancer *self) {
   bool must_repair;
   if (!dsm_balance_due(call->space)) return DSM_BALANCE_IDLE;
   dsm_call quick = dsm_call_make(call->space, 0);
-  if (dsm_nodes_whole(&quick) != DSM_OK) return BUSY_US;
+  if (dsm_nodes_require_mapped(&quick) != DSM_OK) return BUSY_US;
   if (dsm_lock_take(&quick, lock, &must_repair) != DSM_OK) return BUSY_US;
   /* What the one before had in hand is found by the walk, from the beginning. */
   if (must_repair) {

@@ -176,10 +176,10 @@ static void update_members(dsm_driver *self) {
       if (dsm_group_driver(space, &group, replica) != self->node ||
           member_at(self, (uint16_t)region, replica))
         continue;
-      dsm_group whole;
+      dsm_group full_group;
       self->alert_us = now_us() + ALERT_US;
-      if (dsm_group_open(&call, (uint16_t)region, &whole) == DSM_OK)
-        start_member(self, &whole, replica);
+      if (dsm_group_open(&call, (uint16_t)region, &full_group) == DSM_OK)
+        start_member(self, &full_group, replica);
     }
   }
 }

@@ -123,10 +123,10 @@ dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
 
 dsm_event_outcome dsm_event_read(const dsm_space *space, uint64_t sequence, dsm_event *out) {
   if (sequence > dsm_event_latest(space)) return DSM_EVENT_NONE_YET;
-  bool whole = read_record(record_of(space, sequence), sequence, out);
+  bool intact = read_record(record_of(space, sequence), sequence, out);
   dsm_fence_acquire();
   if (sequence < dsm_event_oldest(space)) return DSM_EVENT_OVERWRITTEN;
-  return whole ? DSM_EVENT_READ : DSM_EVENT_DAMAGED;
+  return intact ? DSM_EVENT_READ : DSM_EVENT_DAMAGED;
 }
 
 void dsm_event_wait(const dsm_space *space, uint64_t sequence, uint32_t wait_us) {

@@ -58,19 +58,19 @@ static void repair_asked(dsm_integrity_worker *self) {
 
 static void look_at_segments(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
-  bool deep = self->deep, whole = true;
+  bool deep = self->deep, intact = true;
   self->deep = false;
   for (uint32_t node = 0; node < space->node_count && !stopped(self); node++) {
     dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
     dsm_nodes_catch_up(&call);
     dsm_loss loss = dsm_loss_look(&call, node, deep);
     if (loss == DSM_LOSS_NONE || space->config.detection.recovery == DSM_ON_DEATH_NOTHING) continue;
-    whole = false;
+    intact = false;
     if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* again at the next look */
     repair_asked(self);
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
-  if (whole && !stopped(self)) dsm_rebuild_dismiss(&call);
+  if (intact && !stopped(self)) dsm_rebuild_dismiss(&call);
   dsm_array_watch_look(&self->arrays, self->cluster, deep, &self->background.stop);
 }
 

@@ -180,7 +180,7 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   dsm_event done = {0};
   dsm_os_segment old;
   bool must_repair;
-  DSM_TRY(dsm_nodes_whole(call));
+  DSM_TRY(dsm_nodes_require_mapped(call));
   tell(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
   uint64_t lost = lost_nodes(call, node, loss);
   DSM_TRY(call_helper(call, node, lost));

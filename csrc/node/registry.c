@@ -167,7 +167,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
   if (kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_DEAD ||
       dsm_os_process_alive(&process))
     return DSM_OK;
-  DSM_TRY(dsm_nodes_whole(call));
+  DSM_TRY(dsm_nodes_require_mapped(call));
   dsm_report_death(call, participant, incarnation, 0);
   /* Before the registry lock: repairs may wait, and joining must not wait with them. A stripe that
    * cannot be repaired now is repaired by its next taker, so the outcome does not matter here. What

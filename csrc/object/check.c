@@ -134,7 +134,7 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *tell, void
   verify->context = context;
   verify->report = report;
   verify->repair = repair;
-  dsm_status status = dsm_nodes_whole(call);
+  dsm_status status = dsm_nodes_require_mapped(call);
   uint64_t regions;
   if (status == DSM_OK && dsm_region_count(call, &regions) != DSM_OK) dsm_verify_fault(verify);
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++) {

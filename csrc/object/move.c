@@ -173,7 +173,7 @@ static dsm_status source_moved(dsm_call *call, const dsm_move *self, bool *moved
 
 /* Copies for one hold; *ready: in this hold every place has exactly what it needs. */
 static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, bool *ready) {
-  bool whole = true, moved = true;
+  bool complete = true, moved = true;
   *ready = false;
   for (uint32_t place = 0; place < self->count; place++)
     if (dsm__move_lacks(self, route, place))
@@ -184,18 +184,18 @@ static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, b
   }
   /* A pass that began in an earlier hold is finished; then either nothing has changed since it
    * began, or one more pass, in this hold alone, catches up. */
-  if (self->passing || self->clean_gen == 0) DSM_TRY(dsm__move_pass(call, self, route, &whole));
-  if (!whole) return DSM_OK;
+  if (self->passing || self->clean_gen == 0) DSM_TRY(dsm__move_pass(call, self, route, &complete));
+  if (!complete) return DSM_OK;
   DSM_TRY(source_moved(call, self, &moved));
   if (moved) {
     self->attempts++;
-    DSM_TRY(dsm__move_pass(call, self, route, &whole));
-    if (!whole) return DSM_OK;
+    DSM_TRY(dsm__move_pass(call, self, route, &complete));
+    if (!complete) return DSM_OK;
   }
   DSM_TRY(dsm__move_confirm(call, self));
-  for (uint32_t place = 0; place < self->count && whole; place++)
-    if (dsm__move_lacks(self, route, place)) DSM_TRY(dsm__move_prune(call, self, place, &whole));
-  *ready = whole;
+  for (uint32_t place = 0; place < self->count && complete; place++)
+    if (dsm__move_lacks(self, route, place)) DSM_TRY(dsm__move_prune(call, self, place, &complete));
+  *ready = complete;
   return DSM_OK;
 }
 
@@ -219,10 +219,10 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
   *done = nodes == 0;
   if (*done) return DSM_OK;
   unsigned node = (unsigned)__builtin_ctzll(nodes);
-  bool whole;
+  bool complete;
   DSM_TRY(dsm_stripe_release_reserved(call, self->stripe, node));
-  DSM_TRY(dsm__move_erase(call, self, node, dsm_route_place(route, node), &whole));
-  if (!whole) return DSM_OK;
+  DSM_TRY(dsm__move_erase(call, self, node, dsm_route_place(route, node), &complete));
+  if (!complete) return DSM_OK;
   dsm_leftovers_remove(call->space, self->stripe, 1ull << node);
   *done = (nodes & (nodes - 1)) == 0;
   return DSM_OK;

@@ -29,9 +29,9 @@ static void give_up(dsm_call *call, uint32_t stripe, unsigned node) {
 }
 
 /* The slot of the same object, whole, at another node of the route. */
-static dsm_status find_whole(dsm_call *call, const dsm_move *self, const dsm_route *route,
-                             const dsm_key *key, uint64_t version, unsigned *node, uint64_t *slot,
-                             dsm_header *header) {
+static dsm_status find_intact(dsm_call *call, const dsm_move *self, const dsm_route *route,
+                              const dsm_key *key, uint64_t version, unsigned *node, uint64_t *slot,
+                              dsm_header *header) {
   for (uint32_t i = 0; i < route->count; i++) {
     dsm_found found;
     dsm_key same;
@@ -51,9 +51,9 @@ static dsm_status copy_object(dsm_call *call, dsm_move *self, const dsm_route *r
                               unsigned target, uint64_t slot, const dsm_key *key) {
   unsigned from = self->source;
   dsm_header header;
-  dsm_key whole;
-  if (dsm_slot_verify(call, from, self->stripe, slot, &header, &whole) != DSM_OK)
-    DSM_TRY(find_whole(call, self, route, key, header.version, &from, &slot, &header));
+  dsm_key verified_key;
+  if (dsm_slot_verify(call, from, self->stripe, slot, &header, &verified_key) != DSM_OK)
+    DSM_TRY(find_intact(call, self, route, key, header.version, &from, &slot, &header));
   DSM_TRY(dsm_transfer(call, self->stripe, from, target, key, slot, &header));
   DSM_CRASH_POINT("move.copied");
   self->bytes += header.value_offset + header.value_bytes;
@@ -112,12 +112,12 @@ static dsm_status start_pass(dsm_call *call, dsm_move *self) {
   return DSM_OK;
 }
 
-dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route, bool *whole) {
+dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route, bool *complete) {
   dsm_table table;
   DSM_TRY(start_pass(call, self));
   DSM_TRY(dsm_table_read(call, self->source, self->stripe, &table));
   uint64_t bytes = self->bytes, objects = self->objects;
-  *whole = false;
+  *complete = false;
   for (uint32_t visits = 0; table.slots && self->cursor < table.capacity; self->cursor++) {
     if (self->bytes - bytes >= self->step_bytes || self->objects - objects >= self->step_objects ||
         visits >= self->step_objects * VISITS_PER_OBJECT)
@@ -135,7 +135,7 @@ dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route
   }
   self->passing = false;
   self->clean_gen = self->began_gen;
-  *whole = true;
+  *complete = true;
   return DSM_OK;
 }
 
@@ -154,12 +154,12 @@ dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self) {
                   (int)self->source, self->stripe, live, self->seen);
 }
 
-dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *whole) {
+dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *complete) {
   unsigned node = self->nodes[place];
   uint64_t live;
   uint32_t erased = 0;
   dsm_table table;
-  *whole = false;
+  *complete = false;
   DSM_TRY(live_at(call, node, self->stripe, &live));
   DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
   for (uint32_t i = 0; live != self->wanted[place] && table.slots && i < table.capacity; i++) {
@@ -176,14 +176,14 @@ dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool 
     DSM_CRASH_POINT("move.pruned");
     live--;
   }
-  *whole = true;
+  *complete = true;
   if (live == self->wanted[place]) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the target of a move has an unexpected number of keys",
                   (int)node, self->stripe, live, self->wanted[place]);
 }
 
 static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
-                              bool *whole) {
+                              bool *complete) {
   dsm_table table;
   uint32_t erased = 0;
   DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
@@ -200,16 +200,16 @@ static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uin
     /* The table ends with its last object. */
     DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
   }
-  *whole = true;
+  *complete = true;
   return dsm_stripe_tidy(call, self->stripe, node);
 }
 
 dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
-                           bool *whole) {
-  *whole = false;
-  dsm_status status = erase_slots(call, self, node, place, whole);
+                           bool *complete) {
+  *complete = false;
+  dsm_status status = erase_slots(call, self, node, place, complete);
   if (status != DSM_CORRUPT || place < self->count) return status;
   give_up(call, self->stripe, node);
-  *whole = true;
+  *complete = true;
   return DSM_OK;
 }

@@ -60,9 +60,9 @@ static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing
   return true;
 }
 
-static dsm_status outcome(dsm_call *call, bool whole, uint32_t stripe, unsigned node,
+static dsm_status outcome(dsm_call *call, bool intact, uint32_t stripe, unsigned node,
                           const listing *self) {
-  if (!whole)
+  if (!intact)
     return dsm_fail(call, DSM_CORRUPT, "a slot or the hash table of the stripe is corrupt",
                     (int)node, stripe, self->used, 0);
   return self->used > self->capacity ? DSM_TOO_MANY : DSM_OK;
@@ -72,11 +72,11 @@ static dsm_status scan_locked(dsm_call *call, listing *self, uint32_t stripe) {
   dsm_route route;
   DSM_TRY(dsm_stripe_take(call, stripe, &route));
   unsigned node = route.nodes[0];
-  bool whole = list(call->space, node, stripe, self);
-  if (!whole && dsm_stripe_repair_locked(call, stripe, &route) == DSM_OK)
-    whole = list(call->space, node, stripe, self);
+  bool intact = list(call->space, node, stripe, self);
+  if (!intact && dsm_stripe_repair_locked(call, stripe, &route) == DSM_OK)
+    intact = list(call->space, node, stripe, self);
   dsm_stripe_drop(call, stripe, &route);
-  return outcome(call, whole, stripe, node, self);
+  return outcome(call, intact, stripe, node, self);
 }
 
 /* One look without the lock, at a replica. DSM_RETRY: it was changed meanwhile. */
@@ -86,12 +86,12 @@ static dsm_status scan_at(dsm_call *call, listing *self, uint32_t stripe, const 
   unsigned node = route->nodes[replica];
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
   uint64_t gen = dsm_load_acquire_u64(&copy->gen);
-  bool whole = list(space, node, stripe, self);
+  bool intact = list(space, node, stripe, self);
   dsm_fence_acquire();
   if (dsm_load_relaxed_u64(&copy->gen) != gen ||
       dsm_load_relaxed_u64(dsm_space_route(space, stripe)) != route->word)
     return DSM_RETRY;
-  return outcome(call, whole, stripe, node, self);
+  return outcome(call, intact, stripe, node, self);
 }
 
 /* True if the primary's list of keys is to be believed: no repairing is under way. */

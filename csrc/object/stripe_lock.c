@@ -16,7 +16,7 @@
 static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & DSM_PENDING_EXTENTS)) {
-    DSM_TRY(dsm_nodes_whole(call));
+    DSM_TRY(dsm_nodes_require_mapped(call));
     DSM_TRY(dsm_pending_extents_release(call, stripe));
     dsm_fetch_and_acq_rel_u32(&lock->pending, ~DSM_PENDING_EXTENTS);
   }
@@ -71,10 +71,10 @@ static dsm_status take_current(dsm_call *call, dsm_lock_shm *lock, bool *must_re
 }
 
 /* The lock, quarantined or not, with mappings that have every node. */
-static dsm_status take_whole(dsm_call *call, dsm_lock_shm *lock) {
+static dsm_status take_with_all_nodes(dsm_call *call, dsm_lock_shm *lock) {
   bool must_repair;
   for (;;) {
-    DSM_TRY(dsm_nodes_whole(call));
+    DSM_TRY(dsm_nodes_require_mapped(call));
     DSM_TRY(dsm_lock_take_any(call, lock, &must_repair));
     if (DSM_LIKELY(!behind(call->space))) return DSM_OK;
     dsm_lock_drop(lock);
@@ -105,7 +105,7 @@ static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lo
 static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost,
                                    dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  DSM_TRY(take_whole(call, lock));
+  DSM_TRY(take_with_all_nodes(call, lock));
   dsm_status status = read_route(call, stripe, lost, route);
   if (status == DSM_OK) {
     dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
@@ -128,7 +128,7 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
                          bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   dsm_route surviving = without(route, lost);
-  DSM_TRY(dsm_nodes_whole(call));
+  DSM_TRY(dsm_nodes_require_mapped(call));
   dsm_status status =
       must_repair ? repair(call, stripe, &surviving) : release_reserved(call, stripe, &surviving);
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);

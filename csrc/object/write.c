@@ -50,7 +50,7 @@ static inline dsm_status begin_put(dsm_putting *self, dsm_call *call, const dsm_
                                    const dsm_value *value, uint32_t replicas) {
   ask_ahead(call, key);
   self->value = value;
-  self->whole = NULL;
+  self->source_object = NULL;
   DSM_TRY(dsm_new_object_make(call, key, value, &self->wanted));
   return begin(&self->change, call, key, replicas);
 }
@@ -112,7 +112,7 @@ static dsm_status add_locked(dsm_putting *self, int64_t difference, int64_t *res
   dsm_part part = {&after, sizeof after};
   dsm_value value = {&part, 1, DSM_CODEC_INT64, sizeof after};
   self->value = &value;
-  self->whole = NULL;
+  self->source_object = NULL;
   DSM_TRY(dsm_new_object_make(change->call, change->key, &value, &self->wanted));
   DSM_TRY(dsm_put_locked(self));
   *result = after;
@@ -196,7 +196,7 @@ static dsm_status decide_locked(dsm_putting *self, dsm_decide *decide, void *con
 dsm_status dsm_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas,
                            dsm_decide *decide, void *context) {
   dsm_putting self;
-  self.whole = NULL;
+  self.source_object = NULL;
   ask_ahead(call, key);
   DSM_TRY(begin(&self.change, call, key, replicas));
   dsm_status status;

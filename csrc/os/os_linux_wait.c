@@ -87,12 +87,12 @@ void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex) {
  * thread in a lock means damage. glibc's layout; with another library nothing is repaired. */
 bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
 #ifdef __GLIBC__
-  dsm_os_mutex_shm whole = {0};
+  dsm_os_mutex_shm initial = {0};
   pthread_mutex_t *real = as_mutex(mutex);
   dsm_atomic_u32 *word = (dsm_atomic_u32 *)(void *)&real->__data.__lock;
   uint32_t seen = dsm_load_acquire_u32(word);
-  if (dsm_os_mutex_init(&whole) != DSM_OK) return false;
-  int kind = as_mutex(&whole)->__data.__kind;
+  if (dsm_os_mutex_init(&initial) != DSM_OK) return false;
+  int kind = as_mutex(&initial)->__data.__kind;
   bool sound = real->__data.__kind == kind;
   /* A mutex of another kind has no number in its word, but beside it. */
   uint32_t holder = sound ? seen & FUTEX_TID_MASK : (uint32_t)real->__data.__owner & FUTEX_TID_MASK;

@@ -17,7 +17,7 @@
 #include "../stripe/put.h"
 
 /* Copies to replica `to` every valid object that replica `from` has and `to` lacks or has older. */
-static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *whole) {
+static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *complete) {
   unsigned source = verify->route.nodes[from], target = verify->route.nodes[to];
   dsm_table table;
   bool repaired = false;
@@ -36,7 +36,7 @@ static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *whole) 
     if (status == DSM_OK)
       status = dsm_transfer(verify->call, verify->stripe, source, target, &key, slot, &header);
     if (status != DSM_OK) {
-      *whole = false;
+      *complete = false;
       continue;
     }
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(verify->call->space)->objects_copied, 1);
@@ -119,13 +119,13 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
     /* A copy that a dead repairer left may look sound, and lack what it had not yet put back. */
     if (unsound >> i & 1 || repair.resumed) repaired |= dsm_repair_copy(&repair, i);
   DSM_CRASH_POINT("repair.stripe_copies");
-  bool whole = !verify->starved;
+  bool complete = !verify->starved;
   for (uint32_t from = 0; from < verify->route.count; from++)
     for (uint32_t to = 0; to < verify->route.count; to++)
-      if (from != to) repaired |= refill(verify, from, to, &whole);
+      if (from != to) repaired |= refill(verify, from, to, &complete);
   /* What a replica lacks because it cannot take it is not lost. */
-  if (whole) mark_lost(verify, &repair);
-  if (whole) repaired |= recount_regions(verify, &repair);
+  if (complete) mark_lost(verify, &repair);
+  if (complete) repaired |= recount_regions(verify, &repair);
   forget_keys(&repair);
   if (repaired) {
     dsm_verify_report_repair(verify, "repaired the stripe from its replicas", -1, verify->stripe);

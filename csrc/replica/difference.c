@@ -267,11 +267,11 @@ static bool admit(const dsm_space *space, const dsm_difference *self) {
   const dsm_replica *source = &group->replicas[self->source];
   uint64_t begun[DSM_GROUP_SIZE_MAX];
   if (self->closed) return true;
-  bool whole = dsm_replica_is_usable(space, source);
+  bool usable = dsm_replica_is_usable(space, source);
   for (unsigned log = 0; log < group->log_count; log++)
     begun[log] = dsm_replica_started(source, log);
   if (group->level != DSM_LEVEL_EVENTUAL)
-    return whole && dsm_replica_covers(group, self->target, begun);
+    return usable && dsm_replica_covers(group, self->target, begun);
   for (unsigned log = 0; log < group->log_count; log++)
     dsm_replica_start(&group->replicas[self->target], log, begun[log]);
   return true;

@@ -37,7 +37,7 @@ static bool finish(dsm_merged *out, dsm_part *parts, uint32_t count, uint8_t cod
   return true;
 }
 
-static bool put_whole(dsm_op *record, dsm_merged *out) {
+static bool put_object(dsm_op *record, dsm_merged *out) {
   if (record->operation == DSM_OP_DELETE)
     return finish(out, out->parts, 0, DSM_CODEC_ABSENT, false, record->stamp);
   return finish(out, record->parts, record->value.part_count, record->value.codec, false,
@@ -79,7 +79,7 @@ static bool judge(dsm_op *record, const dsm_present *old, dsm_merged *out) {
     return say(out, DSM_VERSION_CONFLICT, version);
   if (record->operation == DSM_OP_ADD) return add_in_order(record, old, out);
   if (record->operation == DSM_OP_DELETE && !version) return say(out, DSM_NOT_FOUND, 0);
-  put_whole(record, out);
+  put_object(record, out);
   return say(out, DSM_OK, record->stamp);
 }
 
@@ -296,7 +296,7 @@ bool dsm_merge_record(const dsm_group *group, dsm_op *record, const dsm_present 
   if (record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED ||
       dsm_present_sums(old, &sums))
     return count(record, old, out);
-  return dsm_present_stamp(old) < record->stamp && put_whole(record, out);
+  return dsm_present_stamp(old) < record->stamp && put_object(record, out);
 }
 
 static bool join_sums(const dsm_present *theirs, const dsm_present *old, dsm_merged *out) {

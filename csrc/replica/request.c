@@ -235,8 +235,8 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned replica,
   dsm_op_shm *slot = dsm_oplog_slot(group, log, position);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   DSM_TRY(dsm_oplog_has_space(call, group, 0, tail));
-  bool whole = dsm_oplog_read(group, log, position, &request) == DSM_OK;
-  if (!whole) { /* damaged: its place is kept, so that all members count alike */
+  bool intact = dsm_oplog_read(group, log, position, &request) == DSM_OK;
+  if (!intact) { /* damaged: its place is kept, so that all members count alike */
     request = (dsm_op){0};
     dsm_store_release_u64(&slot->outcome, WITHDRAWN);
   }

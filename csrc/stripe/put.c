@@ -76,8 +76,8 @@ static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
   uint64_t offset = take_extent(self, log, replica);
   if (DSM_UNLIKELY(log->status != DSM_OK)) return;
   dsm_object_shm *object = dsm_object_at(space, node, offset);
-  if (DSM_UNLIKELY(self->whole != NULL))
-    dsm_new_object_copy(&self->wanted, self->whole, object);
+  if (DSM_UNLIKELY(self->source_object != NULL))
+    dsm_new_object_copy(&self->wanted, self->source_object, object);
   else
     dsm_new_object_write(&self->wanted, change->key, self->value, change->version, object);
   dsm_log_once(log, segment, &object->version, change->version);
@@ -123,7 +123,7 @@ dsm_status dsm_transfer(dsm_call *call, uint32_t stripe, unsigned source, unsign
                                  .route = {.count = 1, .nodes = {(uint8_t)target}},
                                  .transfer = header->version,
                                  .copies = true},
-                      .whole = object,
+                      .source_object = object,
                       .wanted = dsm_new_object_of(header)};
   DSM_TRY(dsm_change_find(&self.change));
   DSM_TRY(dsm_put_locked(&self));

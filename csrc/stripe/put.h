@@ -24,12 +24,12 @@ typedef struct dsm_put_place {
 typedef struct dsm_putting {
   dsm_change change;
   const dsm_value *value;
-  const dsm_object_shm *whole; /* of a transfer: the object that is copied as it is */
+  const dsm_object_shm *source_object; /* of a transfer: the object that is copied as it is */
   dsm_new_object wanted;
   dsm_put_place places[DSM_REPLICAS_MAX];
 } dsm_putting;
 
-/* Puts self->value, as self->wanted describes it, or the copy of self->whole. */
+/* Puts self->value, as self->wanted describes it, or the copy of self->source_object. */
 dsm_status dsm_put_locked(dsm_putting *self);
 /* Deletes the object that was found. */
 dsm_status dsm_delete_locked(dsm_change *self);

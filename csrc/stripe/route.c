@@ -29,7 +29,7 @@ dsm_status dsm_route_refuse(dsm_call *call, uint32_t stripe, uint64_t word, uint
   for (uint32_t i = 0; i < route->count; i++)
     if (!(lost >> route->nodes[i] & 1) && !dsm_space_present(call->space, route->nodes[i]))
       return dsm_load_relaxed_u64(&call->space->nodes_missed) >> route->nodes[i] & 1
-                 ? dsm_nodes_whole(call)
+                 ? dsm_nodes_require_mapped(call)
                  : dsm_fail(call, DSM_CORRUPT, "a node of the stripe's route is missing",
                             route->nodes[i], stripe, word, 0);
   return DSM_OK;
@@ -80,7 +80,7 @@ dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) {
     if (dsm_nodes_catch_up(call) || dsm_route_restore(space, stripe) ||
         !dsm_space_current(space, epoch))
       continue;
-    DSM_TRY(dsm_nodes_whole(call));
+    DSM_TRY(dsm_nodes_require_mapped(call));
     return dsm_fail(call, DSM_CORRUPT, "the stripe's route and all its copies are corrupt", -1,
                     stripe, word, 0);
   }

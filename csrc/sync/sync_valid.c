@@ -108,7 +108,7 @@ dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync) {
   }
 }
 
-dsm_status dsm_sync_make_whole(dsm_call *call, const dsm_sync *sync) {
+dsm_status dsm_sync_rebuild(dsm_call *call, const dsm_sync *sync) {
   DSM_TRY(dsm_sync_take(call, sync));
   dsm_status status = dsm_sync_kind_repair(call, sync);
   dsm_lock_drop(&sync->record->lock);

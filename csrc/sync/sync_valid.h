@@ -6,7 +6,7 @@
  *
  *   operation            blocks         may be killed
  *   dsm_sync_valid       record's lock  anywhere; it stores nothing
- *   dsm_sync_make_whole  record's lock  anywhere; derived words are recomputed, as after a death
+ *   dsm_sync_rebuild  record's lock  anywhere; derived words are recomputed, as after a death
  */
 #ifndef DSM_SYNC_SYNC_VALID_H
 #define DSM_SYNC_SYNC_VALID_H
@@ -16,6 +16,6 @@
 /* DSM_CORRUPT, DSM_LOCK_TIMEOUT. */
 dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync);
 /* Computes anew what follows from the rest; DSM_CORRUPT if it still does not hold. */
-dsm_status dsm_sync_make_whole(dsm_call *call, const dsm_sync *sync);
+dsm_status dsm_sync_rebuild(dsm_call *call, const dsm_sync *sync);
 
 #endif

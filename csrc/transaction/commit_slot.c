@@ -17,7 +17,7 @@ static dsm_status visit(dsm_call *call, uint32_t record) {
   uint64_t count, backed;
   uint32_t visited = UINT32_MAX; /* they lie stripe by stripe, mostly */
   dsm_nodes_catch_up(call);      /* an extent of a node that we do not have tells no stripe */
-  DSM_TRY(dsm_nodes_whole(call));
+  DSM_TRY(dsm_nodes_require_mapped(call));
   DSM_TRY(dsm_decision_word(call, &decision->pending_count, &count));
   DSM_TRY(dsm_decision_word(call, &decision->backed, &backed));
   if (count > backed || backed > DSM_PENDING_EXTENTS_MAX)

@@ -35,7 +35,7 @@ cdef extern from "checkpoint/frame.h" nogil:
     dsm_status dsm_frame_head(const void *bytes, uint64_t offset, uint64_t file,
                               dsm_frame *out) noexcept
     cbool dsm_frame_valid(const void *bytes, const dsm_frame *head) noexcept
-    cbool dsm_record_next(const uint8_t *payload, uint64_t bytes, cbool whole, uint64_t *at,
+    cbool dsm_record_next(const uint8_t *payload, uint64_t bytes, cbool complete, uint64_t *at,
                           dsm_record *record, const uint8_t **key,
                           const uint8_t **value) noexcept
 

@@ -153,7 +153,7 @@ def sorted_marks(parts):
     return joined
 
 
-def record_at(const unsigned char[::1] payload, uint64_t at, bint whole):
+def record_at(const unsigned char[::1] payload, uint64_t at, bint complete):
     """(next, version, region, kind, codec, key, value offset, value bytes) or None at the end.
 
     CorruptError if there is no whole record. Of a VALUE frame (not whole) the value may be cut.
@@ -164,7 +164,7 @@ def record_at(const unsigned char[::1] payload, uint64_t at, bint whole):
     cdef uint64_t size = payload.shape[0]
     if at >= size:
         return None
-    if not dsm_record_next(&payload[0], size, whole, &at, &record, &key, &value):
+    if not dsm_record_next(&payload[0], size, complete, &at, &record, &key, &value):
         raise CorruptError(f"a record is truncated in a payload of {size} bytes")
     return (at, record.version, record.region, record.key_kind, record.codec,
             (<const char *>key)[:record.key_bytes], value - &payload[0], record.value_bytes)

@@ -8,8 +8,8 @@ from dsm_native._native.reader import RegionReader
 from dsm_native._native.region import RegionCore
 from dsm_native._native.sync import SyncCore
 
-WHOLE: int
-HALF: int
+CONSISTENT: int
+PARTIAL: int
 LOADING: int
 
 def encoded_key(key: Any) -> bytes: ...

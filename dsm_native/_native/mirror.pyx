@@ -48,7 +48,7 @@ cdef enum:
     HELP_NS = 20000000  # and then every
     AGAIN_NS = 500000000
 
-WHOLE, HALF, LOADING = 0, 1, 2
+CONSISTENT, PARTIAL, LOADING = 0, 1, 2
 
 
 def encoded_key(key):
@@ -153,7 +153,7 @@ cdef class Watermark(SyncCore):
         handle_ready(self.handle)
         dsm__set_word(self.sync.heap, BEGUN, revision)
         dsm__set_word(self.sync.heap, APPLIED, revision)
-        dsm__set_word(self.sync.heap, TORN, WHOLE)
+        dsm__set_word(self.sync.heap, TORN, CONSISTENT)
 
     cdef inline bint lags(self, bint eventual) noexcept:
         if self.participant != self.handle.space.participant:  # a forked child
@@ -302,17 +302,17 @@ cdef class MirrorWriter(RegionCore):
         cdef dsm_key laid
         cdef Change change
         cdef dsm_part parts[2]
-        cdef dsm_value whole
+        cdef dsm_value combined
         self.prepare(&change, &laid, OP_PUT, key)
         parts[0].bytes = PyBytes_AS_STRING(value) + 1
         parts[0].length = <uint64_t>(PyBytes_GET_SIZE(value) - 1)
         parts[1].bytes = &revision
         parts[1].length = 8
-        whole.parts = parts
-        whole.part_count = 2
-        whole.codec = <uint8_t>PyBytes_AS_STRING(value)[0]
-        whole.length = parts[0].length + 8
-        change.value = &whole
+        combined.parts = parts
+        combined.part_count = 2
+        combined.codec = <uint8_t>PyBytes_AS_STRING(value)[0]
+        combined.length = parts[0].length + 8
+        change.value = &combined
         self.change(&change, key, None)
 
     def delete_encoded(self, bytes key):

@@ -367,7 +367,7 @@ cdef class SyncCore:
 
 cdef extern from "sync/sync_valid.h" nogil:
     dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync) noexcept
-    dsm_status dsm_sync_make_whole(dsm_call *call, const dsm_sync *sync) noexcept
+    dsm_status dsm_sync_rebuild(dsm_call *call, const dsm_sync *sync) noexcept
 
 
 def check_named(Handle handle, bint repair):
@@ -392,7 +392,7 @@ def check_named(Handle handle, bint repair):
             if status == DSM_CORRUPT and repair:
                 problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
                 with nogil:
-                    status = dsm_sync_make_whole(&call.raw, &sync)
+                    status = dsm_sync_rebuild(&call.raw, &sync)
                 if status == DSM_OK:
                     repairs.append(f"{whom}: what follows from the rest was computed anew")
                 if status == DSM_CORRUPT:  # told already

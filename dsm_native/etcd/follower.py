@@ -27,7 +27,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
-from dsm_native._native.mirror import HALF, LOADING, WHOLE, MirrorWriter, Watermark
+from dsm_native._native.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
@@ -345,7 +345,7 @@ class Follower:
             changes = list(some)
             if revision <= self.mark.applied:
                 continue  # etcd tells some things twice
-            self.mark.begin(revision, HALF if len(changes) > 1 else WHOLE)
+            self.mark.begin(revision, PARTIAL if len(changes) > 1 else CONSISTENT)
             for event in changes:
                 self._change(event["kv"], event.get("type") == "DELETE", revision)
             self.mark.finish(revision)

@@ -72,9 +72,9 @@ static bool open_array(fixture *by, dsm_array *array) {
   return true;
 }
 
-static dsm_array_block block_of(const dsm_array *array, bool whole) {
-  uint64_t low = whole ? 0 : LOW_PAGE * DSM_PAGE_BYTES;
-  uint64_t high = whole ? PAGES * DSM_PAGE_BYTES : HIGH_PAGE * DSM_PAGE_BYTES;
+static dsm_array_block block_of(const dsm_array *array, bool entire) {
+  uint64_t low = entire ? 0 : LOW_PAGE * DSM_PAGE_BYTES;
+  uint64_t high = entire ? PAGES * DSM_PAGE_BYTES : HIGH_PAGE * DSM_PAGE_BYTES;
   return dsm_array_block_make(array, low, high);
 }
 

@@ -96,8 +96,8 @@ dsm_status fixture_put(fixture *self, uint64_t number, uint64_t seed, uint64_t b
   if (bytes) pattern_fill(buffer, bytes, seed);
   /* Two parts, so that the seam is tested; small odd ones go as one, whose hash is taken early. */
   dsm_part parts[2] = {{buffer, bytes / 2}, {buffer + bytes / 2, bytes - bytes / 2}};
-  dsm_part whole = {buffer, bytes};
-  dsm_value value = seed % 2 ? (dsm_value){&whole, 1, 7, bytes} : (dsm_value){parts, 2, 7, bytes};
+  dsm_part part = {buffer, bytes};
+  dsm_value value = seed % 2 ? (dsm_value){&part, 1, 7, bytes} : (dsm_value){parts, 2, 7, bytes};
   return dsm_put(&self->call, &key.key, &value, (dsm_condition){self->replicas, DSM_ANY_VERSION},
                  &version);
 }
@@ -124,9 +124,9 @@ static item item_of(const uint8_t *bytes, uint64_t length, uint8_t codec, uint64
     memcpy(&found.seed, bytes, 8);
     return found;
   }
-  bool whole = pattern_holds(bytes, length, &found.seed);
-  if (!whole) fprintf(stderr, "key %" PRIu64 ": %" PRIu64 " bytes are torn\n", number, length);
-  fixture_require(whole, "value is whole");
+  bool intact = pattern_holds(bytes, length, &found.seed);
+  if (!intact) fprintf(stderr, "key %" PRIu64 ": %" PRIu64 " bytes are torn\n", number, length);
+  fixture_require(intact, "value is whole");
   return found;
 }
 

@@ -214,9 +214,9 @@ dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes) {
   if (!segment->truncated) return DSM_OK;
   DSM_ASSERT(segment->bytes == bytes);
   unback(segment, 0, dsm__sim_pages(segment));
-  dsm_os_segment whole = {
+  dsm_os_segment entire = {
       .base = segment->base, .bytes = bytes, .handle = (int)(segment - world->segments)};
-  DSM_TRY(dsm_os_segment_back(&whole, 0, bytes));
+  DSM_TRY(dsm_os_segment_back(&entire, 0, bytes));
   segment->truncated = false;
   return DSM_OK;
 }

@@ -95,18 +95,18 @@ fixture repair_story_begin(const repair_story *self, const char *cluster, uint32
  * stripes go back to where they belong. */
 static void replace(fixture *by) {
   dsm_call *call = &by->call;
-  bool whole = true;
+  bool intact = true;
   dsm_nodes_catch_up(call);
   for (unsigned node = 0; node < call->space->node_count; node++) {
     dsm_loss loss = dsm_loss_look(call, node, true);
     if (loss == DSM_LOSS_NONE) continue;
     dsm_status status = dsm_rebuild(call, node, loss);
     if (status == DSM_OK) continue;
-    whole = false;
+    intact = false;
     fprintf(stderr, "%s: rebuilding: %s, %s\n", fixture_story, dsm_status_name(status),
             call->fault.what);
   }
-  if (whole) dsm_rebuild_dismiss(call);
+  if (intact) dsm_rebuild_dismiss(call);
   balance_story_complete(by, false);
 }
 

@@ -88,15 +88,15 @@ static void create(void *context, fixture *self) {
  * by who makes another one. */
 static void try_creation(void) {
   fixture_shape shape = {cluster_name, 2, 2, 4, 2ull << 20};
-  bool killed = true, whole = false;
+  bool killed = true, intact = false;
   for (unsigned at = 1; killed; at += at < 64 && !rounds_all() ? 9 : 1) {
     dsm_cluster *seen;
     dsm_fault fault;
     snprintf(fixture_story, sizeof fixture_story, "creation, kill at point %u", at);
     killed = crash_child_killed(crash_child_start(at, NULL, create, &shape));
     dsm_status status = dsm_cluster_attach(cluster_name, -1, &seen, &fault);
-    whole |= status == DSM_OK;
-    fixture_require(status == (whole ? DSM_OK : DSM_NO_CLUSTER) && (killed || whole),
+    intact |= status == DSM_OK;
+    fixture_require(status == (intact ? DSM_OK : DSM_NO_CLUSTER) && (killed || intact),
                     "a cluster is there as a whole or not at all, and stays without its maker");
     if (status == DSM_OK) dsm_cluster_unref(seen);
     fixture again = fixture_create(&shape);

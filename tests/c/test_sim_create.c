@@ -178,7 +178,7 @@ static void test_damaged_before_attach(void) {
   dsm_fault fault;
   dsm_control_shm *control = dsm_space_control(owner.call.space);
   /* The nodes' headers tell what the control segment's has lost, and the other way round. */
-  dsm_control_shm whole = *control;
+  dsm_control_shm intact = *control;
   control->layout_version++;
   attach_and_leave();
   control->config.node_count ^= 4;
@@ -189,18 +189,18 @@ static void test_damaged_before_attach(void) {
   attach_and_leave();
   control->magic = 0;
   attach_and_leave();
-  CHECK(memcmp(&whole.config, &control->config, sizeof whole.config) == 0);
+  CHECK(memcmp(&intact.config, &control->config, sizeof intact.config) == 0);
   dsm_node_shm *node = dsm_space_node(owner.call.space, 1);
   node->config.cluster_id ^= 1;
   attach_and_leave();
-  CHECK(memcmp(&whole.config, &node->config, sizeof whole.config) == 0);
+  CHECK(memcmp(&intact.config, &node->config, sizeof intact.config) == 0);
   /* A whole header of another cluster is not taken for a damaged one of this. */
   node->config.cluster_id ^= 1;
   node->config_check = dsm_config_checksum(&node->config);
   CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &cluster, &fault), DSM_CORRUPT);
   CHECK_EQUAL(fault.node, 1);
-  node->config = whole.config;
-  node->config_check = whole.config_check;
+  node->config = intact.config;
+  node->config_check = intact.config_check;
   /* Nobody tells. */
   for (uint32_t n = 0; n < shape.nodes; n++) dsm_space_node(owner.call.space, n)->config_check ^= 1;
   control->config_check ^= 1;

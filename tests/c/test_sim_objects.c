@@ -51,8 +51,8 @@ static void do_put(uint64_t key, uint64_t *random, uint64_t if_version) {
   dsm_part parts[3] = {{bytes, wanted.bytes / 3},
                        {bytes + wanted.bytes / 3, wanted.bytes / 3},
                        {bytes + wanted.bytes / 3 * 2, wanted.bytes - wanted.bytes / 3 * 2}};
-  dsm_part whole = {bytes, wanted.bytes};
-  dsm_value value = wanted.seed & 1 ? (dsm_value){&whole, 1, 9, wanted.bytes}
+  dsm_part entire = {bytes, wanted.bytes};
+  dsm_value value = wanted.seed & 1 ? (dsm_value){&entire, 1, 9, wanted.bytes}
                                     : (dsm_value){parts, 3, 9, wanted.bytes};
   dsm_status status =
       dsm_put(&self.call, &name.key, &value, (dsm_condition){self.replicas, if_version}, &version);

@@ -158,19 +158,19 @@ static void test_a_damaged_count(void) {
 
 /* A record and the count of records are told by their copies. */
 static void test_a_damaged_record(void) {
-  dsm_region_shm *record = dsm_space_region(self.call.space, self.region), whole = *record;
+  dsm_region_shm *record = dsm_space_region(self.call.space, self.region), intact = *record;
   dsm_atomic_u64 *count = &dsm_space_control(self.call.space)->region_count;
   uint64_t sound = dsm_load_relaxed_u64(count);
   char name[DSM_REGION_NAME_BYTES];
   uint32_t length;
   memset(record, 0xA5, sizeof *record);
   CHECK(dsm_region_name(self.call.space, self.region, name, &length));
-  CHECK(length == whole.name_bytes && memcmp(name, whole.name, length) == 0);
+  CHECK(length == intact.name_bytes && memcmp(name, intact.name, length) == 0);
   record->replicas ^= 1;
   dsm_store_relaxed_u64(count, sound ^ 1ull << 50);
   fixture again = fixture_attach(shape.name);
   CHECK_EQUAL(again.region, self.region);
-  CHECK(memcmp(record, &whole, sizeof whole) == 0);
+  CHECK(memcmp(record, &intact, sizeof intact) == 0);
   CHECK(dsm_load_relaxed_u64(count) == sound);
   fixture_close(&again, false);
   /* With all copies gone it is refused. */

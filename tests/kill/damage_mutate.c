@@ -75,8 +75,8 @@ void damage_mutate(damage_world *self, damage_trial *trial) {
   picture_lay(&trial->image->bytes, &self->segments);
   if (trial->area == AREA_TRUNCATION) {
     uint32_t segment = (uint32_t)(damage_random(trial) % self->segments.count);
-    uint64_t whole = self->segments.segment[segment].bytes;
-    uint64_t bytes = damage_random(trial) % 4 ? damage_random(trial) % whole
+    uint64_t entire = self->segments.segment[segment].bytes;
+    uint64_t bytes = damage_random(trial) % 4 ? damage_random(trial) % entire
                                               : damage_random(trial) % 3 * DSM_PAGE_BYTES;
     snprintf(trial->what, sizeof trial->what, "%s: segment %u cut to %llu bytes",
              trial->image->name, segment, (unsigned long long)bytes);

@@ -166,13 +166,13 @@ static int key_named(const run *self, const uint8_t *bytes, uint64_t length) {
 
 static void scan(run *self) {
   static uint8_t buffer[16384];
-  bool seen[DAMAGE_KEYS_ALL] = {false}, whole = true;
+  bool seen[DAMAGE_KEYS_ALL] = {false}, complete = true;
   uint32_t region = (uint32_t)(damage_random(self->trial) % DAMAGE_REGIONS);
   for (uint32_t stripe = 0; stripe < self->call.space->stripe_count; stripe++) {
     uint64_t used;
     dsm_status status = dsm_scan_stripe(&self->call, (uint16_t)self->world->regions[region], stripe,
                                         buffer, sizeof buffer, &used);
-    if (status != DSM_OK) whole = false;
+    if (status != DSM_OK) complete = false;
     if (status != DSM_OK && !refused(self, status)) wrong(self, "scan", stripe, status);
     for (uint64_t at = 0; status == DSM_OK && at < used;) {
       uint64_t word;
@@ -186,7 +186,7 @@ static void scan(run *self) {
         seen[key] = true;
     }
   }
-  for (uint32_t key = region; key < DAMAGE_KEYS_ALL && whole; key += DAMAGE_REGIONS)
+  for (uint32_t key = region; key < DAMAGE_KEYS_ALL && complete; key += DAMAGE_REGIONS)
     if (!seen[key] && !may_be_absent(self, key)) missed(self, key);
 }
 

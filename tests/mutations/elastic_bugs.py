@@ -41,8 +41,8 @@ BUGS = (
         "keys deleted during a stripe move reappear",
         "engine",
         "object/move.c",
-        "DSM_TRY(dsm__move_prune(call, self, place, &whole));",
-        "whole = true;",
+        "DSM_TRY(dsm__move_prune(call, self, place, &complete));",
+        "complete = true;",
     ),
     Bug(
         "a stripe's generation decreases when it moves",
