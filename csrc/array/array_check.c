@@ -9,7 +9,7 @@ typedef struct check {
   dsm_call *call;
   const dsm_array *array;
   bool repair;
-  dsm_check_callback *tell;
+  dsm_check_callback *on_fault;
   void *context;
   dsm_check_report *report;
 } check;
@@ -17,13 +17,13 @@ typedef struct check {
 static void problem(const check *self, const char *what, uint64_t left, uint64_t right) {
   dsm_fault fault = {.what = what, .node = -1, .stripe = -1, .left = left, .right = right};
   self->report->problems++;
-  self->tell(self->context, &fault);
+  self->on_fault(self->context, &fault);
 }
 
 static void report_repair(const check *self, const char *what) {
-  dsm_fault told = {.what = what, .node = -1, .stripe = -1, .repaired = true};
+  dsm_fault finding = {.what = what, .node = -1, .stripe = -1, .repaired = true};
   self->report->repaired++;
-  self->tell(self->context, &told);
+  self->on_fault(self->context, &finding);
 }
 
 /* False if the primary is not to be looked at. */
@@ -136,8 +136,8 @@ static void check_copies(const check *self, uint64_t tile) {
 }
 
 dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, bool repair,
-                           dsm_check_callback *tell, void *context, dsm_check_report *report) {
-  check self = {call, array, repair, tell, context, report};
+                           dsm_check_callback *on_fault, void *context, dsm_check_report *report) {
+  check self = {call, array, repair, on_fault, context, report};
   if (!check_files(&self)) return DSM_OK;
   check_sessions(&self);
   bool compares = array->geometry.replicas > 1 && !dsm_array_is_raw(array);

@@ -50,29 +50,30 @@ static dsm_status map_copy(dsm_call *call, dsm_array *out, uint32_t copy) {
 }
 
 /* A verified header of this array; the geometry is taken from the first. */
-static bool tells(dsm_call *call, dsm_array *out, uint32_t copy, bool *told, uint64_t *bytes) {
+static bool has_valid_header(dsm_call *call, dsm_array *out, uint32_t copy, bool *has_geometry,
+                             uint64_t *bytes) {
   if (!out->segments[copy].base || dsm_array_valid(call, out, copy) != DSM_OK) return false;
   const dsm_array_geometry_shm *geometry = &dsm_array_header(out, copy)->geometry;
   if (geometry->segment_number > out->number || geometry->copies <= copy ||
       geometry->cluster_id != call->space->config.cluster_id)
     return false;
-  if (!*told) {
+  if (!*has_geometry) {
     out->geometry = *geometry;
-    *told = dsm_array_lay_out(out, bytes);
+    *has_geometry = dsm_array_lay_out(out, bytes);
   }
-  return *told && out->segments[copy].bytes == *bytes &&
+  return *has_geometry && out->segments[copy].bytes == *bytes &&
          memcmp(geometry, &out->geometry, sizeof *geometry) == 0;
 }
 
 static dsm_status look(dsm_call *call, dsm_array *out) {
-  bool told = false;
+  bool has_geometry = false;
   uint64_t bytes = 0;
   uint32_t copies = DSM_ARRAY_COPIES_MAX;
   for (uint32_t copy = 0; copy < copies; copy++) {
     dsm_status status = map_copy(call, out, copy);
     if (status != DSM_OK && status != DSM_NO_CLUSTER) return unopened(call, status, out, copy);
-    tells(call, out, copy, &told, &bytes);
-    if (told) copies = out->geometry.copies;
+    has_valid_header(call, out, copy, &has_geometry, &bytes);
+    if (has_geometry) copies = out->geometry.copies;
   }
   for (uint32_t copy = 0; copy < copies; copy++) {
     char name[DSM_ARRAY_SEGMENT_NAME_BYTES];
@@ -84,14 +85,14 @@ static dsm_status look(dsm_call *call, dsm_array *out) {
     if (status != DSM_NO_CLUSTER) return unopened(call, status, out, copy);
     status = borrow(call, out, copy);
     if (status != DSM_OK && status != DSM_NOT_FOUND) return status;
-    tells(call, out, copy, &told, &bytes);
-    if (told) copies = out->geometry.copies;
+    has_valid_header(call, out, copy, &has_geometry, &bytes);
+    if (has_geometry) copies = out->geometry.copies;
   }
-  if (!told)
+  if (!has_geometry)
     return dsm_fail(call, DSM_NO_REPLICAS, "no replica of the array has a valid header", -1, -1,
                     out->number, 0);
   for (uint32_t copy = 0; copy < copies; copy++)
-    if (!tells(call, out, copy, &told, &bytes)) out->lost |= 1u << copy;
+    if (!has_valid_header(call, out, copy, &has_geometry, &bytes)) out->lost |= 1u << copy;
   for (uint32_t copy = 0; copy < copies; copy++) /* nothing beyond a file's end is ever touched */
     if (out->segments[copy].base && out->segments[copy].bytes != bytes)
       dsm_os_segment_close(&out->segments[copy]);

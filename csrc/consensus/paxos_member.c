@@ -176,7 +176,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
       begin(member, now_us);
     }
   }
-  if (dsm_steps_told(member, &self->steps) &&
+  if (dsm_steps_has_quorum(member, &self->steps) &&
       self->steps.latest.number >= self->steps.asking.number)
     dsm_steps_answer(member, &self->steps);
   unsigned leader = leader_of(member);
@@ -274,7 +274,7 @@ static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_steps_ask(member, &self->steps, upto, accepted_number(self), now_us);
   /* What was begun there nobody has ended. */
-  if (dsm_steps_told(member, &self->steps) &&
+  if (dsm_steps_has_quorum(member, &self->steps) &&
       dsm_steps_late(member, &self->steps, &self->steps.asking.since_us, now_us))
     self->steps.lead = true;
   go_on(member, now_us);

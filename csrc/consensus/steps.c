@@ -87,17 +87,17 @@ void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t 
   if (asking->upto == 0)
     *asking = (dsm_asking){.ticket = asking->ticket + 1,
                            .upto = upto,
-                           .told = dsm_replica_bit(member->replica),
+                           .replied = dsm_replica_bit(member->replica),
                            .number = number,
                            .since_us = now_us};
   question asked = {.ticket = asking->ticket};
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    if (!(asking->told & dsm_replica_bit(replica)))
+    if (!(asking->replied & dsm_replica_bit(replica)))
       dsm_member_send(member, replica, DSM_MESSAGE_ASK, &asked, sizeof asked);
 }
 
-bool dsm_steps_told(const dsm_member *member, const dsm_steps *self) {
-  return self->asking.upto && dsm_is_majority(member, self->asking.told);
+bool dsm_steps_has_quorum(const dsm_member *member, const dsm_steps *self) {
+  return self->asking.upto && dsm_is_majority(member, self->asking.replied);
 }
 
 void dsm_steps_answer(dsm_member *member, dsm_steps *self) {
@@ -120,9 +120,9 @@ bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *m
   memcpy(&said, message->body, sizeof said);
   if (message->kind == DSM_MESSAGE_ASK) {
     said.number = number;
-    dsm_member_send(member, message->from, DSM_MESSAGE_TELL, &said, sizeof said);
+    dsm_member_send(member, message->from, DSM_MESSAGE_REPLY, &said, sizeof said);
   } else if (said.ticket == self->asking.ticket) {
-    self->asking.told |= dsm_replica_bit(message->from);
+    self->asking.replied |= dsm_replica_bit(message->from);
     if (said.number > self->asking.number) self->asking.number = said.number;
   }
   return true;

@@ -15,7 +15,7 @@
 #include "member.h"
 
 #define DSM_MESSAGE_ASK 253u /* and its answer; the protocols' own kinds are below */
-#define DSM_MESSAGE_TELL 254u
+#define DSM_MESSAGE_REPLY 254u
 
 typedef struct dsm_step {
   uint64_t number, walk[DSM_GROUP_SIZE_MAX];
@@ -23,7 +23,7 @@ typedef struct dsm_step {
 
 /* A round of asking; upto 0: there is none. */
 typedef struct dsm_asking {
-  uint64_t ticket, upto, told, number, since_us; /* number: the highest that was told */
+  uint64_t ticket, upto, replied, number, since_us; /* number: the highest that was told */
 } dsm_asking;
 
 typedef struct dsm_steps {
@@ -65,7 +65,7 @@ void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigne
 void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
                    uint64_t now_us);
 /* Whether a majority has answered what was asked. */
-bool dsm_steps_told(const dsm_member *member, const dsm_steps *self);
+bool dsm_steps_has_quorum(const dsm_member *member, const dsm_steps *self);
 /* The read may go on: all that it must see is known. */
 void dsm_steps_answer(dsm_member *member, dsm_steps *self);
 

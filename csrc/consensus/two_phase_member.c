@@ -212,7 +212,7 @@ static void go_on(dsm_member *member, uint64_t now_us) {
       begin(member, now_us);
     }
   }
-  if (dsm_steps_told(member, &self->steps)) {
+  if (dsm_steps_has_quorum(member, &self->steps)) {
     read_record(member);
     dsm_steps_answer(member, &self->steps);
   }

@@ -27,19 +27,19 @@ static bool node_config_holds(const dsm_node_shm *header, uint32_t node) {
 }
 
 /* The configuration that a node's segment tells. */
-static bool told_by(const char *cluster, uint32_t node, dsm_config_shm *out) {
+static bool read_node_config(const char *cluster, uint32_t node, dsm_config_shm *out) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_os_segment segment = {0};
   dsm_segment_name(name, cluster, (int)node);
   if (dsm_os_segment_open(name, &segment) != DSM_OK) return false;
   const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment.base;
-  bool told = segment.bytes >= DSM_PAGE_BYTES &&
-              dsm_os_segment_back(&segment, 0, DSM_PAGE_BYTES) == DSM_OK &&
-              node_config_holds(header, node) &&
-              strncmp(header->config.name, cluster, sizeof header->config.name) == 0;
-  if (told) *out = header->config;
+  bool valid = segment.bytes >= DSM_PAGE_BYTES &&
+               dsm_os_segment_back(&segment, 0, DSM_PAGE_BYTES) == DSM_OK &&
+               node_config_holds(header, node) &&
+               strncmp(header->config.name, cluster, sizeof header->config.name) == 0;
+  if (valid) *out = header->config;
   dsm_os_segment_close(&segment);
-  return told;
+  return valid;
 }
 
 void dsm_headers_control_write(dsm_control_shm *control, const dsm_config_shm *config) {
@@ -56,12 +56,12 @@ bool dsm_headers_control_restore(const char *cluster, dsm_control_shm *control) 
   dsm_config_shm candidates[DSM_NODES_MAX];
   uint32_t votes[DSM_NODES_MAX], count = 0, best = 0;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
-    dsm_config_shm told;
+    dsm_config_shm node_config;
     uint32_t at = 0;
-    if (!told_by(cluster, node, &told)) continue;
-    while (at < count && memcmp(&candidates[at], &told, sizeof told) != 0) at++;
+    if (!read_node_config(cluster, node, &node_config)) continue;
+    while (at < count && memcmp(&candidates[at], &node_config, sizeof node_config) != 0) at++;
     if (at == count) {
-      candidates[count] = told;
+      candidates[count] = node_config;
       votes[count++] = 0;
     }
     votes[at]++;

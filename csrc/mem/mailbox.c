@@ -233,7 +233,7 @@ void dsm_wakeup_leave(const dsm_mailbox_end *end) {
   if (dsm_mailbox_has_input(end)) dsm_wakeup_signal(wakeup);
 }
 
-static void tell(dsm_mailboxes_shm *all, bool changed) {
+static void notify_senders(dsm_mailboxes_shm *all, bool changed) {
   for (unsigned word = 0; word < DSM_SENDER_WORDS; word++) {
     uint64_t senders = dsm_load_acquire_u64(&all->senders[word]);
     for (; senders; senders &= senders - 1) {
@@ -246,10 +246,10 @@ static void tell(dsm_mailboxes_shm *all, bool changed) {
 }
 
 void dsm_mailboxes_notify(dsm_mailboxes_shm *all) {
-  tell(all, true);
+  notify_senders(all, true);
 }
 void dsm_mailboxes_call(dsm_mailboxes_shm *all) {
-  tell(all, false);
+  notify_senders(all, false);
 }
 
 static void empty(dsm_ring_shm *ring) {

@@ -28,7 +28,7 @@ static uint64_t entry_word(unsigned node, const dsm_node_entry *entry) {
 }
 
 /* The entry as the copy of the latest epoch has it; 0 if none verifies. */
-static uint64_t told(const dsm_space *space, unsigned node) {
+static uint64_t vote_on_entry(const dsm_space *space, unsigned node) {
   uint64_t best = 0, latest = 0;
   for (unsigned other = 0; other < space->node_count; other++) {
     bool ok;
@@ -47,7 +47,7 @@ static uint64_t told(const dsm_space *space, unsigned node) {
 /* A damaged entry is told anew by the copies; whoever changes the table meanwhile wins. */
 static uint64_t restore(const dsm_space *space, unsigned node, uint64_t damaged) {
   dsm_atomic_u64 *entry = &dsm_space_node_table(space)->nodes[node];
-  uint64_t word = told(space, node);
+  uint64_t word = vote_on_entry(space, node);
   if (word) dsm_cas_acq_rel_u64(entry, &damaged, word);
   DSM_CRASH_POINT("nodes.restored");
   return dsm_load_acquire_u64(entry);

@@ -110,9 +110,10 @@ bool dsm_balance_due(const dsm_space *space) {
 }
 
 /* An end is told of what was told to have begun, once: not of each plan that moves nothing. */
-static void tell(dsm_call *call, uint64_t epoch, bool done, uint64_t amount, uint64_t bytes) {
-  uint64_t told = dsm_event_known(call->space, DSM_FACT_REBALANCE, 0);
-  if (done && (told == 0 || told & 1)) return;
+static void report_event(dsm_call *call, uint64_t epoch, bool done, uint64_t amount,
+                         uint64_t bytes) {
+  uint64_t reported = dsm_event_known(call->space, DSM_FACT_REBALANCE, 0);
+  if (done && (reported == 0 || reported & 1)) return;
   dsm_event event = {.kind = done ? DSM_EVENT_REBALANCE_DONE : DSM_EVENT_REBALANCE_STARTED,
                      .fact = DSM_FACT_REBALANCE,
                      .value = epoch << 1 | done,
@@ -140,7 +141,7 @@ static dsm_status plan(dsm_call *call, uint64_t epoch) {
   dsm_store_relaxed_u64(&journal->blocked, 0);
   dsm_store_release_u64(&journal->planned, epoch);
   DSM_CRASH_POINT("balance.planned");
-  if (copies) tell(call, epoch, false, copies, 0);
+  if (copies) report_event(call, epoch, false, copies, 0);
   return DSM_OK;
 }
 
@@ -238,8 +239,8 @@ static uint32_t end_walk(dsm_call *call, dsm_balancer *self) {
   if (dsm_load_relaxed_u64(&journal->planned) == epoch)
     dsm_store_release_u64(&journal->done, epoch);
   DSM_CRASH_POINT("balance.done");
-  tell(call, epoch, true, dsm_load_relaxed_u64(&journal->moved_stripes),
-       dsm_load_relaxed_u64(&journal->moved_bytes));
+  report_event(call, epoch, true, dsm_load_relaxed_u64(&journal->moved_stripes),
+               dsm_load_relaxed_u64(&journal->moved_bytes));
   return 0;
 }
 

@@ -111,8 +111,8 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
   return move.published ? DSM_OK : DSM_RETRY;
 }
 
-static void tell(dsm_call *call, dsm_event_kind kind, dsm_fact fact, uint64_t value, unsigned node,
-                 const dsm_event *done) {
+static void report_event(dsm_call *call, dsm_event_kind kind, dsm_fact fact, uint64_t value,
+                         unsigned node, const dsm_event *done) {
   dsm_event event = {.kind = kind,
                      .fact = fact,
                      .value = value,
@@ -181,19 +181,20 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   dsm_os_segment old;
   bool must_repair;
   DSM_TRY(dsm_nodes_require_mapped(call));
-  tell(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
+  report_event(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
   uint64_t lost = lost_nodes(call, node, loss);
   DSM_TRY(call_helper(call, node, lost));
   DSM_TRY(dsm_lock_take(call, journal, &must_repair));
   if (must_repair) dsm_lock_repaired(journal, DSM_OK);
-  tell(call, DSM_EVENT_REBUILD_STARTED, DSM_FACT_REBUILD, segment_number << 1, node, &done);
+  report_event(call, DSM_EVENT_REBUILD_STARTED, DSM_FACT_REBUILD, segment_number << 1, node, &done);
   dsm_status status = rebuild(call, node, loss, lost, &done, &old);
   dsm_lock_drop(journal);
   DSM_TRY(status);
   dsm_store_release_u64(&record->rebuilt, dead);
   dsm_fetch_add_relaxed_u64(&record->rebuilds, 1);
   done.recovery_ns = dsm_os_monotonic_ns() - began_ns;
-  tell(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, segment_number << 1 | 1, node, &done);
+  report_event(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, segment_number << 1 | 1, node,
+               &done);
   dsm_node_give_back(call, node, &old);
   return DSM_OK;
 }

@@ -64,14 +64,14 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
   if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot, incarnation))
     return DSM_OK;
   if (dsm_load_relaxed_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING) return DSM_OK;
-  dsm_event_kind told = participant == 0              ? DSM_EVENT_OWNER_DEAD
-                        : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
-                        : has_left(call, participant) ? DSM_EVENT_LEFT
-                                                      : DSM_EVENT_DEAD;
-  dsm_event event = new_event(space, told, DSM_FACT_DEATH, participant, incarnation);
+  dsm_event_kind reported = participant == 0              ? DSM_EVENT_OWNER_DEAD
+                            : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
+                            : has_left(call, participant) ? DSM_EVENT_LEFT
+                                                          : DSM_EVENT_DEAD;
+  dsm_event event = new_event(space, reported, DSM_FACT_DEATH, participant, incarnation);
   find(slot, noticed_ns, &event);
   /* From here on nobody is served; one that never served leaves the time of the one before it. */
-  if (told != DSM_EVENT_LEFT && dsm_load_relaxed_u32(&slot->ready) == 1)
+  if (reported != DSM_EVENT_LEFT && dsm_load_relaxed_u32(&slot->ready) == 1)
     dsm_store_relaxed_u64(&slot->died_ns, dsm_os_monotonic_ns());
   return dsm_event_post(call, &event);
 }
@@ -175,31 +175,33 @@ void dsm_report_kill(const dsm_space *space, uint32_t participant, dsm_finding w
 }
 
 /* Takes what a counter has grown by since it was last told, whoever tells it. */
-static uint64_t untold(dsm_atomic_u64 *counter, dsm_atomic_u64 *told) {
-  uint64_t now = dsm_load_relaxed_u64(counter), before = dsm_load_relaxed_u64(told);
-  if (now <= before || !dsm_cas_acq_rel_u64(told, &before, now)) return 0;
+static uint64_t take_unreported(dsm_atomic_u64 *counter, dsm_atomic_u64 *reported) {
+  uint64_t now = dsm_load_relaxed_u64(counter), before = dsm_load_relaxed_u64(reported);
+  if (now <= before || !dsm_cas_acq_rel_u64(reported, &before, now)) return 0;
   return now - before;
 }
 
-static void tell(dsm_call *call, int node, dsm_event_kind kind, dsm_atomic_u64 *counter,
-                 dsm_atomic_u64 *told) {
+static void report_growth(dsm_call *call, int node, dsm_event_kind kind, dsm_atomic_u64 *counter,
+                          dsm_atomic_u64 *reported) {
   dsm_event event = {.kind = kind,
                      .node = node,
                      .found = DSM_FINDING_CHECKSUM,
                      .status = DSM_STATUS_UNKNOWN,
-                     .amount = untold(counter, told)};
+                     .amount = take_unreported(counter, reported)};
   if (event.amount == 0 || dsm_event_post(call, &event) == DSM_OK) return;
-  dsm_fetch_add_relaxed_u64(told, 0 - event.amount); /* for the next time */
+  dsm_fetch_add_relaxed_u64(reported, 0 - event.amount); /* for the next time */
 }
 
 void dsm_report_repairs(dsm_call *call, int node) {
   dsm_repair_counts_shm *recovery = dsm_space_repair_counts(call->space);
-  tell(call, node, DSM_EVENT_DAMAGE_REPAIRED, &recovery->stripes_repaired,
-       &recovery->reported_repaired);
-  tell(call, node, DSM_EVENT_DAMAGE_FOUND, &recovery->objects_lost, &recovery->reported_lost);
+  report_growth(call, node, DSM_EVENT_DAMAGE_REPAIRED, &recovery->stripes_repaired,
+                &recovery->reported_repaired);
+  report_growth(call, node, DSM_EVENT_DAMAGE_FOUND, &recovery->objects_lost,
+                &recovery->reported_lost);
   dsm_array_directory_shm *arrays = dsm_space_arrays(call->space);
-  tell(call, node, DSM_EVENT_ARRAY_REPAIRED, &arrays->repaired, &arrays->reported_repaired);
-  tell(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->reported_lost);
+  report_growth(call, node, DSM_EVENT_ARRAY_REPAIRED, &arrays->repaired,
+                &arrays->reported_repaired);
+  report_growth(call, node, DSM_EVENT_ARRAY_LOST, &arrays->lost, &arrays->reported_lost);
 }
 
 dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) {

@@ -21,8 +21,8 @@ struct dsm_service {
   dsm_cluster *cluster;
   int node; /* or -1 */
   int stopping;
-  bool told;
-  uint64_t period_ns, look_at_ns;
+  bool stop_signaled;
+  uint64_t period_ns, check_at_ns;
   dsm_os_thread *thread;
   dsm_background_worker *worker;
   dsm_integrity_worker *integrity;
@@ -63,10 +63,10 @@ static void run_applier(struct dsm_service *self, bool serves) {
   if (self->applier) dsm_applier_serves(self->applier, serves);
 }
 
-static void look(struct dsm_service *self, uint64_t now_ns) {
+static void check_peers(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = brief(self);
-  self->look_at_ns = now_ns + self->period_ns;
+  self->check_at_ns = now_ns + self->period_ns;
   dsm_header_guard_look(&self->cluster->guard, space);
   dsm_user_tend(space);
   dsm_liveness_look(self->liveness, space, now_ns);
@@ -104,7 +104,7 @@ static void drive(struct dsm_service *self) {
 
 static bool wait_for_input(struct dsm_service *self) {
   uint64_t now_ns = dsm_os_monotonic_ns();
-  uint64_t left_ns = self->look_at_ns > now_ns ? self->look_at_ns - now_ns : 0;
+  uint64_t left_ns = self->check_at_ns > now_ns ? self->check_at_ns - now_ns : 0;
   uint32_t wait_ms = (uint32_t)((left_ns + 999999) / 1000000);
   return dsm_watch_wait(&self->watch, &self->cluster->space, wait_ms, handle_death, self);
 }
@@ -127,15 +127,15 @@ static void run(void *argument) {
     uint64_t now_ns = dsm_os_monotonic_ns();
     beat(self, now_ns);
     dsm_watch_refresh(&self->watch, space, handle_death, self);
-    if (now_ns >= self->look_at_ns) look(self, now_ns);
+    if (now_ns >= self->check_at_ns) check_peers(self, now_ns);
     replace(self, now_ns);
     drive(self);
-    if (!self->told && (dsm_cluster_stopping(self->cluster) || dismissed(self))) {
-      self->told = true;
+    if (!self->stop_signaled && (dsm_cluster_stopping(self->cluster) || dismissed(self))) {
+      self->stop_signaled = true;
       dsm_os_event_set(self->stopping);
     }
     /* Our own Python may sleep at its mailbox: it is to see that there will be no more tasks. */
-    if (self->told && self->node >= 0) {
+    if (self->stop_signaled && self->node >= 0) {
       dsm_wakeup_shm *wakeup = &dsm_space_mailboxes(space)->workers[self->node].wakeup;
       dsm_wakeup_signal(wakeup);
       dsm_wakeup_signal_second(wakeup);

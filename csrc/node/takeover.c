@@ -33,8 +33,8 @@ static bool arena_repaired(dsm_call *call, unsigned node, bool *beyond) {
   dsm_arena_usage usage;
   uint64_t pages = call->space->layout.page_count;
   bool words = arena_words_hold(call->space, node);
-  bool told = dsm_arena_usage_read(call, node, &usage) == DSM_OK;
-  if (told && pages - usage.free_pages - usage.unbacked_pages > DSM_TAKEOVER_PAGES && words)
+  bool has_usage = dsm_arena_usage_read(call, node, &usage) == DSM_OK;
+  if (has_usage && pages - usage.free_pages - usage.unbacked_pages > DSM_TAKEOVER_PAGES && words)
     return false;
   if (words && dsm_arena_valid(call, node, NULL, NULL) != DSM_CORRUPT) return false;
   dsm_status status = dsm_arena_rebuild(call, node);

@@ -68,7 +68,7 @@ static void meet_threads(dsm_watch *watch, const dsm_participant_shm *slot, uint
   }
 }
 
-void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *tell,
+void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *on_death,
                        void *context) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
   for (uint32_t i = 0; i < high && i < DSM_PARTICIPANTS_MAX; i++) {
@@ -83,7 +83,7 @@ void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death
       if (known) let_go(watch, i);
       *entry = (dsm_watched){.descriptor = -1, .threads = {-1, -1}, .incarnation = incarnation};
       if (wanted) begin(watch, slot, i);
-      if (entry->over) tell(context, i, incarnation, DSM_ENDING_OVER, dsm_os_monotonic_ns());
+      if (entry->over) on_death(context, i, incarnation, DSM_ENDING_OVER, dsm_os_monotonic_ns());
     }
     meet_threads(watch, slot, i);
   }
@@ -91,7 +91,7 @@ void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death
 
 /* A service thread has ended. One that was stopped in good order has left no number. */
 static void handle_thread(dsm_watch *watch, const dsm_space *space, uint32_t tag,
-                          dsm_watch_death *tell, void *context, uint64_t noticed_ns) {
+                          dsm_watch_death *on_death, void *context, uint64_t noticed_ns) {
   uint32_t participant = (tag - THREADS_TAG) / 2, i = (tag - THREADS_TAG) % 2;
   dsm_watched *entry = &watch->participants[participant];
   const dsm_participant_shm *slot = dsm_space_participant(space, participant);
@@ -99,11 +99,11 @@ static void handle_thread(dsm_watch *watch, const dsm_space *space, uint32_t tag
                 dsm_load_relaxed_u32(&slot->incarnation) == entry->incarnation;
   forget(watch, &entry->threads[i]);
   if (doomed && !entry->over)
-    tell(context, participant, entry->incarnation, DSM_ENDING_BEGUN, noticed_ns);
+    on_death(context, participant, entry->incarnation, DSM_ENDING_BEGUN, noticed_ns);
 }
 
 bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
-                    dsm_watch_death *tell, void *context) {
+                    dsm_watch_death *on_death, void *context) {
   uint32_t tags[TAGS_MAX];
   unsigned count = dsm_os_poller_wait(watch->poller, tags, TAGS_MAX, wait_ms);
   uint64_t noticed_ns = dsm_os_monotonic_ns();
@@ -112,11 +112,11 @@ bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
     uint32_t tag = tags[i];
     stop |= tag == STOP_TAG;
     if (tag == WAKEUP_TAG) dsm_os_wakeup_socket_clear(watch->wakeup);
-    if (tag >= THREADS_TAG) handle_thread(watch, space, tag, tell, context, noticed_ns);
+    if (tag >= THREADS_TAG) handle_thread(watch, space, tag, on_death, context, noticed_ns);
     if (tag >= DSM_PARTICIPANTS_MAX) continue;
     watch->participants[tag].over = true;
     let_go(watch, tag);
-    tell(context, tag, watch->participants[tag].incarnation, DSM_ENDING_OVER, noticed_ns);
+    on_death(context, tag, watch->participants[tag].incarnation, DSM_ENDING_OVER, noticed_ns);
   }
   return !stop;
 }

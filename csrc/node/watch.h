@@ -45,10 +45,10 @@ typedef void dsm_watch_death(void *context, uint32_t participant, uint32_t incar
 dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space);
 void dsm_watch_close(dsm_watch *watch);
 /* Begins to watch who has joined since, and tells of who is dead by then. */
-void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *tell,
+void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *on_death,
                        void *context);
 /* Waits for an end or a wake, at most wait_ms. False once the event `stop` is set. */
 bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
-                    dsm_watch_death *tell, void *context);
+                    dsm_watch_death *on_death, void *context);
 
 #endif

@@ -122,7 +122,7 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
   return status;
 }
 
-dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *tell, void *context,
+dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *on_fault, void *context,
                      dsm_check_report *report) {
   dsm_space *space = call->space;
   dsm_verify *verify = calloc(1, sizeof *verify);
@@ -130,7 +130,7 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *tell, void
   if (!verify) return DSM_OS;
   dsm_nodes_catch_up(call);
   verify->call = call;
-  verify->tell = tell;
+  verify->on_fault = on_fault;
   verify->context = context;
   verify->report = report;
   verify->repair = repair;

@@ -16,7 +16,7 @@
 #include "../mem/check_report.h"
 
 /* DSM_OK if the check ran, whatever it found; DSM_LOCK_TIMEOUT if a stripe could not be taken. */
-dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *tell, void *context,
+dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *on_fault, void *context,
                      dsm_check_report *report);
 
 #endif

@@ -72,10 +72,10 @@ static void finish_commit(dsm_logged_coordinator *coordinator, uint64_t now_us,
 }
 
 static void finish_abort(dsm_logged_coordinator *coordinator, dsm_logged_outputs *outputs) {
-  uint64_t told = coordinator->participants & ~coordinator->read_only & ~coordinator->refused;
+  uint64_t recipients = coordinator->participants & ~coordinator->read_only & ~coordinator->refused;
   coordinator->state = DSM_COORDINATOR_DONE;
   coordinator->outcome = outputs->outcome = DSM_OUTCOME_ABORTED;
-  send_to_all(coordinator, told, DSM_TWO_PHASE_ABORT, outputs->now, &outputs->now_count);
+  send_to_all(coordinator, recipients, DSM_TWO_PHASE_ABORT, outputs->now, &outputs->now_count);
 }
 
 static void decide(dsm_logged_coordinator *coordinator, dsm_logged_outcome wanted, uint64_t now_us,

@@ -69,7 +69,7 @@ static void put(dsm_membership *membership, const dsm_member_update *news, uint6
   }
   member->state = (dsm_member_state)news->state;
   member->incarnation = news->incarnation;
-  member->told = 0;
+  member->transmits = 0;
   member->confirmer_count = 0;
   if (member->state == DSM_MEMBER_SUSPECT) {
     member->suspect_since_us = now_us;
@@ -85,7 +85,7 @@ static void confirm(dsm_membership *membership, const dsm_member_update *news) {
   for (uint32_t i = 0; i < member->confirmer_count; i++)
     if (member->confirmers[i] == news->accuser) return;
   member->confirmers[member->confirmer_count++] = news->accuser;
-  member->told = 0;
+  member->transmits = 0;
 }
 
 /* SWIM section 4.2: an accused member outbids the accusation; Lifeguard: being accused is a sign
@@ -126,7 +126,7 @@ dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64
   if (member->state != DSM_MEMBER_UNKNOWN) return DSM_USAGE;
   member->state = DSM_MEMBER_ALIVE;
   member->incarnation = incarnation;
-  member->told = UINT32_MAX / 2; /* above every limit, and rotation may still count on */
+  member->transmits = UINT32_MAX / 2; /* above every limit, and rotation may still count on */
   count_member(membership, DSM_MEMBER_ALIVE, 1);
   return DSM_OK;
 }
@@ -141,7 +141,7 @@ void dsm__membership_accuse(dsm_membership *membership, uint32_t node, uint64_t 
     confirm(membership, &news);
 }
 
-static uint32_t tell_limit(const dsm_membership *membership) {
+static uint32_t transmit_limit(const dsm_membership *membership) {
   double members = membership->alive_count + membership->suspect_count + 1.0;
   return membership->options.retell * (uint32_t)ceil(log10(members + 1.0));
 }
@@ -160,21 +160,22 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
       member->confirmer_count != 0 ? member->confirmers[member->confirmer_count - 1] : node;
   message->news[message->news_count++] =
       (dsm_member_update){member->incarnation, node, accuser, member->state};
-  membership->members[node].told++;
+  membership->members[node].transmits++;
 }
 
 /* One pass over the table, which keeps the best few by insertion. */
-static void carry_least_told(dsm_membership *membership, dsm_membership_message *message) {
-  uint32_t limit = tell_limit(membership), count = 0;
+static void carry_least_sent(dsm_membership *membership, dsm_membership_message *message) {
+  uint32_t limit = transmit_limit(membership), count = 0;
   uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->news_count;
   uint32_t best[DSM_MEMBERSHIP_UPDATES_MAX];
   for (uint32_t node = 0; node < membership->capacity; node++) {
     const dsm_member *member = &membership->members[node];
-    if (member->state == DSM_MEMBER_UNKNOWN || member->told >= limit) continue;
-    if (count == capacity && member->told >= membership->members[best[count - 1]].told) continue;
+    if (member->state == DSM_MEMBER_UNKNOWN || member->transmits >= limit) continue;
+    if (count == capacity && member->transmits >= membership->members[best[count - 1]].transmits)
+      continue;
     if (carried(message, node)) continue;
     uint32_t place = count < capacity ? count++ : count - 1;
-    for (; place > 0 && membership->members[best[place - 1]].told > member->told; place--)
+    for (; place > 0 && membership->members[best[place - 1]].transmits > member->transmits; place--)
       best[place] = best[place - 1];
     best[place] = node;
   }
@@ -195,7 +196,7 @@ void dsm__membership_compose(dsm_membership *membership, uint32_t kind, uint32_t
   message->to = to;
   message->about = about;
   if (membership->members[to].state > DSM_MEMBER_ALIVE) carry(membership, to, message);
-  carry_least_told(membership, message);
+  carry_least_sent(membership, message);
   for (uint32_t i = 0; i < membership->capacity && message->news_count < DSM_MEMBERSHIP_UPDATES_MAX;
        i++) {
     carry(membership, membership->next_filler, message);

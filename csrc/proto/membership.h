@@ -67,7 +67,7 @@ typedef struct dsm_member {
   uint64_t suspect_since_us;
   uint32_t confirmers[DSM_MEMBERSHIP_CONFIRMERS_MAX]; /* SUSPECT: the first is the accuser */
   uint32_t confirmer_count;
-  uint32_t told; /* how many messages have carried this news */
+  uint32_t transmits; /* how many messages have carried this news */
   dsm_member_state state;
 } dsm_member;
 

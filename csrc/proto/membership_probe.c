@@ -183,13 +183,13 @@ dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membersh
 
 void dsm_membership_leave(dsm_membership *membership, dsm_membership_outputs *outputs) {
   dsm_member *self = &membership->members[membership->node];
-  uint32_t told[DSM_MEMBERSHIP_MESSAGES_MAX];
+  uint32_t recipients[DSM_MEMBERSHIP_MESSAGES_MAX];
   if (self->state == DSM_MEMBER_LEFT) return;
   self->state = DSM_MEMBER_LEFT;
-  self->told = 0;
+  self->transmits = 0;
   membership->probed = membership->capacity;
-  uint32_t count = choose(membership, membership->options.indirect, membership->node, told);
+  uint32_t count = choose(membership, membership->options.indirect, membership->node, recipients);
   for (uint32_t i = 0; i < count; i++)
-    dsm__membership_compose(membership, DSM_MEMBERSHIP_PING, told[i], ++membership->sequence,
-                            told[i], outputs);
+    dsm__membership_compose(membership, DSM_MEMBERSHIP_PING, recipients[i], ++membership->sequence,
+                            recipients[i], outputs);
 }

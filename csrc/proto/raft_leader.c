@@ -51,8 +51,8 @@ static bool send_append(dsm_raft *raft, uint8_t node, bool even_if_empty) {
   if (!dsm__raft_log_term(&raft->log, previous, &previous_term))
     return dsm__raft_snapshot_send(raft, node);
   uint32_t count = entries_to_send(raft, p);
-  uint64_t tells_commit = raft->commit < previous + count ? raft->commit : previous + count;
-  if (count == 0 && !even_if_empty && tells_commit <= p->sent_commit) return false;
+  uint64_t announces_commit = raft->commit < previous + count ? raft->commit : previous + count;
+  if (count == 0 && !even_if_empty && announces_commit <= p->sent_commit) return false;
   dsm_raft_message append = {
       .kind = DSM_RAFT_APPEND,
       .target = node,
@@ -64,7 +64,7 @@ static bool send_append(dsm_raft *raft, uint8_t node, bool even_if_empty) {
   };
   if (!dsm__raft_send(raft, &append)) return false;
   dsm__raft_progress_sent(p, previous + count, count, raft->config.inflight_max);
-  p->sent_commit = tells_commit;
+  p->sent_commit = announces_commit;
   return true;
 }
 

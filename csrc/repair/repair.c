@@ -34,12 +34,12 @@ bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound) {
 }
 
 bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
-  dsm_check_callback *tell = verify->tell;
+  dsm_check_callback *on_fault = verify->on_fault;
   dsm_repair_stripe(verify, unsound);
   uint64_t problems = verify->report->problems;
-  verify->tell = NULL;
+  verify->on_fault = NULL;
   bool sound = dsm_verify_stripe(verify, &unsound);
-  verify->tell = tell;
+  verify->on_fault = on_fault;
   verify->report->problems = problems;
   sound &= !verify->starved;
   if (sound)

@@ -17,7 +17,7 @@ typedef struct dsm_verify_region {
 
 typedef struct dsm_verify {
   dsm_call *call;
-  dsm_check_callback *tell;
+  dsm_check_callback *on_fault;
   void *context;
   dsm_check_report *report;
   bool repair;
@@ -44,18 +44,18 @@ bool dsm_verify_fault(dsm_verify *verify);
 
 /* Between these two nothing is told or counted. */
 typedef struct dsm_verify_voice {
-  dsm_check_callback *tell;
+  dsm_check_callback *on_fault;
   dsm_check_report report;
 } dsm_verify_voice;
 
 static inline dsm_verify_voice dsm_verify_hush(dsm_verify *verify) {
-  dsm_verify_voice voice = {verify->tell, *verify->report};
-  verify->tell = NULL;
+  dsm_verify_voice voice = {verify->on_fault, *verify->report};
+  verify->on_fault = NULL;
   return voice;
 }
 
 static inline void dsm_verify_unhush(dsm_verify *verify, const dsm_verify_voice *voice) {
-  verify->tell = voice->tell;
+  verify->on_fault = voice->on_fault;
   *verify->report = voice->report;
 }
 

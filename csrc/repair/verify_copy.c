@@ -11,14 +11,14 @@ bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uin
 }
 
 void dsm_verify_report_repair(dsm_verify *verify, const char *what, int node, int64_t stripe) {
-  dsm_fault told = {.what = what, .node = node, .stripe = stripe, .repaired = true};
+  dsm_fault finding = {.what = what, .node = node, .stripe = stripe, .repaired = true};
   verify->report->repaired++;
-  if (verify->tell) verify->tell(verify->context, &told);
+  if (verify->on_fault) verify->on_fault(verify->context, &finding);
 }
 
 bool dsm_verify_fault(dsm_verify *verify) {
   verify->report->problems++;
-  if (verify->tell) verify->tell(verify->context, &verify->call->fault);
+  if (verify->on_fault) verify->on_fault(verify->context, &verify->call->fault);
   return false;
 }
 

@@ -110,8 +110,8 @@ static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op 
 }
 
 /* What the ordered log says of a record, in an error's words. */
-static dsm_status tell(dsm_call *call, const dsm_group *group, const dsm_op *record,
-                       dsm_status outcome, uint64_t result) {
+static dsm_status outcome_status(dsm_call *call, const dsm_group *group, const dsm_op *record,
+                                 dsm_status outcome, uint64_t result) {
   if (outcome != DSM_RETRY) dsm_outcome_forget(call->space, group, record);
   if (outcome == DSM_OK || outcome == DSM_NOT_FOUND) return outcome;
   bool version = outcome == DSM_VERSION_CONFLICT;
@@ -141,7 +141,7 @@ static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned h
     return DSM_OK;
   }
   DSM_TRY(dsm_outcome_get(call, group, record, &outcome, result));
-  return tell(call, group, record, outcome, *result);
+  return outcome_status(call, group, record, outcome, *result);
 }
 
 /* Applies the record to the home's copy, and what came before it. DSM_RETRY: not at once. */
@@ -160,7 +160,7 @@ static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *rec
   if (DSM_LIKELY(at_once && position == record->position)) {
     record->outcome = DSM_RETRY;
     DSM_TRY(dsm_replica_apply(call, group, home, record, result));
-    return tell(call, group, record, record->outcome, *result);
+    return outcome_status(call, group, record, record->outcome, *result);
   }
   return DSM_RETRY;
 }

@@ -63,9 +63,9 @@ bool dsm_route_restore(const dsm_space *space, uint32_t stripe) {
   /* Of nodes that we do not have, but whole: a copy of it may be older. */
   if (dsm_route_decode(damaged, stripe, &route))
     return dsm_route_unseal(space, damaged, stripe, &route);
-  uint64_t told = vote(space, stripe);
-  if (told == 0) return false;
-  dsm_cas_acq_rel_u64(word, &damaged, told);
+  uint64_t voted = vote(space, stripe);
+  if (voted == 0) return false;
+  dsm_cas_acq_rel_u64(word, &damaged, voted);
   DSM_CRASH_POINT("route.restored");
   return dsm_route_unseal(space, dsm_load_acquire_u64(word), stripe, &route);
 }

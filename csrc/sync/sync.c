@@ -47,9 +47,9 @@ void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which
     if (dsm_load_relaxed_u32(word) != prepared) return;
     dsm_cpu_relax();
   }
-  dsm_atomic_u32 *told = dsm_sync_report_wait(space, 0, sync->index + 1);
+  dsm_atomic_u32 *wait_word = dsm_sync_report_wait(space, 0, sync->index + 1);
   dsm_os_word_wait(word, prepared, wait_us);
-  if (told) dsm_store_relaxed_u32(told, 0);
+  if (wait_word) dsm_store_relaxed_u32(wait_word, 0);
 }
 
 void dsm_sync_wake(const dsm_sync *sync, unsigned which, uint32_t waiters) {

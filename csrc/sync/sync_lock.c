@@ -29,9 +29,10 @@ dsm_status dsm_sync_lock_try(dsm_call *call, const dsm_sync *sync, uint32_t thre
     DSM_CRASH_POINT("sync.lock.taken");
     dsm_store_relaxed_u64(&record->words[DEPTH], 1);
     if (DSM_UNLIKELY(now != 0)) {
-      uint64_t told = dsm_load_acquire_u64(&record->words[DIED]);
+      uint64_t death_word = dsm_load_acquire_u64(&record->words[DIED]);
       *died = true;
-      *died_pid = ((uint32_t)told ^ (uint32_t)now) & PARTY_MASK ? 0 : (uint32_t)(told >> 32);
+      *died_pid =
+          ((uint32_t)death_word ^ (uint32_t)now) & PARTY_MASK ? 0 : (uint32_t)(death_word >> 32);
     }
     return DSM_OK;
   }

@@ -101,7 +101,7 @@ cdef extern from "array/array_read.h" nogil:
 
 cdef extern from "array/array_check.h" nogil:
     dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, cbool repair,
-                               dsm_check_callback *tell, void *context,
+                               dsm_check_callback *on_fault, void *context,
                                dsm_check_report *report) noexcept
 
 

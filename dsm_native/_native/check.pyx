@@ -61,14 +61,14 @@ cdef struct Faults:
     dsm_fault repaired[FAULTS_MAX]
 
 
-cdef void keep_fault(void *context, const dsm_fault *told) noexcept nogil:
+cdef void keep_fault(void *context, const dsm_fault *finding) noexcept nogil:
     cdef Faults *faults = <Faults *>context
-    if told.repaired:
+    if finding.repaired:
         if faults.repairs < FAULTS_MAX:
-            faults.repaired[faults.repairs] = told[0]
+            faults.repaired[faults.repairs] = finding[0]
             faults.repairs += 1
     elif faults.count < FAULTS_MAX:
-        faults.unrepaired[faults.count] = told[0]
+        faults.unrepaired[faults.count] = finding[0]
         faults.count += 1
 
 

@@ -51,7 +51,7 @@ def complete_task(task):
     return True
 
 
-def complete(future, task, tellings, callbacks):
+def complete(future, task, notifications, callbacks):
     """The future is done, and everybody who waits for it is told. Again is harmless.
 
     What is to be unpickled stays so until somebody asks for it. Both queues are of threads that
@@ -77,12 +77,12 @@ def complete(future, task, tellings, callbacks):
             except RuntimeError:
                 pass  # it has just given up
         if future._waiters:
-            telling = Telling(future, list(future._waiters), task.kind == RECORD_RESULT)
+            notification = Telling(future, list(future._waiters), task.kind == RECORD_RESULT)
             # It is Python code: signals interrupt it, and it may wait for one who was interrupted.
-            if PyThread_get_thread_ident() == main_thread or telling.blocks():
-                tellings.put(telling.tell)
+            if PyThread_get_thread_ident() == main_thread or notification.blocks():
+                notifications.put(notification.notify)
             else:
-                telling.tell()
+                notification.notify()
         if future._done_callbacks:
             callbacks.put(future._run_callbacks)
     finally:
@@ -123,7 +123,7 @@ cdef class Telling:
                 return True
         return False
 
-    def tell(self):
+    def notify(self):
         """Does so."""
         with self.future._condition:
             for waiter in self.waiters:

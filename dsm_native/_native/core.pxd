@@ -224,7 +224,7 @@ cdef extern from "object/check.h" nogil:
         uint64_t repaired
         uint64_t broken
     ctypedef void dsm_check_callback(void *context, const dsm_fault *problem) noexcept
-    dsm_status dsm_check(dsm_call *call, cbool repair, dsm_check_callback *tell, void *context,
+    dsm_status dsm_check(dsm_call *call, cbool repair, dsm_check_callback *on_fault, void *context,
                          dsm_check_report *report) noexcept
 
 

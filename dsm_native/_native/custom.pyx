@@ -184,7 +184,7 @@ cdef class Speaker:
                 return 0
             outputs = self.protocol.step(own.pop(0), now)
 
-    cdef int tell(self, str kind, body, uint64_t now) except -1:
+    cdef int dispatch(self, str kind, body, uint64_t now) except -1:
         message = Message(CLIENT, self.member.replica, kind, body)
         return self.carry_out(self.protocol.step(message, now), now)
 
@@ -251,7 +251,7 @@ cdef void custom_tick(dsm_member *member, uint64_t now_us) noexcept with gil:
 cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept with gil:
     cdef Speaker self = <Speaker>member.state
     try:
-        self.tell("propose", ("requests", cut.replica, cut.upto), now_us)
+        self.dispatch("propose", ("requests", cut.replica, cut.upto), now_us)
     except BaseException:
         end(member)
 
@@ -260,7 +260,7 @@ cdef void custom_read(dsm_member *member, uint64_t upto, uint64_t now_us) noexce
     # All that was decided before is known here once this is.
     cdef Speaker self = <Speaker>member.state
     try:
-        self.tell("propose", ("read", member.replica, upto), now_us)
+        self.dispatch("propose", ("read", member.replica, upto), now_us)
     except BaseException:
         end(member)
 

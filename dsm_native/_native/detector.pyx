@@ -179,7 +179,7 @@ cdef class MembershipMessage:
     cdef readonly int about
     cdef dsm_member_update[DSM_MEMBERSHIP_UPDATES_MAX] raw
     cdef readonly uint32_t news_count
-    cdef tuple told
+    cdef tuple cached_updates
 
     def __init__(self, source, target, kind, sequence, about, news=()):
         self.source = source
@@ -187,18 +187,18 @@ cdef class MembershipMessage:
         self.kind = kind
         self.sequence = sequence
         self.about = about
-        self.told = tuple(news)
-        if len(self.told) > DSM_MEMBERSHIP_UPDATES_MAX:
-            raise UsageError(f"{len(self.told)} news exceed {DSM_MEMBERSHIP_UPDATES_MAX}")
-        self.news_count = len(self.told)
-        for i, item in enumerate(self.told):
+        self.cached_updates = tuple(news)
+        if len(self.cached_updates) > DSM_MEMBERSHIP_UPDATES_MAX:
+            raise UsageError(f"{len(self.cached_updates)} news exceed {DSM_MEMBERSHIP_UPDATES_MAX}")
+        self.news_count = len(self.cached_updates)
+        for i, item in enumerate(self.cached_updates):
             self.raw[i] = _raw_news(item)
 
     @property
     def news(self):
-        if self.told is None:
-            self.told = tuple([_news(&self.raw[i]) for i in range(self.news_count)])
-        return self.told
+        if self.cached_updates is None:
+            self.cached_updates = tuple([_news(&self.raw[i]) for i in range(self.news_count)])
+        return self.cached_updates
 
     def _key(self):
         return (self.source, self.target, self.kind, self.sequence, self.about, self.news)
@@ -210,9 +210,9 @@ cdef class MembershipMessage:
         return hash(self._key())
 
     def __repr__(self):
-        told = " ".join([f"n{news.node}={news.state}.{news.incarnation}" for news in self.news])
+        listed = " ".join([f"n{news.node}={news.state}.{news.incarnation}" for news in self.news])
         about = "" if self.kind == "ping" else f" n{self.about}"
-        return f"{self.source}->{self.target} {self.kind}{about} #{self.sequence} [{told}]"
+        return f"{self.source}->{self.target} {self.kind}{about} #{self.sequence} [{listed}]"
 
 
 cdef MembershipMessage _message(const dsm_membership_message *sent):
@@ -324,20 +324,20 @@ cdef class MembershipNode:
     def step(self, message, now):
         now = PyNumber_Index(now)
         cdef dsm_membership_message raw
-        cdef MembershipMessage told
+        cdef MembershipMessage received
         if message.kind == "leave":
             dsm_membership_leave(&self.core, &self.outputs)
             return self._taken()
-        told = message
-        if told.kind not in KINDS[1:]:
-            raise UsageError(f"a message is one of {KINDS[1:]}, not {told.kind!r}")
-        raw.sequence = told.sequence
-        raw.kind = KINDS.index(told.kind)
-        raw.source = told.source
-        raw.target = told.target
-        raw.about = told.about
-        raw.news_count = told.news_count
-        memcpy(raw.news, told.raw, told.news_count * sizeof(dsm_member_update))
+        received = message
+        if received.kind not in KINDS[1:]:
+            raise UsageError(f"a message is one of {KINDS[1:]}, not {received.kind!r}")
+        raw.sequence = received.sequence
+        raw.kind = KINDS.index(received.kind)
+        raw.source = received.source
+        raw.target = received.target
+        raw.about = received.about
+        raw.news_count = received.news_count
+        memcpy(raw.news, received.raw, received.news_count * sizeof(dsm_member_update))
         _check(dsm_membership_receive(&self.core, &raw, now, &self.outputs))
         return self._taken()
 

@@ -173,7 +173,7 @@ cdef class Awaited:
 
     cdef Handle handle
     cdef readonly uint32_t index  # beyond those of objects by name
-    cdef bint told
+    cdef bint reported
 
     def __cinit__(self, region, key):
         cdef dsm_key encoded
@@ -185,10 +185,10 @@ cdef class Awaited:
 
     def __enter__(self):
         handle_ready(self.handle)
-        self.told = dsm_sync_report_wait(self.handle.space, 0, self.index + 1) != NULL
+        self.reported = dsm_sync_report_wait(self.handle.space, 0, self.index + 1) != NULL
 
     def __exit__(self, *_exception):
-        if self.told and self.handle.cluster != NULL:
+        if self.reported and self.handle.cluster != NULL:
             dsm_sync_report_wait(self.handle.space, self.index + 1, 0)
 
 

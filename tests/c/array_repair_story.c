@@ -89,7 +89,7 @@ uint64_t array_repair_story_shown(fixture *by) {
   return words[0];
 }
 
-static void tell(void *context, const dsm_fault *problem) {
+static void on_fault(void *context, const dsm_fault *problem) {
   (void)context;
   fprintf(stderr, "%s: %s\n", fixture_story, problem->what);
 }
@@ -98,7 +98,7 @@ void array_repair_story_require_sound(fixture *by) {
   dsm_array array;
   dsm_check_report report = {0};
   fixture_require(array_repair_story_open(by, &array) == DSM_OK, "it is open");
-  dsm_array_check(&by->call, &array, false, tell, NULL, &report);
+  dsm_array_check(&by->call, &array, false, on_fault, NULL, &report);
   fixture_require(report.problems == 0, "check finds nothing");
   dsm_array_close(&array);
 }

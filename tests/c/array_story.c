@@ -147,7 +147,7 @@ static bool allowed(const array_story *self, uint64_t value) {
   return value == BEFORE || (value == AFTER && self->what != DEED_RESTORE);
 }
 
-static void tell(void *context, const dsm_fault *problem) {
+static void on_fault(void *context, const dsm_fault *problem) {
   fprintf(stderr, "%s: %s (%" PRIu64 ", %" PRIu64 ")\n", fixture_story, problem->what,
           problem->left, problem->right);
   ++*(unsigned *)context;
@@ -171,7 +171,7 @@ uint32_t array_story_judge(array_story *self, fixture *by, bool rescued) {
   fixture_require(!there || shown(self, by) == RESCUE, "the survivor's block is there");
   if (there) {
     dsm_check_report report = {0};
-    dsm_array_check(&by->call, &array, false, tell, &problems, &report);
+    dsm_array_check(&by->call, &array, false, on_fault, &problems, &report);
     fixture_require(problems == 0 && report.problems == 0, "check finds nothing");
     dsm_array_usage usage;
     dsm_array_usage_read(&array, &usage);

@@ -85,14 +85,14 @@ bool crash_child_killed(pid_t child) {
   return false;
 }
 
-void crash_child_tell(unsigned second) {
+void crash_child_describe(unsigned second) {
   const char *point = death->point[0] ? death->point : "its end";
-  size_t told = strlen(fixture_story);
-  char *end = fixture_story + told;
+  size_t story_length = strlen(fixture_story);
+  char *end = fixture_story + story_length;
   if (second)
-    snprintf(end, sizeof fixture_story - told, ", then at point %u, %s", second, point);
+    snprintf(end, sizeof fixture_story - story_length, ", then at point %u, %s", second, point);
   else
-    snprintf(end, sizeof fixture_story - told, ", %s", point);
+    snprintf(end, sizeof fixture_story - story_length, ", %s", point);
 }
 
 void crash_child_require_nothing_left(const char *cluster) {

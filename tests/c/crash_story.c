@@ -33,15 +33,15 @@ static void recover(void *context) {
 
 static bool try_second_death(void *context, unsigned at) {
   crash_story *self = context;
-  size_t told = strlen(fixture_story);
+  size_t story_length = strlen(fixture_story);
   dsm_sim_process_run(self->first_pid);
   bool left = crash_jump(at, recover, self);
-  snprintf(fixture_story + told, sizeof fixture_story - told, ", recovery %u %s", at,
-           crash_point_name());
+  snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", recovery %u %s",
+           at, crash_point_name());
   if (left) dsm_sim_process_kill(self->first_pid);
   dsm_sim_process_run(self->second_pid);
   self->judge(self, &self->second, true);
-  fixture_story[told] = 0;
+  fixture_story[story_length] = 0;
   return left;
 }
 
@@ -75,7 +75,7 @@ static void leave(fixture *by, uint32_t pid) {
   fixture_close(by, false);
 }
 
-void crash_story_tell(crash_story *self, fixture owner) {
+void crash_story_describe(crash_story *self, fixture owner) {
   snprintf(fixture_story, sizeof fixture_story, "%s, replication %u", self->name, self->replicas);
   self->owner = owner;
   self->owner_pid = dsm_sim_process_pid();

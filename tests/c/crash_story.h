@@ -1,6 +1,6 @@
 /* A process killed at every planned crash point, in the simulated system: what such tests share.
  *
- * crash_each tries one death after another, each in the same world. crash_story_tell is what most
+ * crash_each tries one death after another, each in the same world. crash_story_describe is what most
  * of them do with it: a victim attaches, acts and dies at its n-th point; a survivor that knows
  * nothing recovers, and dies at points of its own; whoever is left then judges. Each test keeps its
  * story (act and recover) and its judge. Every other survivor retires the dead before anything
@@ -46,6 +46,6 @@ extern unsigned crash_deaths, crash_second_deaths;
 fixture crash_attach(const char *cluster, uint32_t *pid);
 /* All deaths of a story, in the world that begins with the process that runs, its owner. In the end
  * the cluster is closed, and nothing of it may be left. */
-void crash_story_tell(crash_story *self, fixture owner);
+void crash_story_describe(crash_story *self, fixture owner);
 
 #endif

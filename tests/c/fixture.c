@@ -197,7 +197,7 @@ void fixture_check_replicas(fixture *self, uint64_t number) {
   dsm_stripe_drop(&self->call, stripe, &route);
 }
 
-static void tell(void *context, const dsm_fault *problem) {
+static void on_fault(void *context, const dsm_fault *problem) {
   (void)context;
   fprintf(stderr, "%s: %s, node %d, stripe %d, %#" PRIx64 " %#" PRIx64 "\n", fixture_story,
           problem->what, problem->node, (int)problem->stripe, problem->left, problem->right);
@@ -209,7 +209,7 @@ void fixture_check_clean(fixture *self) {
   for (uint32_t node = 0; node < self->call.space->node_count; node++)
     if (dsm_space_present(self->call.space, node))
       must(dsm_arena_valid(&self->call, node, NULL, NULL), self, "check");
-  must(dsm_check(&self->call, false, tell, NULL, &report), self, "check");
+  must(dsm_check(&self->call, false, on_fault, NULL, &report), self, "check");
   fixture_require(report.problems == 0, "check is clean");
 }
 

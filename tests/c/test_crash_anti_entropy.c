@@ -22,7 +22,7 @@ static bool try_death(const replica_kind *kind, unsigned at) {
   divergence_create(kind, &owner);
   pid_t child = crash_child_start(at, cluster_name, act, (void *)kind);
   crash_child_dies(child);
-  crash_child_tell(0);
+  crash_child_describe(0);
   bool killed = crash_child_killed(child);
   divergence_check(kind, &owner);
   fixture_close(&owner, true);

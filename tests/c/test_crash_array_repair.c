@@ -60,13 +60,13 @@ static bool try_death(trial *self, unsigned at) {
                   "the array is made");
   hurt_file(self, &owner);
   bool killed = crash_child_killed(crash_child_start(at, cluster_name, repair, self));
-  crash_child_tell(0);
+  crash_child_describe(0);
   deaths += killed;
   bool wrote = at % 2;
   if (wrote) {
     unsigned second = 1 + at * 7919u % 60;
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, write_after, self));
-    crash_child_tell(second);
+    crash_child_describe(second);
   }
   fixture_retire_dead(&owner);
   repair(self, &owner);

@@ -29,12 +29,12 @@ static bool try_death(uint32_t replicas, unsigned at) {
   snprintf(fixture_story, sizeof fixture_story, "replication %u, kill at point %u", replicas, at);
   fixture owner = balance_story_begin(cluster_name, replicas);
   bool killed = crash_child_killed(crash_child_start(at, cluster_name, act, NULL));
-  crash_child_tell(0);
+  crash_child_describe(0);
   deaths += killed;
   if (killed && at % 2) {
     unsigned second = 1 + at * 7919u % 900;
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, go_on, NULL));
-    crash_child_tell(second);
+    crash_child_describe(second);
   }
   balance_story_judge(&owner);
   fixture_close(&owner, true);

@@ -35,12 +35,12 @@ static bool try_taker(fixture *by, unsigned at) {
   pid_t child = crash_child_start(at, cluster_name, take, NULL);
   write_all(NULL, by);
   bool killed = crash_child_killed(child);
-  crash_child_tell(0);
+  crash_child_describe(0);
   taker_deaths += killed;
   if (killed && at % 2) {
     unsigned second = 1 + at * 7919u % 40;
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, take, NULL));
-    crash_child_tell(second);
+    crash_child_describe(second);
   }
   checkpoint_story_change(by, at % STEPS);
   checkpoint_story_judge(by, at % 3 == 0);
@@ -60,7 +60,7 @@ static bool try_writer(fixture *by, unsigned at) {
   if (at % 2) crash_child_dies(child); /* else they are at work at once */
   while (!taken.done) cut_step(&taken, by);
   bool killed = crash_child_killed(child);
-  crash_child_tell(0);
+  crash_child_describe(0);
   writer_deaths += killed;
   cut_close(&taken, by);
   checkpoint_story_require_same(taken.sink.items, expected,

@@ -32,12 +32,12 @@ static bool try_death(const repair_story *story, uint32_t replicas, unsigned at)
            replicas, at);
   fixture owner = repair_story_begin(story, cluster_name, replicas);
   bool killed = crash_child_killed(crash_child_start(at, cluster_name, act, (void *)story));
-  crash_child_tell(0);
+  crash_child_describe(0);
   deaths += killed;
   if (killed && at % 2 == 0) {
     unsigned second = 1 + at * 7919u % 150;
     second_deaths += crash_child_killed(crash_child_fork(second, &owner, go_on, (void *)story));
-    crash_child_tell(second);
+    crash_child_describe(second);
   }
   repair_story_judge(story, &owner);
   fixture_close(&owner, true);

@@ -25,7 +25,7 @@ static bool try_death(const replica_kind *kind, unsigned at) {
   *tally = (replica_tally){0};
   pid_t child = crash_child_start(at, cluster_name, act, (void *)kind);
   crash_child_dies(child);
-  crash_child_tell(0);
+  crash_child_describe(0);
   /* The fixture's requests to an agreed region wait for no lock, not for a dying one's either. */
   if (at % 2 && !kind->uses_consensus) replica_story_work(kind, tally, &owner, 1);
   bool killed = crash_child_killed(child);

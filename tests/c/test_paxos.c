@@ -76,7 +76,7 @@ static struct walk {
 
 static uint64_t seed_now;
 
-static void tell_seed(int signal_number) {
+static void print_seed(int signal_number) {
   (void)signal_number;
   fprintf(stderr, "in the walk of seed %llu\n", (unsigned long long)seed_now);
 }
@@ -246,7 +246,7 @@ static void one_round_when_stable(void) {
 
 int main(int argc, char **argv) {
   uint64_t walks = argc > 1 ? strtoull(argv[1], NULL, 10) : 1500, unknown = 0, done = 0;
-  signal(SIGABRT, tell_seed);
+  signal(SIGABRT, print_seed);
   acceptor_by_hand();
   one_round_when_stable();
   for (uint64_t seed = 1; seed <= walks; seed++) {

@@ -41,7 +41,7 @@ static void try_story(array_story *story) {
   dsm_sim_start(story->replicas);
   fixture owner = fixture_create(&shape);
   array_story_begin(story, &owner);
-  crash_story_tell(&self, owner);
+  crash_story_describe(&self, owner);
   dsm_sim_stop();
 }
 

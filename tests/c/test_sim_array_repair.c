@@ -112,15 +112,15 @@ static void try_repairers(trial *self, const dsm_sim_picture *picture) {
     hurt_file(self);
     dsm_sim_process_run(self->victim_pid);
     left = crash_jump(at, repair, self);
-    size_t told = strlen(fixture_story);
-    snprintf(fixture_story + told, sizeof fixture_story - told, ", repairer %u %s", at,
-             crash_point_name());
+    size_t story_length = strlen(fixture_story);
+    snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", repairer %u %s",
+             at, crash_point_name());
     dsm_sim_process_kill(self->victim_pid);
     deaths += left;
     dsm_sim_process_run(self->survivor_pid);
     if (at % 2) fixture_retire_dead(&self->survivor);
     judge(self, &self->survivor, STORY_BEFORE, false, false);
-    fixture_story[told] = 0;
+    fixture_story[story_length] = 0;
   }
 }
 
@@ -134,9 +134,9 @@ static void try_writers(trial *self, const dsm_sim_picture *picture) {
     left = crash_jump(at, write_after, self);
     bool half = strcmp(crash_point_name(), "array.marked") == 0 ||
                 strcmp(crash_point_name(), "page_diff.page") == 0;
-    size_t told = strlen(fixture_story);
-    snprintf(fixture_story + told, sizeof fixture_story - told, ", writer %u %s", at,
-             crash_point_name());
+    size_t story_length = strlen(fixture_story);
+    snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", writer %u %s",
+             at, crash_point_name());
     dsm_sim_process_kill(self->victim_pid);
     dsm_sim_process_run(self->owner_pid);
     hurt_file(self);
@@ -145,7 +145,7 @@ static void try_writers(trial *self, const dsm_sim_picture *picture) {
     judge(self, &self->survivor, left ? STORY_BEFORE : AFTER, true,
           !self->undo || image_lost || (half && self->copy == 0 && self->replicas == 2));
     writers_deaths += left;
-    fixture_story[told] = 0;
+    fixture_story[story_length] = 0;
   }
 }
 

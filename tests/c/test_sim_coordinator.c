@@ -243,7 +243,7 @@ static uint32_t newest(void) {
 
 /* SIGKILL has reached node 2, whose memory is still being freed: all know, and nobody succeeds it
  * before it has ended. A service thread that was stopped in good order accuses nobody. */
-static void test_the_beginning_of_an_end_is_told(void) {
+static void test_the_start_of_an_exit_is_reported(void) {
   for (int orderly = 0; orderly < 2; orderly++) {
     scene self;
     begin(&self, 5);
@@ -309,6 +309,6 @@ int main(void) {
   test_who_is_coordinator();
   test_a_coordinator_is_killed_while_it_fences();
   test_a_coordinator_is_killed_while_it_starts();
-  test_the_beginning_of_an_end_is_told();
+  test_the_start_of_an_exit_is_reported();
   return check_result("sim_coordinator");
 }

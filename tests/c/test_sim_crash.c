@@ -52,7 +52,7 @@ static void try_story(const story *story, uint32_t replicas) {
       .judge = judge,
   };
   dsm_sim_start(replicas);
-  crash_story_tell(&self, story_begin(story, replicas, CLUSTER));
+  crash_story_describe(&self, story_begin(story, replicas, CLUSTER));
   dsm_sim_stop();
 }
 

@@ -80,7 +80,7 @@ static void test_the_oldest_are_overwritten(void) {
   dsm_sim_stop();
 }
 
-static void test_damage_is_told(void) {
+static void test_corruption_is_reported(void) {
   dsm_sim_start(3);
   fixture self = fixture_create(&shape);
   dsm_events_shm *events = dsm_space_events(self.call.space);
@@ -142,7 +142,7 @@ static void test_a_poster_is_killed(void) {
 int main(void) {
   test_a_fact_is_recorded_once();
   test_the_oldest_are_overwritten();
-  test_damage_is_told();
+  test_corruption_is_reported();
   test_a_poster_is_killed();
   return check_result("test_sim_event");
 }

@@ -102,9 +102,9 @@ static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(
 
 /* Whatever byte of ring or ends is changed: an error or the true record, nothing beyond the ring.
  */
-static void test_damage_is_told(void) {
+static void test_corruption_is_reported(void) {
   uint64_t random = 9;
-  unsigned told = 0;
+  unsigned reported = 0;
   begin();
   for (unsigned round = 0; round < 3000; round++) {
     dsm_ring_shm *ring = &boxes->boxes[0][1].to_node;
@@ -120,9 +120,9 @@ static void test_damage_is_told(void) {
       ring->bytes[random_below(&random, used)] ^= (uint8_t)(1u << random_below(&random, 8));
     dsm_status status = DSM_OK;
     for (unsigned i = 0; i < 6 && status == DSM_OK; i++) status = take(ring, &record);
-    told += status == DSM_CORRUPT;
+    reported += status == DSM_CORRUPT;
   }
-  CHECK(told > 2500);
+  CHECK(reported > 2500);
 }
 
 static void act(void *context) {
@@ -308,7 +308,7 @@ int main(void) {
   test_a_session_ends_with_either_process();
   test_random_runs_equal_a_naive_queue();
   test_records_have_a_largest_size_that_fits_wherever_the_ring_stands();
-  test_damage_is_told();
+  test_corruption_is_reported();
   test_a_killed_producer_leaves_whole_records();
   test_a_task_is_begun_or_taken_back_but_not_both();
   test_the_listener_on_duty_is_woken();

@@ -185,7 +185,7 @@ static void try_kind(const kind *kind, uint32_t replicas) {
   fixture owner = fixture_create(&shape);
   fill(&owner);
   find_target(&self, owner.call.space);
-  crash_story_tell(&story, owner);
+  crash_story_describe(&story, owner);
   dsm_sim_stop();
 }
 

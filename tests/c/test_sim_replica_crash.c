@@ -63,7 +63,7 @@ static void try_kind(const replica_kind *kind) {
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
   replica_story_open(&owner, kind);
-  crash_story_tell(&story, owner);
+  crash_story_describe(&story, owner);
   dsm_sim_stop();
 }
 
@@ -95,7 +95,7 @@ static void try_overtaking(void) {
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
   replica_open_consensus(&owner);
-  crash_story_tell(&story, owner);
+  crash_story_describe(&story, owner);
   dsm_sim_stop();
 }
 

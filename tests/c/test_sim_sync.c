@@ -23,7 +23,7 @@
 
 #define CLUSTER "ctest-sync"
 
-static const sync_story *told;
+static const sync_story *current_story;
 static sync_world world;
 static bool by_registry;
 static unsigned deaths, second_deaths;
@@ -50,7 +50,7 @@ static void end(void) {
 
 static void act(void *context) {
   (void)context;
-  told->act(&world);
+  current_story->act(&world);
 }
 
 static void reap(fixture *by) {
@@ -83,7 +83,7 @@ static bool try_second_death(void *context, unsigned at) {
   if (left) dsm_sim_process_kill(world.first_pid);
   dsm_sim_process_run(world.second_pid);
   if (left) reap(&world.second);
-  told->judge(&world, &world.second, self->last);
+  current_story->judge(&world, &world.second, self->last);
   fixture_story[length] = 0;
   return left;
 }
@@ -93,8 +93,9 @@ static bool try_death(void *context, unsigned at) {
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, act, NULL);
   aftermath self = {world, left ? crash_point_name() : NULL};
-  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s, reaped by %s", told->name, at,
-           left ? self.last : "(end)", by_registry ? "the registry" : "a waiter");
+  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s, reaped by %s",
+           current_story->name, at, left ? self.last : "(end)",
+           by_registry ? "the registry" : "a waiter");
   dsm_sim_process_kill(world.victim_pid);
   second_deaths += crash_each(1, 1, try_second_death, &self);
   return left;
@@ -103,9 +104,9 @@ static bool try_death(void *context, unsigned at) {
 static void try_story(void) {
   begin(7);
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(told, &world.owner);
+  world.sync = sync_story_open(current_story, &world.owner);
   dsm_sim_process_run(world.victim_pid);
-  if (told->prepare) told->prepare(&world);
+  if (current_story->prepare) current_story->prepare(&world);
   sync_world then = world;
   deaths += 1 + crash_each(1, 1, try_death, &then);
   world = then;
@@ -338,14 +339,14 @@ static void test_damage(void) {
  * is reaped late. */
 static void test_slots_taken_anew(void) {
   begin(11);
-  told = &sync_stories[0];
+  current_story = &sync_stories[0];
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(told, &world.owner);
+  world.sync = sync_story_open(current_story, &world.owner);
   dsm_sim_process_run(world.victim_pid);
   uint32_t slot = world.victim.cluster->space.participant;
   uint32_t before =
       dsm_load_relaxed_u32(&dsm_space_participant(world.victim.call.space, slot)->incarnation);
-  told->act(&world);
+  current_story->act(&world);
   dsm_sim_process_kill(world.victim_pid);
   dsm_sim_process_run(world.first_pid);
   fixture_retire_dead(&world.first);
@@ -372,9 +373,9 @@ static void test_slots_taken_anew(void) {
  * not taken for dead. */
 static void test_stopped_inside(void) {
   begin(12);
-  told = &sync_stories[2];
+  current_story = &sync_stories[2];
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(told, &world.owner);
+  world.sync = sync_story_open(current_story, &world.owner);
   dsm_sim_process_run(world.victim_pid);
   CHECK_EQUAL(dsm_sync_take(&world.victim.call, &world.sync), DSM_OK);
   dsm_sim_process_freeze(world.victim_pid, true);
@@ -421,7 +422,7 @@ int main(void) {
   sync_story_run_as = dsm_sim_process_run;
   for (unsigned i = 0; i < sync_story_count; i++)
     for (int registry = 0; registry < 2; registry++) {
-      told = &sync_stories[i];
+      current_story = &sync_stories[i];
       by_registry = registry;
       try_story();
     }

@@ -84,7 +84,7 @@ static void try_tale(const tale *tale, uint32_t replicas, bool reuse) {
   dsm_sim_start(replicas);
   fixture owner = fixture_create(&shape);
   tale_begin(tale, &owner, &space_of[0]);
-  crash_story_tell(&self, owner);
+  crash_story_describe(&self, owner);
   dsm_sim_stop();
 }
 

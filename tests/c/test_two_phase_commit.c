@@ -208,7 +208,7 @@ static dsm_two_phase_outcome walk_once(uint64_t seed) {
 
 static uint64_t seed_now;
 
-static void tell_seed(int signal_number) {
+static void print_seed(int signal_number) {
   (void)signal_number;
   fprintf(stderr, "in the walk of seed %llu\n", (unsigned long long)seed_now);
 }
@@ -216,7 +216,7 @@ static void tell_seed(int signal_number) {
 int main(int argc, char **argv) {
   uint64_t walks = argc > 1 ? strtoull(argv[1], NULL, 10) : 20000;
   uint64_t committed = 0;
-  signal(SIGABRT, tell_seed);
+  signal(SIGABRT, print_seed);
   votes_decide();
   one_no_aborts();
   for (seed_now = 1; seed_now <= walks; seed_now++)

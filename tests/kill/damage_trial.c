@@ -245,7 +245,7 @@ static void fill_checksums(run *self) {
     dsm_fill_checksum_node(&self->call, node);
 }
 
-static void tell(void *context, const dsm_fault *problem) {
+static void on_fault(void *context, const dsm_fault *problem) {
   const run *self = context;
   if (self->trial->verbose)
     printf("  check: %s, node %d, stripe %lld (%llx, %llx)\n", problem->what, problem->node,
@@ -255,7 +255,7 @@ static void tell(void *context, const dsm_fault *problem) {
 
 static void check(run *self, bool repair) {
   dsm_check_report report;
-  dsm_status status = dsm_check(&self->call, repair, tell, self, &report);
+  dsm_status status = dsm_check(&self->call, repair, on_fault, self, &report);
   if (status != DSM_OK) {
     wrong(self, "check", 0, status);
     return;

@@ -72,30 +72,31 @@ static change busy_change(world *now, uint64_t *random) {
   return next;
 }
 
-_Noreturn static void be_busy(const char *cluster, world *now, uint64_t random, progress *told) {
+_Noreturn static void be_busy(const char *cluster, world *now, uint64_t random,
+                              progress *reported) {
   dsm_cluster *self;
   dsm_fault fault;
   if (dsm_cluster_attach(cluster, -1, &self, &fault) != DSM_OK) give_up("cannot attach");
   dsm_call call = dsm_call_make(&self->space, 1000);
   for (uint64_t n = 1;; n++) {
     change next = busy_change(now, &random);
-    told->started = n;
+    reported->started = n;
     if (world_change(now, &call, &next) != DSM_OK) give_up("busy: %s", call.fault.what);
     now->items[next.target] = next.after;
-    told->finished = n;
+    reported->finished = n;
   }
 }
 
 /* One victim: a random life of up to three milliseconds after its first change, then the model is
  * replayed up to what it told, and a survivor verifies. */
-static const char *random_kill(const stage *self, uint64_t seed, progress *told, uint64_t *random,
-                               survivor_outcome *outcome, uint64_t *changes) {
+static const char *random_kill(const stage *self, uint64_t seed, progress *reported,
+                               uint64_t *random, survivor_outcome *outcome, uint64_t *changes) {
   world now = self->world;
-  *told = (progress){0};
+  *reported = (progress){0};
   pid_t child = fork();
   if (child < 0) give_up("cannot fork");
-  if (child == 0) be_busy(self->victim.name, &now, seed, told);
-  while (told->started == 0) {
+  if (child == 0) be_busy(self->victim.name, &now, seed, reported);
+  while (reported->started == 0) {
     int status;
     if (waitpid(child, &status, WNOHANG) == child) return "the busy process ended by itself";
   }
@@ -106,12 +107,12 @@ static const char *random_kill(const stage *self, uint64_t seed, progress *told,
   waitpid(child, &status, 0);
   if (!WIFSIGNALED(status) || WTERMSIG(status) != SIGKILL) return "the busy process ended early";
   change last = {0};
-  for (uint64_t n = 1; n <= told->finished; n++) {
+  for (uint64_t n = 1; n <= reported->finished; n++) {
     last = busy_change(&now, &seed);
     now.items[last.target] = last.after;
   }
-  *changes += told->finished;
-  if (told->started > told->finished)
+  *changes += reported->finished;
+  if (reported->started > reported->finished)
     last = busy_change(&now, &seed);
   else
     last.after = now.items[last.target];
@@ -124,18 +125,19 @@ step_counts step_random_kills(uint32_t replicas, unsigned kills, uint64_t seed) 
   step_counts counts = {0};
   stage self;
   stage_open(&self, &empty, replicas);
-  progress *told =
-      mmap(NULL, sizeof *told, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-  if (told == MAP_FAILED) give_up("out of memory");
+  progress *reported =
+      mmap(NULL, sizeof *reported, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+  if (reported == MAP_FAILED) give_up("out of memory");
   uint64_t random = seed;
   for (unsigned i = 0; i < kills; i++) {
     survivor_outcome outcome = SAW_OLD;
     picture_lay(&self.before, &self.victim);
-    const char *wrong = random_kill(&self, seed + i, told, &random, &outcome, &counts.instructions);
+    const char *wrong =
+        random_kill(&self, seed + i, reported, &random, &outcome, &counts.instructions);
     count_verdict(&counts, wrong, outcome);
     if (wrong) step_report(&self, "random SIGKILL", i, wrong);
   }
-  munmap(told, sizeof *told);
+  munmap(reported, sizeof *reported);
   stage_close(&self);
   return counts;
 }

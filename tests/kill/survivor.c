@@ -83,7 +83,7 @@ static const char *take_and_compare(const world *before, const change *change, d
   return wrong;
 }
 
-static void tell(void *context, const dsm_fault *problem) {
+static void on_fault(void *context, const dsm_fault *problem) {
   (void)context;
   fprintf(stderr, "  check: %s, node %d stripe %lld (%llx, %llx)\n", problem->what, problem->node,
           (long long)problem->stripe, (unsigned long long)problem->left,
@@ -92,7 +92,7 @@ static void tell(void *context, const dsm_fault *problem) {
 
 static const char *check_clean(dsm_call *call) {
   dsm_check_report report;
-  dsm_status status = dsm_check(call, false, tell, NULL, &report);
+  dsm_status status = dsm_check(call, false, on_fault, NULL, &report);
   if (status != DSM_OK) return status_text(call, status, "check did not run");
   return report.problems ? "check found problems" : NULL;
 }
