@@ -116,7 +116,7 @@ dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t number, dsm_a
  * lost copy may be mapped all the same. DSM_NO_REPLICAS if none does. DSM_OS if a copy could not be
  * opened for a reason of our own, which says nothing about it. DSM_LOCK_TIMEOUT if a copy is
  * gone that a process may have into which we may not look. */
-dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number, dsm_array *out);
+dsm_status dsm_array_inspect(dsm_call *call, uint32_t entry, uint64_t number, dsm_array *out);
 
 static inline dsm_array_header_shm *dsm_array_header(const dsm_array *array, uint32_t copy) {
   return (dsm_array_header_shm *)(void *)array->segments[copy].base;

@@ -65,7 +65,7 @@ static bool has_valid_header(dsm_call *call, dsm_array *out, uint32_t copy, bool
          memcmp(geometry, &out->geometry, sizeof *geometry) == 0;
 }
 
-static dsm_status look(dsm_call *call, dsm_array *out) {
+static dsm_status map_copies(dsm_call *call, dsm_array *out) {
   bool has_geometry = false;
   uint64_t bytes = 0;
   uint32_t copies = DSM_ARRAY_COPIES_MAX;
@@ -99,10 +99,10 @@ static dsm_status look(dsm_call *call, dsm_array *out) {
   return DSM_OK;
 }
 
-dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number, dsm_array *out) {
+dsm_status dsm_array_inspect(dsm_call *call, uint32_t entry, uint64_t number, dsm_array *out) {
   *out = (dsm_array){.entry = entry, .number = number};
   for (uint32_t copy = 0; copy < DSM_ARRAY_COPIES_MAX; copy++) out->segments[copy].handle = -1;
-  dsm_status status = look(call, out);
+  dsm_status status = map_copies(call, out);
   bool intact = status == DSM_OK && out->lost == 0 && out->unnamed == 0;
   if (!intact && dsm_array_current(call->space, entry) != number) status = DSM_RETRY;
   if (status != DSM_OK) dsm_array_close(out);
@@ -110,7 +110,7 @@ dsm_status dsm_array_look(dsm_call *call, uint32_t entry, uint64_t number, dsm_a
 }
 
 dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t number, dsm_array *out) {
-  DSM_TRY(dsm_array_look(call, entry, number, out));
+  DSM_TRY(dsm_array_inspect(call, entry, number, out));
   if (out->lost == 0) return DSM_OK;
   uint32_t copy = (uint32_t)__builtin_ctz(out->lost);
   dsm_array_close(out);

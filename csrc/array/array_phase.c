@@ -329,7 +329,7 @@ dsm_status dsm_array_release_dead(dsm_call *call) {
     dsm_array array;
     dsm_array_notifiers_sweep(call, i);
     /* One that goes meanwhile, or cannot be mapped, has nobody to be released for. */
-    if (!segment_number || dsm_array_look(call, i, segment_number, &array) != DSM_OK) continue;
+    if (!segment_number || dsm_array_inspect(call, i, segment_number, &array) != DSM_OK) continue;
     dsm_status status = dsm_array_usable(&array, 0) ? dsm_array_replay_all(call, &array) : DSM_OK;
     if (first == DSM_OK) first = status;
     dsm_array_close(&array);

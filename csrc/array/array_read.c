@@ -13,7 +13,7 @@ typedef struct seen {
   uint64_t sequence, state;
 } seen;
 
-static seen look(const dsm_array *array, uint64_t tile) {
+static seen read_tile(const dsm_array *array, uint64_t tile) {
   const dsm_array_tile_shm *words = dsm_array_tile(array, tile);
   seen found = {.sequence = dsm_load_acquire_u64(&words->sequence)};
   found.holder = dsm_array_holder(array, tile);
@@ -104,12 +104,12 @@ dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64
   seen brief[64], *before = brief;
   if (last - first >= 64) before = malloc((last - first + 1) * sizeof *before);
   if (!before) return DSM_OS;
-  for (uint64_t tile = first; tile <= last; tile++) before[tile - first] = look(array, tile);
+  for (uint64_t tile = first; tile <= last; tile++) before[tile - first] = read_tile(array, tile);
   dsm_status status = copy_tiles(call, array, low, high, before, target);
   DSM_CRASH_POINT("array.snapshot");
   dsm_fence_acquire();
   for (uint64_t tile = first; tile <= last && status == DSM_OK; tile++)
-    if (!same(before[tile - first], look(array, tile))) status = DSM_RETRY;
+    if (!same(before[tile - first], read_tile(array, tile))) status = DSM_RETRY;
   if (status == DSM_OK) status = check_trusted(call, array, first, last);
   if (status == DSM_OK) status = dsm_array_check_torn(call, array, first, last);
   if (before != brief) free(before);

@@ -298,7 +298,7 @@ dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
   uint64_t next;
   DSM_TRY(dsm_array_reserve(call, entry, number, &next));
   DSM_CRASH_POINT("repair.reserved");
-  dsm_status status = dsm_array_look(call, entry, number, &self.old);
+  dsm_status status = dsm_array_inspect(call, entry, number, &self.old);
   if (status == DSM_OK) {
     self.new = (dsm_array){.geometry = self.old.geometry, .number = next, .entry = entry};
     for (uint32_t i = 0; i < DSM_ARRAY_COPIES_MAX; i++) self.new.segments[i].handle = -1;

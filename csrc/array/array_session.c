@@ -196,8 +196,8 @@ dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_arr
 }
 
 /* DSM_OK if no tile is held by a writer, now that we are announced. */
-static dsm_status look_at_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block,
-                                uint64_t until) {
+static dsm_status check_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block,
+                              uint64_t until) {
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
     uint32_t word = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock);
     if ((word & ~DSM_ARRAY_AWAITED) == 0) continue;
@@ -235,7 +235,7 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
     dsm_array_phase_set(array, block->session, DSM_ARRAY_READING);
     DSM_CRASH_POINT("session.reading");
     dsm_fence_seq_cst();
-    status = look_at_tiles(call, array, block, until);
+    status = check_tiles(call, array, block, until);
   } while (status == DSM_RETRY && dsm_array_meant(call->space, array));
   DSM_TRY(status);
   DSM_TRY(check_meant(call, array, block));

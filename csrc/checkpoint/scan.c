@@ -59,16 +59,16 @@ static void write_value(dsm_space *space, dsm_checkpoint_scan *scan, dsm_frames 
 
 /* Reads what the snapshot knows of the stripe, whose lock is held, and where it lies. */
 static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route) {
-  dsm_preimage_stripe look;
-  DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &look));
-  for (uint32_t i = 0; i < route->count && !look.noted; i++) {
+  dsm_preimage_stripe saved_stripe;
+  DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &saved_stripe));
+  for (uint32_t i = 0; i < route->count && !saved_stripe.noted; i++) {
     uint64_t gen;
     DSM_TRY(dsm_stripe_gen(call, route->nodes[i], scan->stripe, &gen));
-    if (gen > look.gen) look.gen = gen;
+    if (gen > saved_stripe.gen) saved_stripe.gen = gen;
   }
-  scan->gen = scan->gens[scan->stripe] = look.gen;
+  scan->gen = scan->gens[scan->stripe] = saved_stripe.gen;
   scan->after = scan->incremental ? scan->gens_before[scan->stripe] : 0;
-  scan->saved = look.saved;
+  scan->saved = saved_stripe.saved;
   return DSM_OK;
 }
 

@@ -236,12 +236,12 @@ static void prefetch_object(const dsm_space *space, unsigned node, const dsm_tab
 }
 
 static void ask_ahead(const dsm_space *space, unsigned node, const dsm_table *table, uint32_t at,
-                      uint32_t looked) {
-  if (looked == 0) {
+                      uint32_t visited) {
+  if (visited == 0) {
     ask_for_group(space, node, table, at);
     for (uint32_t i = 0; i < AHEAD_SLOTS; i++) prefetch_object(space, node, table, at + i);
   }
-  if (looked % AHEAD_GROUP == 0) ask_for_group(space, node, table, at + AHEAD_GROUP);
+  if (visited % AHEAD_GROUP == 0) ask_for_group(space, node, table, at + AHEAD_GROUP);
   prefetch_object(space, node, table, at + AHEAD_SLOTS);
 }
 
@@ -257,11 +257,11 @@ dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_r
   scan->table_word = word;
   bool full = false;
   uint32_t end = table.slots ? table.capacity : 0;
-  for (uint32_t looked = 0; scan->slot < end && looked < DSM_CHECKPOINT_SCAN_SLOTS;
-       looked++, scan->slot++) {
+  for (uint32_t visited = 0; scan->slot < end && visited < DSM_CHECKPOINT_SCAN_SLOTS;
+       visited++, scan->slot++) {
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[scan->slot]), other;
     unsigned place = node;
-    ask_ahead(call->space, node, &table, scan->slot, looked);
+    ask_ahead(call->space, node, &table, scan->slot, visited);
     if (slot == DSM_SLOT_EMPTY || slot == DSM_SLOT_TOMBSTONE) continue;
     dsm_status status = write_object(call, scan, slice, node, slot, &full);
     if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
@@ -309,7 +309,7 @@ static bool saved_source(const dsm_space *space, const dsm_preimage_shm *saved, 
 }
 
 dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *slice) {
-  for (uint32_t looked = 0; scan->saved && looked < DSM_CHECKPOINT_SCAN_SLOTS; looked++) {
+  for (uint32_t visited = 0; scan->saved && visited < DSM_CHECKPOINT_SCAN_SLOTS; visited++) {
     const dsm_preimage_shm *saved;
     source object;
     DSM_TRY(dsm_preimage_read(call, scan->saved, scan->stripe, &saved));

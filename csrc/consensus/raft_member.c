@@ -136,7 +136,7 @@ static void serve_reads(dsm_member *member, raft_state *self, const dsm_raft_sta
   self->read_upto = 0;
 }
 
-static void look_around(dsm_member *member, raft_state *self, uint64_t now_us) {
+static void process_state(dsm_member *member, raft_state *self, uint64_t now_us) {
   dsm_raft_state state;
   dsm_raft_state_get(self->raft, &state);
   serve_reads(member, self, &state);
@@ -181,7 +181,7 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
     dsm_raft_step(self->raft, &own[next++], now_us);
     if (next == own_count) next = own_count = 0;
   }
-  look_around(member, self, now_us);
+  process_state(member, self, now_us);
 }
 
 /* Hands the lead over, if somebody has asked for that. */

@@ -82,7 +82,7 @@ dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *o
   return DSM_OK;
 }
 
-dsm_status dsm_arena_look(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
+dsm_status dsm_arena_read_run(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
   DSM_TRY(dsm__arena_lock(call, node));
   dsm_status status = dsm_run_read(call, node, page, out);
   dsm__arena_unlock(call, node);

@@ -10,7 +10,7 @@
 #define SENDER_SPIN_NS 150000u /* it takes the processor from nodes that work */
 #define NODE_SPIN_NS 400000u   /* longer than a sender takes to wake and to copy a MiB */
 #define SPIN_NS_MIN 4000u
-#define SPIN_LOOKS 24u /* looks at the ring between two looks at the clock */
+#define SPIN_POLLS 24u /* looks at the ring between two looks at the clock */
 #define MOVE_NS_MAX 300000u
 #define STAY_NS 500000u
 #define STAY_CROWDED_NS 200000000u
@@ -175,7 +175,7 @@ static bool move_away(dsm_wakeup_shm *wakeup, uint64_t now_ns) {
 static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
   dsm_wakeup_shm *wakeup = wakeup_of(end);
   for (;;) {
-    for (unsigned i = 0; i < SPIN_LOOKS; i++) {
+    for (unsigned i = 0; i < SPIN_POLLS; i++) {
       if (dsm_mailbox_has_input(end)) return true;
       dsm_cpu_relax();
     }

@@ -41,7 +41,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   uint64_t segment_number = (uint64_t)space->segment_numbers[node] << DSM_PIN_SEGMENT_SHIFT;
   if (first > high) first = high;
   if (first < floor) first = floor;
-  for (uint32_t looked = 0, i = first; looked < DSM_PINS_MAX; looked++, i++) {
+  for (uint32_t visited = 0, i = first; visited < DSM_PINS_MAX; visited++, i++) {
     high = dsm_load_relaxed_u32(&self->pins_high);
     if (i >= DSM_PINS_MAX || (i >= high && !back(space, space->participant, high, i + 1))) {
       if (first == floor) return DSM_PIN_NONE;

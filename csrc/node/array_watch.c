@@ -6,7 +6,7 @@
 #include "../array/array_directory.h"
 #include "../array/array_repair.h"
 
-#define LOOKS 64u /* arrays per look, so that many of them cost no more at once */
+#define VISITS_MAX 64u /* arrays per look, so that many of them cost no more at once */
 #define PAUSE_NS 1000000000u
 #define PAUSE_FACTOR 10u
 
@@ -22,13 +22,13 @@ static void repair(dsm_array_seen *seen, dsm_call *call, uint32_t entry, uint64_
   seen->again_ns = now_ns + PAUSE_NS + PAUSE_FACTOR * (now_ns - began_ns);
 }
 
-static void look(dsm_array_seen *seen, dsm_call *call, uint32_t entry) {
+static void check_array(dsm_array_seen *seen, dsm_call *call, uint32_t entry) {
   dsm_array array;
   uint64_t number = dsm_array_current(call->space, entry);
   if (!number || (seen->number == number && seen->copies == 0)) return;
   if (seen->number == number && dsm_array_named(call->space, number, seen->copies, seen->bytes))
     return;
-  dsm_status status = dsm_array_look(call, entry, number, &array);
+  dsm_status status = dsm_array_inspect(call, entry, number, &array);
   bool sound = status == DSM_OK && array.lost == 0 && array.unnamed == 0 &&
                (dsm_array_words_valid(&array) || dsm_array_words_valid(&array));
   if (sound) {
@@ -39,15 +39,15 @@ static void look(dsm_array_seen *seen, dsm_call *call, uint32_t entry) {
   if (!sound && status != DSM_RETRY && status != DSM_OS) repair(seen, call, entry, number);
 }
 
-void dsm_array_watch_look(dsm_array_watch *watch, dsm_cluster *cluster, bool deep,
+void dsm_array_watch_poll(dsm_array_watch *watch, dsm_cluster *cluster, bool deep,
                           const dsm_atomic_u32 *stop) {
   dsm_space *space = &cluster->space;
   uint32_t entries = dsm_array_entries(space);
   if (deep) memset(watch->seen, 0, sizeof watch->seen);
-  for (uint32_t looks = 0; looks < entries && (deep || looks < LOOKS); looks++) {
+  for (uint32_t visited = 0; visited < entries && (deep || visited < VISITS_MAX); visited++) {
     if (dsm_load_acquire_u32(stop) == 1 || !dsm_cluster_running(cluster)) return;
     if (++watch->next >= entries) watch->next = 0;
     dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
-    look(&watch->seen[watch->next], &call, watch->next);
+    check_array(&watch->seen[watch->next], &call, watch->next);
   }
 }

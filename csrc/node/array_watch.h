@@ -27,7 +27,7 @@ typedef struct dsm_array_watch {
 } dsm_array_watch;
 
 /* `deep`: headers are verified again. Returns early once *stop is 1. */
-void dsm_array_watch_look(dsm_array_watch *watch, dsm_cluster *cluster, bool deep,
+void dsm_array_watch_poll(dsm_array_watch *watch, dsm_cluster *cluster, bool deep,
                           const dsm_atomic_u32 *stop);
 
 #endif

@@ -15,7 +15,7 @@
 #include "spawner.h"
 
 #define INSIDE (1ull << 32) /* of a cluster's references */
-#define FOLLOW_LOOKS 60
+#define FOLLOW_POLLS 60
 #define FOLLOW_PAUSE_US 50000u
 #define ATTACH_WAIT_MS 2000u
 #define UNLINK_WAIT_MS 200u
@@ -81,8 +81,9 @@ static void take_up(dsm_call *call) {
  */
 static dsm_status follow_patiently(dsm_call *call) {
   dsm_status status = dsm_nodes_follow(call);
-  for (int looks = 0; status == DSM_RETRY && looks < FOLLOW_LOOKS && !dsm_spawner_due(call->space);
-       looks++) {
+  for (int attempts = 0;
+       status == DSM_RETRY && attempts < FOLLOW_POLLS && !dsm_spawner_due(call->space);
+       attempts++) {
     dsm_os_pause(FOLLOW_PAUSE_US);
     status = dsm_nodes_follow(call);
   }
@@ -90,7 +91,7 @@ static dsm_status follow_patiently(dsm_call *call) {
 }
 
 /* A control segment that is not whole yet is being made, or its maker was killed. */
-static dsm_status look_at_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
+static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, 0))
     return dsm_fail(call, DSM_RETRY, "the cluster is being made", -1, -1, 0, 0);
@@ -100,7 +101,7 @@ static dsm_status look_at_control(dsm_call *call, dsm_cluster *cluster, const ch
 static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name, int node) {
   bool alone = false;
   if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
-  DSM_TRY(look_at_control(call, cluster, name));
+  DSM_TRY(await_control(call, cluster, name));
   dsm_user_tend(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)

@@ -10,7 +10,7 @@
 #include "post.h"
 
 #define MEMBERS_MAX DSM_REGIONS_MAX
-#define LOOK_US 20000u       /* between looks at who sits where */
+#define POLL_US 20000u       /* between looks at who sits where */
 #define ALERT_US 500000u     /* after news we wake for these looks; later they wait for us */
 #define TAKE_OVER_US 3000u   /* until others know as well that a process has ended */
 #define REOPEN_US 1000000u   /* until a member that could not begin tries again */
@@ -31,7 +31,7 @@ struct dsm_driver {
   bool custom;
   uint64_t self; /* what a seat's word says if we drive it */
   int socket, poller;
-  uint64_t look_us, alert_us;
+  uint64_t poll_us, alert_us;
   dsm_post *post;
   uint32_t member_count;
   dsm_member *members[MEMBERS_MAX];
@@ -159,7 +159,7 @@ static void update_members(dsm_driver *self) {
   const dsm_space *space = self->space;
   dsm_call call = dsm_call_make(self->space, DSM_LOCK_SLICE_MS);
   uint64_t count;
-  self->look_us = now_us() + LOOK_US;
+  self->poll_us = now_us() + POLL_US;
   for (uint32_t i = self->member_count; i-- > 0;)
     if (is_over(self, self->members[i]))
       resign(self, i);
@@ -198,7 +198,7 @@ static bool is_left_alone(const dsm_member *member, unsigned replica) {
 
 /* Whether this member looks after the requests of that seat: its own, and those that are left alone
  * and that it can reach. */
-static bool looks_after(const dsm_member *member, unsigned replica) {
+static bool is_responsible_for(const dsm_member *member, unsigned replica) {
   if (replica == member->replica) return true;
   if (!is_left_alone(member, replica)) return false;
   const dsm_space *space = member->space;
@@ -218,7 +218,7 @@ static bool propose(dsm_member *member, uint64_t now) {
         tail <= member->walk[replica] ||
         (tail <= member->asked[replica] && now <= member->asked_us[replica] + AGAIN_US))
       continue;
-    if (!looks_after(member, replica)) {
+    if (!is_responsible_for(member, replica)) {
       member->asked[replica] = 0;
       continue;
     }
@@ -264,7 +264,7 @@ static void set_asleep(dsm_driver *self, uint32_t value) {
 static void report_death(dsm_driver *self, uint32_t participant) {
   uint64_t ended = dsm_post_forget(self->post, participant);
   if (!ended || !is_gone(self->space, ended)) return; /* it was told late: another is there */
-  self->look_us = now_us() + TAKE_OVER_US;
+  self->poll_us = now_us() + TAKE_OVER_US;
   for (uint32_t i = 0; i < self->member_count; i++) {
     dsm_member *member = self->members[i];
     for (unsigned replica = 0; member->state && replica < member->group.replica_count; replica++) {
@@ -279,7 +279,7 @@ static void report_death(dsm_driver *self, uint32_t participant) {
 
 static uint32_t sleep_ms(const dsm_driver *self) {
   uint64_t now = now_us(), until = now + IDLE_MS * 1000;
-  if (now < self->alert_us && self->look_us < until) until = self->look_us;
+  if (now < self->alert_us && self->poll_us < until) until = self->poll_us;
   for (uint32_t i = 0; i < self->member_count; i++) {
     const dsm_member *member = self->members[i];
     if (!member->state) continue;
@@ -300,7 +300,7 @@ static void run(void *argument) {
   dsm_os_thread_prompt();
   while (!dsm_background_stopping(&self->background)) {
     bool busy = false;
-    if (now_us() >= self->look_us && dsm_cluster_running(self->cluster)) update_members(self);
+    if (now_us() >= self->poll_us && dsm_cluster_running(self->cluster)) update_members(self);
     for (uint32_t i = 0; i < BUSY_ROUNDS; i++) {
       busy = read_messages(self);
       for (uint32_t at = 0; at < self->member_count; at++) busy |= serve(self->members[at]);

@@ -35,7 +35,7 @@ bool dsm_header_guard_detached(const dsm_header_guard *guard, const dsm_space *s
   return word != DSM_OWNED;
 }
 
-static void look_at_detached(dsm_header_guard *self, const dsm_space *space) {
+static void check_detached(dsm_header_guard *self, const dsm_space *space) {
   dsm_atomic_u32 *word = &dsm_space_control(space)->detached;
   uint32_t seen = dsm_load_acquire_u32(word), known = dsm_load_relaxed_u32(&self->detached);
   if (seen == DSM_DETACHED || seen == DSM_OWNED)
@@ -46,7 +46,7 @@ static void look_at_detached(dsm_header_guard *self, const dsm_space *space) {
 
 /* It only grows, so that nobody takes a segment that was replaced for the one that he has mapped.
  */
-static void look_at_epoch(dsm_header_guard *self, const dsm_space *space) {
+static void check_epoch(dsm_header_guard *self, const dsm_space *space) {
   dsm_atomic_u64 *word = &dsm_space_control(space)->epoch;
   uint64_t seen = dsm_load_acquire_u64(word), known = dsm_load_relaxed_u64(&self->epoch);
   if (known && (seen < known || seen - known > EPOCH_LEAP_MAX))
@@ -56,7 +56,7 @@ static void look_at_epoch(dsm_header_guard *self, const dsm_space *space) {
 }
 
 /* Slots from this index on are not looked at: everybody sees to it that his own is. */
-static void look_at_high(const dsm_space *space) {
+static void check_high(const dsm_space *space) {
   dsm_atomic_u32 *word = &dsm_space_control(space)->participants_high;
   uint32_t seen = dsm_load_acquire_u32(word);
   if (seen > DSM_PARTICIPANTS_MAX)
@@ -82,7 +82,7 @@ static bool taken(const dsm_header_guard *self, const dsm_participant_shm *slot)
          dsm_os_process_alive(&other);
 }
 
-static void look_at_slot(dsm_header_guard *self, dsm_space *space) {
+static void check_slot(dsm_header_guard *self, dsm_space *space) {
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   if (self->kind == DSM_PARTICIPANT_FREE) {
     if (dsm_os_process_self(&self->self) != DSM_OK) return; /* at the next look */
@@ -106,12 +106,12 @@ static void look_at_slot(dsm_header_guard *self, dsm_space *space) {
   dsm_registry_drop(&call);
 }
 
-void dsm_header_guard_look(dsm_header_guard *guard, dsm_space *space) {
+void dsm_header_guard_check(dsm_header_guard *guard, dsm_space *space) {
   if (configuration_repaired(guard, space)) DSM_CRASH_POINT("guard.configuration");
   if (dsm_load_relaxed_u32(&guard->revealed) == 0) return;
   dsm_header_guard_state(guard, space);
-  look_at_detached(guard, space);
-  look_at_epoch(guard, space);
-  look_at_slot(guard, space);
-  look_at_high(space);
+  check_detached(guard, space);
+  check_epoch(guard, space);
+  check_slot(guard, space);
+  check_high(space);
 }

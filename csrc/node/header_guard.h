@@ -8,7 +8,7 @@
  *   I  a slot is written under the registry lock, and only if no other process has taken it
  *   I  a word with no known value gets the value that preserves the data: running, detached
  *
- * Only the service thread calls dsm_header_guard_look. Any thread may call the other functions.
+ * Only the service thread calls dsm_header_guard_check. Any thread may call the other functions.
  */
 #ifndef DSM_NODE_HEADER_GUARD_H
 #define DSM_NODE_HEADER_GUARD_H
@@ -25,7 +25,7 @@ typedef struct dsm_header_guard {
 } dsm_header_guard;
 
 /* Compares all, and writes back what is damaged. Takes no lock but for a damaged slot. */
-void dsm_header_guard_look(dsm_header_guard *guard, dsm_space *space);
+void dsm_header_guard_check(dsm_header_guard *guard, dsm_space *space);
 
 /* The state of the cluster, whole again. */
 dsm_cluster_state dsm_header_guard_state(const dsm_header_guard *guard, const dsm_space *space);

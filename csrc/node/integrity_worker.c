@@ -13,12 +13,12 @@
 #include "report.h"
 #include "../object/repair.h"
 
-#define LOOK_NS 100000000u            /* between two looks at who asks */
+#define CHECK_NS 100000000u           /* between two looks at who asks */
 #define SEGMENTS_NS 250000000u        /* between two looks at the names of segments */
 #define ROUND_PAUSE_NS 10000000000ull /* between two rounds of scrubbing */
 #define URGENT 16                     /* times as fast is what was just taken over */
 #define URGENT_BYTES_MIN (16u << 20)  /* … at least of that, also where nothing is scrubbed */
-#define STRUCTURE_LOOKS 64u           /* in which the owner verifies the structure of all stripes */
+#define STRUCTURE_CHECKS 64u          /* in which the owner verifies the structure of all stripes */
 #define LAG_NS_MAX 200000000u         /* pace that was not used is not saved for long */
 
 struct dsm_integrity_worker {
@@ -56,14 +56,14 @@ static void repair_asked(dsm_integrity_worker *self) {
   }
 }
 
-static void look_at_segments(dsm_integrity_worker *self) {
+static void check_segments(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
   bool deep = self->deep, intact = true;
   self->deep = false;
   for (uint32_t node = 0; node < space->node_count && !stopped(self); node++) {
     dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
     dsm_nodes_catch_up(&call);
-    dsm_loss loss = dsm_loss_look(&call, node, deep);
+    dsm_loss loss = dsm_loss_detect(&call, node, deep);
     if (loss == DSM_LOSS_NONE || space->config.detection.recovery == DSM_ON_DEATH_NOTHING) continue;
     intact = false;
     if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* again at the next look */
@@ -71,7 +71,7 @@ static void look_at_segments(dsm_integrity_worker *self) {
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
   if (intact && !stopped(self)) dsm_rebuild_dismiss(&call);
-  dsm_array_watch_look(&self->arrays, self->cluster, deep, &self->background.stop);
+  dsm_array_watch_poll(&self->arrays, self->cluster, deep, &self->background.stop);
 }
 
 /* Bytes a second; 0: it does not scrub. Who takes a segment over verifies its structure first. */
@@ -95,7 +95,7 @@ static bool owner_verifies_structure(dsm_integrity_worker *self) {
 
 static void verify_structure(dsm_integrity_worker *self, uint64_t now_ns) {
   dsm_space *space = space_of(self);
-  uint32_t end = self->next + (space->stripe_count + STRUCTURE_LOOKS - 1) / STRUCTURE_LOOKS;
+  uint32_t end = self->next + (space->stripe_count + STRUCTURE_CHECKS - 1) / STRUCTURE_CHECKS;
   for (; self->next < end && self->next < space->stripe_count && !stopped(self); self->next++)
     for (unsigned node = 0; node < space->node_count; node++) {
       dsm_call call = dsm_call_make(space, 0);
@@ -105,7 +105,7 @@ static void verify_structure(dsm_integrity_worker *self, uint64_t now_ns) {
       if (damaged)
         dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->scrubs[node].found, 1);
     }
-  self->scrub_at_ns = now_ns + LOOK_NS;
+  self->scrub_at_ns = now_ns + CHECK_NS;
   if (self->next < space->stripe_count) return;
   self->next = 0;
   self->deep = true; /* the next check of the segments walks the arenas */
@@ -134,7 +134,7 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   self->scrub_at_ns = now_ns + ROUND_PAUSE_NS;
   dsm_fetch_add_relaxed_u64(&record->rounds, 1);
   /* The arena belongs to no stripe; the coordinator replaces what is beyond repairing. */
-  if (!values_only && dsm_loss_look(&call, node, true) == DSM_LOSS_DAMAGED)
+  if (!values_only && dsm_loss_detect(&call, node, true) == DSM_LOSS_DAMAGED)
     dsm_fetch_add_relaxed_u32(&dsm_space_repair_counts(space)->asked, 1);
 }
 
@@ -149,13 +149,13 @@ static void attend(dsm_integrity_worker *self, bool scrubs) {
     repair_asked(self);
   }
   if (dsm_load_relaxed_u32(&self->serves) && now_ns >= self->segments_ns) {
-    look_at_segments(self);
+    check_segments(self);
     self->segments_ns = dsm_os_monotonic_ns() + SEGMENTS_NS;
   }
   if (now_ns >= self->report_ns) {
     dsm_call call = dsm_call_make(space_of(self), DSM_LOCK_SLICE_MS);
     dsm_report_repairs(&call, self->node);
-    self->report_ns = now_ns + LOOK_NS;
+    self->report_ns = now_ns + CHECK_NS;
   }
   if (scrubs && now_ns >= self->scrub_at_ns) scrub(self, now_ns);
   if (self->node < 0 && now_ns >= self->scrub_at_ns && owner_verifies_structure(self))
@@ -169,7 +169,7 @@ static void run(void *argument) {
     uint32_t heard = dsm_background_listen(&self->background);
     bool scrubs = rate_of(self) > 0;
     if (!stopped(self)) attend(self, scrubs);
-    uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = LOOK_NS;
+    uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = CHECK_NS;
     if (rate_of(self) && self->scrub_at_ns < now_ns + wait_ns)
       wait_ns = self->scrub_at_ns > now_ns ? self->scrub_at_ns - now_ns : 0;
     if (wait_ns >= 1000) dsm_background_sleep(&self->background, heard, (uint32_t)(wait_ns / 1000));

@@ -100,7 +100,7 @@ static void update(dsm_detector *detector, const dsm_local_health *health, uint6
   dsm_detector_check(detector, health, now_us);
 }
 
-void dsm_liveness_look(dsm_liveness *liveness, const dsm_space *space, uint64_t now_ns) {
+void dsm_liveness_evaluate(dsm_liveness *liveness, const dsm_space *space, uint64_t now_ns) {
   uint64_t now_us = now_ns / 1000u;
   uint64_t stall_us = dsm_observer_tick(&liveness->observer, now_us);
   const dsm_local_health *health = &liveness->observer.health;

@@ -38,7 +38,7 @@ static bool asked(const dsm_space *space, unsigned node) {
           dsm_registry_ended(space, 1 + node));
 }
 
-dsm_loss dsm_loss_look(dsm_call *call, unsigned node, bool deep) {
+dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep) {
   const dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_node_entry entry;
@@ -144,7 +144,7 @@ static dsm_status rebuild(dsm_call *call, unsigned node, dsm_loss loss, uint64_t
 static uint64_t lost_nodes(dsm_call *call, unsigned node, dsm_loss loss) {
   uint64_t lost = loss == DSM_LOSS_UNNAMED ? 0 : 1ull << node;
   for (unsigned other = 0; other < call->space->node_count; other++)
-    if (other != node && dsm_loss_look(call, other, true) == DSM_LOSS_DAMAGED)
+    if (other != node && dsm_loss_detect(call, other, true) == DSM_LOSS_DAMAGED)
       lost |= 1ull << other;
   return lost;
 }

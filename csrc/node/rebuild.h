@@ -29,7 +29,7 @@ typedef enum dsm_loss {
 } dsm_loss;
 
 /* `deep`: walks the arena as well. Reads no segment that was truncated. */
-dsm_loss dsm_loss_look(dsm_call *call, unsigned node, bool deep);
+dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep);
 
 /* DSM_LOCK_TIMEOUT or DSM_RETRY: go on later; whatever was moved stays so. */
 dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss);

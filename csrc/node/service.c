@@ -67,9 +67,9 @@ static void check_peers(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = brief(self);
   self->check_at_ns = now_ns + self->period_ns;
-  dsm_header_guard_look(&self->cluster->guard, space);
+  dsm_header_guard_check(&self->cluster->guard, space);
   dsm_user_tend(space);
-  dsm_liveness_look(self->liveness, space, now_ns);
+  dsm_liveness_evaluate(self->liveness, space, now_ns);
   if (dsm_node_coordinator_evaluates(space, self->liveness))
     dsm_node_coordinator_evaluate(&call, self->liveness, &self->watch);
   else

@@ -76,7 +76,7 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
     status = dsm_stripe_release_reserved(verify->call, stripe, node);
   dsm_run run;
   if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_marked(verify, node, page) &&
-      dsm_arena_look(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
+      dsm_arena_read_run(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "an allocated run is not referenced", node, page, run.pages);
     if (verify->repair && dsm_repair_leak(verify, node, page))

@@ -24,7 +24,7 @@ dsm_status dsm_read_begin(dsm_call *call, const dsm_key *key, dsm_read *out) {
       continue;
     }
     out->node = (unsigned)primary;
-    dsm_status status = dsm_read_look_here(call, key, space->replicas == 1, out);
+    dsm_status status = dsm_read_lookup_at_node(call, key, space->replicas == 1, out);
     if (DSM_LIKELY(status == DSM_OK && out->header.codec < DSM_CODEC_ABSENT)) return DSM_OK;
     if (status != DSM_RETRY) {
       status = dsm_read_doubted(call, key, status, out);

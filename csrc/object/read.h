@@ -20,7 +20,7 @@
 #ifndef DSM_OBJECT_READ_H
 #define DSM_OBJECT_READ_H
 
-#include "read_look.h"
+#include "read_lookup.h"
 
 /* DSM_OK, DSM_NOT_FOUND (validated like a hit), DSM_CORRUPT if the route is damaged, or
  * DSM_NO_REPLICAS if no replica of the object validates. */

@@ -9,7 +9,7 @@
 #include "../stripe/losses.h"
 
 #define SEEN (1u << 30)  /* in `tried`: the key was found, with a damaged value */
-#define LOOKS 8          /* at a backup that is being changed */
+#define ATTEMPTS_MAX 8   /* at a backup that is being changed */
 #define TIMEOUT_MS 1000u /* with who repairs the only copy */
 
 /* Copies of the region's objects; *sure: the record says so, otherwise it is a guess. */
@@ -21,12 +21,12 @@ static uint32_t copies_of(const dsm_space *space, const dsm_key *key, uint32_t r
   return copies < route_count ? copies : route_count;
 }
 
-static dsm_status look_patiently(dsm_call *call, const dsm_key *key, uint32_t replica,
-                                 dsm_read *out) {
+static dsm_status lookup_with_retries(dsm_call *call, const dsm_key *key, uint32_t replica,
+                                      dsm_read *out) {
   dsm_status status = DSM_RETRY;
-  for (int looks = 0; looks < LOOKS && status == DSM_RETRY; looks++) {
+  for (int attempts = 0; attempts < ATTEMPTS_MAX && status == DSM_RETRY; attempts++) {
     dsm_nodes_catch_up(call);
-    status = dsm_read_look(call, key, replica, out);
+    status = dsm_read_lookup(call, key, replica, out);
   }
   return status;
 }
@@ -62,7 +62,7 @@ static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out
   uint32_t copies = copies_of(call->space, key, route.count, &sure);
   for (uint32_t i = 0; i < copies; i++) {
     if (out->tried >> i & 1) continue;
-    dsm_status status = look_patiently(call, key, i, out);
+    dsm_status status = lookup_with_retries(call, key, i, out);
     if (status == DSM_OK && out->header.codec == DSM_CODEC_ABSENT) status = read_absent(call, out);
     if (status == DSM_OK && out->header.codec != DSM_CODEC_LOST) {
       out->tried |= SEEN;
@@ -96,7 +96,7 @@ static bool backup_has(dsm_call *call, const dsm_key *key, const dsm_read *prima
   for (uint32_t i = 1; i < copies; i++) {
     dsm_read backup = *primary;
     dsm_call own = dsm_call_make(call->space, 0);
-    dsm_status status = look_patiently(&own, key, i, &backup);
+    dsm_status status = lookup_with_retries(&own, key, i, &backup);
     if (status == DSM_OK && (!ok || backup.header.version <= gen)) return true;
   }
   return false;
@@ -109,7 +109,7 @@ static bool way_is_odd(dsm_call *call, const dsm_key *key, const dsm_read *read)
   if (copies > 1 || call->space->replicas == 1) return false;
   dsm_read again = *read;
   dsm_call own = dsm_call_make(call->space, 0);
-  return dsm_read_look_here(&own, key, true, &again) == DSM_CORRUPT;
+  return dsm_read_lookup_at_node(&own, key, true, &again) == DSM_CORRUPT;
 }
 
 static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) {

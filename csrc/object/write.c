@@ -144,7 +144,7 @@ dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *val
 }
 
 /* Whether an older copy of the key may be put. */
-static dsm_status look_for_loss(dsm_change *self, bool *lost) {
+static dsm_status check_for_loss(dsm_change *self, bool *lost) {
   const dsm_found *found = &self->found[0];
   self->finds = !found->offset && dsm_losses_count(self->call->space, self->stripe) > 0;
   *lost = self->finds;
@@ -161,7 +161,7 @@ dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *val
   DSM_TRY(begin_put(&self, call, key, value, replicas));
   dsm_status status;
   do {
-    status = look_for_loss(&self.change, stored);
+    status = check_for_loss(&self.change, stored);
     if (status == DSM_OK && *stored) status = dsm_put_locked(&self);
   } while (status == DSM_CORRUPT && repair(&self.change));
   *stored &= status == DSM_OK;
@@ -170,7 +170,7 @@ dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *val
 
 /* The primary's object, verified; *there: whether there is one. What was lost counts as absent: who
  * decides has other copies to look at. Not so a loss that he has put himself, with a stamp. */
-static dsm_status look(dsm_change *self, dsm_present *object, bool *there) {
+static dsm_status read_primary(dsm_change *self, dsm_present *object, bool *there) {
   const dsm_found *found = &self->found[0];
   *there =
       found->offset != 0 && (found->header.codec != DSM_CODEC_LOST || found->header.value_bytes);
@@ -186,7 +186,7 @@ static dsm_status look(dsm_change *self, dsm_present *object, bool *there) {
 static dsm_status decide_locked(dsm_putting *self, dsm_decide *decide, void *context) {
   dsm_present object;
   bool there;
-  DSM_TRY(look(&self->change, &object, &there));
+  DSM_TRY(read_primary(&self->change, &object, &there));
   self->value = decide(context, there ? &object : NULL);
   if (!self->value) return DSM_OK;
   DSM_TRY(dsm_new_object_make(self->change.call, self->change.key, self->value, &self->wanted));
@@ -213,7 +213,7 @@ dsm_status dsm_delete_if(dsm_call *call, const dsm_key *key, uint32_t replicas,
   DSM_TRY(begin(&self, call, key, replicas));
   dsm_status status;
   do {
-    status = look(&self, &object, &there);
+    status = read_primary(&self, &object, &there);
     if (status == DSM_OK)
       status = there && is_over(context, &object) ? dsm_delete_locked(&self) : DSM_NOT_FOUND;
   } while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self));

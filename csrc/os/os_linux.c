@@ -24,8 +24,8 @@
 #include "os_linux_memory.h"
 
 #define SHM_SPARE_BYTES_MAX (1u << 20)
-#define PRESENCE_LOOKS 3
-#define PRESENCE_LOOK_US 1000
+#define PRESENCE_POLLS 3
+#define PRESENCE_POLL_US 1000
 
 /* The mapping begins at a multiple of a huge page, or none of it could be mapped by one. */
 static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
@@ -286,8 +286,8 @@ dsm_status dsm_os_segment_alone(const char *name, bool *alone) {
   if (descriptor < 0) return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
   /* A sweeper holds the lock for some microseconds: that is no presence, so look again. */
   dsm_status status = DSM_OK;
-  for (int look = 0; look < PRESENCE_LOOKS && !*alone; look++) {
-    if (look > 0) usleep(PRESENCE_LOOK_US);
+  for (int attempt = 0; attempt < PRESENCE_POLLS && !*alone; attempt++) {
+    if (attempt > 0) usleep(PRESENCE_POLL_US);
     *alone = flock(descriptor, LOCK_EX | LOCK_NB) == 0;
     status = *alone || errno == EWOULDBLOCK ? DSM_OK : DSM_OS;
   }

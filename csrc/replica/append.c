@@ -11,7 +11,7 @@
 #include "prepared.h"
 #include "apply.h"
 
-#define LOOK_EVERY 64u
+#define CHECK_EVERY 64u
 #define SPARE_BYTES (4u << 20)
 #define CREDIT_BYTES_MAX (32u << 20)
 #define MERGED_BYTES 256u /* at most, of what a copy keeps beside a value */
@@ -89,7 +89,7 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
   dsm_op write;
   while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write))
     bytes_more += MERGED_BYTES; /* each becomes an object */
-  if (record->operation == DSM_OP_DELETE || (dsm_op_fits(record) && tail % LOOK_EVERY != 0))
+  if (record->operation == DSM_OP_DELETE || (dsm_op_fits(record) && tail % CHECK_EVERY != 0))
     return DSM_OK;
   uint64_t spare = space->layout.node_bytes / 16, copies = group->replica_count + 1u;
   if (spare > SPARE_BYTES) spare = SPARE_BYTES;
@@ -106,7 +106,7 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     free_bytes += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
   uint64_t each = record->key.length + record->value.length + bytes_more + MERGED_BYTES;
-  if (dsm_op_fits(record)) each *= LOOK_EVERY;
+  if (dsm_op_fits(record)) each *= CHECK_EVERY;
   return has_backing(call, group, each * copies * group->replication_factor, spare, free_bytes);
 }
 

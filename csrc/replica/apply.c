@@ -226,7 +226,7 @@ static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *rec
   dsm_op again;
   *decided = true;
   if (DSM_LIKELY(record->operation != DSM_OP_TRANSACTION)) return DSM_OK;
-  DSM_TRY(dsm_prepared_look(call, record, &verdict, &self->due_ns));
+  DSM_TRY(dsm_prepared_poll(call, record, &verdict, &self->due_ns));
   /* The decision goes with the record, so it counts while the record is there. */
   if (dsm_oplog_read(group, record->log, record->position, &again) != DSM_OK) return DSM_NOT_FOUND;
   *decided = verdict != DSM_VERDICT_NONE;

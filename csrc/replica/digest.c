@@ -127,10 +127,10 @@ static bool track_delete(void *context, const dsm_present *object) {
 
 dsm_status dsm_digest_read_key(dsm_call *call, const dsm_group *group, unsigned replica,
                                dsm_key *key, uint64_t *out) {
-  tracked_change look = {.group = group};
+  tracked_change probe = {.group = group};
   dsm_key_for_replica(call->space, &group->replicas[replica], key);
-  dsm_status status = dsm_put_decided(call, key, group->replication_factor, track_put, &look);
-  *out = look.before;
+  dsm_status status = dsm_put_decided(call, key, group->replication_factor, track_put, &probe);
+  *out = probe.before;
   return status;
 }
 

@@ -54,7 +54,7 @@ static bool coordinator_lives(const dsm_space *space, const dsm_op *record) {
              party;
 }
 
-dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
+dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
                              uint64_t *due_ns) {
   uint64_t word = 0, version, now_ns = dsm_os_monotonic_ns(), age_ns = now_ns - record->written_ns;
   dsm_key key = key_of(call->space, record);

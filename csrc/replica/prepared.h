@@ -41,7 +41,7 @@ typedef enum dsm_verdict {
 } dsm_verdict;
 
 /* What was decided, by now. *due_ns: when to look again. Blocks for nothing. */
-dsm_status dsm_prepared_look(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
+dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
                              uint64_t *due_ns);
 
 /* The write at *at of a committed record, as a record of its own; false at the end. */

@@ -107,21 +107,21 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->state, number << 1);
     DSM_CRASH_POINT("snapshot.noted");
   }
-  dsm_preimage_stripe look;
+  dsm_preimage_stripe saved_stripe;
   dsm_call quiet = *call;
   bool any = false;
   for (uint32_t i = 0; i < replaced->count; i++) any |= replaced->found[i].offset != 0;
-  if (dsm_preimage_stripe_read(&quiet, number, replaced->stripe, &look) != DSM_OK) {
+  if (dsm_preimage_stripe_read(&quiet, number, replaced->stripe, &saved_stripe) != DSM_OK) {
     invalidate(space, number);
     return;
   }
   const dsm_found *first = &replaced->found[0];
   if (!any || !dsm_region_is_saved(space, replaced->region) ||
-      (first->offset && first->header.version > look.gen))
+      (first->offset && first->header.version > saved_stripe.gen))
     return;
   int replica = sound_copy(space, replaced);
   uint64_t offset;
-  if (replica < 0 || !save(&quiet, replaced, (uint32_t)replica, look.saved, &offset))
+  if (replica < 0 || !save(&quiet, replaced, (uint32_t)replica, saved_stripe.saved, &offset))
     invalidate(space, number);
   else
     dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->saved, offset);

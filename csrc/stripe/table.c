@@ -164,9 +164,9 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t stripe, const dsm
     if (++*live >= capacity)
       return dsm_fail(call, DSM_CORRUPT, "the hash table has more live slots than counted",
                       (int)node, stripe, *live, capacity);
-    uint32_t at = dsm_slot_home(key.hash, capacity), looked = 0;
-    for (; dsm_load_relaxed_u64(&slots[at]) != DSM_SLOT_EMPTY; looked++) {
-      if (looked == capacity)
+    uint32_t at = dsm_slot_home(key.hash, capacity), visited = 0;
+    for (; dsm_load_relaxed_u64(&slots[at]) != DSM_SLOT_EMPTY; visited++) {
+      if (visited == capacity)
         return dsm_fail(call, DSM_CORRUPT, "a new hash table is corrupt", (int)node, stripe, *live,
                         0);
       if (++at == capacity) at = 0;

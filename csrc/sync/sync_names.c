@@ -13,7 +13,7 @@
 #include "sync_record.h"
 
 #define NEXT_MASK (DSM__SYNC_NAMELESS - 1)
-#define LOOKS 64 /* at records that may have no user, for each new name */
+#define PROBES_MAX 64 /* at records that may have no user, for each new name */
 
 _Static_assert(DSM_SYNCS_MAX < NEXT_MASK, "a record's number fits a link");
 
@@ -340,7 +340,7 @@ static dsm_status append(dsm_call *call, uint32_t index) {
 
 static dsm_status create(dsm_call *call, const dsm_sync_request *request, uint32_t *count,
                          uint32_t *index) {
-  *index = find_spare(call->space, request, *count, *count < DSM_SYNCS_MAX ? LOOKS : *count);
+  *index = find_spare(call->space, request, *count, *count < DSM_SYNCS_MAX ? PROBES_MAX : *count);
   dsm_status status = *index == DSM_NOBODY ? DSM_RETRY : assign(call, request, *count, *index);
   while (status == DSM_RETRY) {
     DSM_TRY(append(call, *count));

@@ -5,17 +5,17 @@
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
 
-#define LOOKS 64u /* at a passing commit, before its lock is waited for */
+#define ATTEMPTS_MAX 64u /* at a passing commit, before its lock is waited for */
 
 static bool passing(const dsm_space *space, uint32_t stripe) {
-  for (unsigned look = 0; look < LOOKS; look++) {
+  for (unsigned attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {
     if (DSM_LIKELY(!dsm_decision_passing(space, stripe))) return false;
     dsm_cpu_relax();
   }
   return true;
 }
 
-dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out) {
+dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out) {
   uint32_t stripe = dsm_key_stripe(call->space, key->hash);
   if (DSM_UNLIKELY(passing(call->space, stripe)))
     return dsm_fail(call, DSM_LOCK_TIMEOUT, "a transaction is committing to the stripe", -1, stripe,

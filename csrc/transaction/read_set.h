@@ -23,7 +23,7 @@ typedef struct dsm_sight {
 } dsm_sight;
 
 /* Looks at the key: DSM_OK, DSM_NOT_FOUND, DSM_CORRUPT; DSM_LOCK_TIMEOUT: a commit is passing. */
-dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out);
+dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out);
 /* Whether nothing of that copy of the stripe has changed since, nor is being committed. */
 bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight);
 /* Looks at one earlier read again. DSM_OK, DSM_ABORTED (*present: the version now),

@@ -34,7 +34,7 @@ from dsm_native._native.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
 from dsm_native._native.region cimport lay_parts
-from dsm_native._native.transaction cimport dsm_read_set_again, dsm_read_set_look, dsm_sight
+from dsm_native._native.transaction cimport dsm_read_set_again, dsm_read_set_lookup, dsm_sight
 from dsm_native._native.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport Call, Patience
 from libc.math cimport INFINITY
@@ -611,7 +611,7 @@ cdef class CacheCore:
         copy.key_owner = key, self.encode(key, copy.scratch, &copy.key, False)
         handle_ready(self.handle)
         call = dsm_call_make(self.handle.space, 0)
-        if (dsm_read_set_look(&call, &copy.key, &copy.sight) != DSM_OK
+        if (dsm_read_set_lookup(&call, &copy.key, &copy.sight) != DSM_OK
                 or copy.sight.version != entry.version):
             return None
         copy.participant, copy.trailer = self.handle.space.participant, entry.parsed.trailer

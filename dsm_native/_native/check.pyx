@@ -2,7 +2,7 @@
 from cpython.exc cimport PyErr_CheckSignals
 from libc.string cimport memset
 from dsm_native._native.array cimport (
-    ArrayMap, dsm_array_check, dsm_array_look, dsm_array_repair, dsm_array_repaired,
+    ArrayMap, dsm_array_check, dsm_array_inspect, dsm_array_repair, dsm_array_repaired,
 )
 from dsm_native._native.array_directory cimport look_up
 from dsm_native._native.core cimport (
@@ -108,7 +108,7 @@ def check_mapping(ArrayMap seen, bint repair):
             [whom + fault_text(&faults.repaired[i]) for i in range(faults.repairs)])
 
 
-def look_at_array(Handle handle, str name):
+def inspect_array(Handle handle, str name):
     """The mapping of an array for its check, whatever is lost of it; None if there is none by now.
     NoReplicasAvailableError if nothing is left."""
     cdef ArrayMap found = ArrayMap.make(handle, name)
@@ -118,7 +118,7 @@ def look_at_array(Handle handle, str name):
     cdef dsm_status status = look_up(name, &call, &entry, &segment_number)
     if status == DSM_OK:
         with nogil:
-            status = dsm_array_look(&call, entry, segment_number, &found.array)
+            status = dsm_array_inspect(&call, entry, segment_number, &found.array)
         found.mapped = status == DSM_OK
     if status == DSM_NO_REPLICAS:
         raise lost_error(name)

@@ -149,9 +149,9 @@ cdef class Mailbox:
     cdef readonly Handle handle
     cdef readonly int node
     cdef bint failed          # whether the task that ends now has raised
-    cdef uint64_t looked_ns   # when `spent_ns` was asked for …
+    cdef uint64_t sampled_ns   # when `spent_ns` was asked for …
     cdef uint64_t spent_ns    # the processor time …
-    cdef long looked_by       # of that thread
+    cdef long sampled_by       # of that thread
 
     cdef dsm_worker_shm *worker(self)
     cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,

@@ -78,9 +78,9 @@ cdef class Mailbox:
         # What this thread has used of a processor. Asked of the kernel once in a millisecond: short
         # tasks are not traced, and must not pay for it.
         cdef long thread = PyThread_get_thread_ident()
-        if thread != self.looked_by or now - self.looked_ns >= DSM_TRACE_NS_MIN:
+        if thread != self.sampled_by or now - self.sampled_ns >= DSM_TRACE_NS_MIN:
             self.spent_ns = thread_time_ns()
-            self.looked_by, self.looked_ns = thread, now
+            self.sampled_by, self.sampled_ns = thread, now
         return self.spent_ns
 
     cdef bint account(self, uint64_t started) noexcept:

@@ -24,7 +24,7 @@ cdef extern from "transaction/read_set.h" nogil:
     ctypedef struct dsm_sight:
         dsm_read read
         uint64_t version
-    dsm_status dsm_read_set_look(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
+    dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
     bint dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) noexcept
     dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                                   uint64_t *present) noexcept

@@ -23,7 +23,7 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.transaction cimport (
     DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_sight,
-    dsm_read_set_again, dsm_read_set_look, dsm_read_set_stands, dsm_read_set_wait,
+    dsm_read_set_again, dsm_read_set_lookup, dsm_read_set_stands, dsm_read_set_wait,
     dsm_transaction_commit,
 )
 from dsm_native._native.waiting cimport Call
@@ -259,7 +259,7 @@ cdef class TransactionCore:
         result = decode_plain(codec, <unsigned char *>target, length)
         return decode_object(codec, bytearray(copy)) if result is NotImplemented else result
 
-    cdef object look(self, Access access, bint with_value):
+    cdef object read_access(self, Access access, bint with_value):
         # The value (None if it was not asked for), or MISSING; notes the version.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status
@@ -267,7 +267,7 @@ cdef class TransactionCore:
         cdef object result = None
         cdef bint first = access.raw.expected == DSM_ANY_VERSION
         while True:
-            status = dsm_read_set_look(&call, &access.raw.key, &access.sight)
+            status = dsm_read_set_lookup(&call, &access.raw.key, &access.sight)
             if status == DSM_LOCK_TIMEOUT:
                 start = start or dsm_os_monotonic_ns()
                 self.await_commit(<uint32_t>call.fault.stripe, access, start)
@@ -445,7 +445,7 @@ cdef class TransactionView:
         # The value that the transaction sees, or MISSING.
         cdef Access access = self.access_of(key)
         if access.raw.kind == DSM_ACCESS_READ:
-            return self.core.look(access, True)
+            return self.core.read_access(access, True)
         if access.raw.kind == DSM_ACCESS_PUT:
             return access.written()
         return MISSING
@@ -480,7 +480,7 @@ cdef class TransactionView:
         cdef Access access = self.access_of(key)
         if access.raw.kind != DSM_ACCESS_READ:
             return access.raw.kind == DSM_ACCESS_PUT
-        return self.core.look(access, False) is not MISSING
+        return self.core.read_access(access, False) is not MISSING
 
     def put(self, key, value):
         """Write a key when the transaction commits.

@@ -142,16 +142,16 @@ cdef class WorkerEndpoint(Mailbox):
     cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Answers; False if there is nobody any more. Who takes nothing in may be stopped, or inside
         # a long call: then another thread goes on with it, so that he keeps nobody waiting.
-        cdef int looks = SPACE_POLLS
+        cdef int attempts = SPACE_POLLS
         cdef dsm_status status = self.publish(to, kind, codec, payload)
         while status == DSM_TOO_MANY:
-            if not looks or self.stuck == to.sender:
+            if not attempts or self.stuck == to.sender:
                 self.stuck = to.sender
                 # Done, so it cannot be overdue.
                 dsm_store_relaxed_u64(&self.box(to.sender).started_ns[to.record.slot], NEVER)
                 self.slow.answer_later(origin_of(to), kind, codec, payload)
                 return True
-            looks -= 1
+            attempts -= 1
             time.sleep(SPACE_WAIT_S)
             status = self.publish(to, kind, codec, payload)
         return status == DSM_OK

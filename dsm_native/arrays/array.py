@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.array import ArrayCore, ArrayMap
 from dsm_native._native.array_directory import find_array, replace_array
-from dsm_native._native.check import check_mapping, look_at_array, repair_array
+from dsm_native._native.check import check_mapping, inspect_array, repair_array
 from dsm_native._native.dtypes import dtype_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
@@ -54,7 +54,7 @@ def check_array(handle: Handle, name: str, repair: bool) -> tuple[int, int, list
     """
     try:
         recreated = repair_array(handle, name) if repair else 0
-        seen = look_at_array(handle, name)
+        seen = inspect_array(handle, name)
         if seen is None:
             return recreated, recreated, [], []
         problems, repaired, texts, repairs = check_mapping(seen, repair)

@@ -15,7 +15,7 @@ static const uint64_t sizes[] = {5, 0, 64, 300, 900, 3000, 9000, 70000, 200000};
 static cut_taker later;
 static workspace work;
 
-void checkpoint_story_look(fixture *by, item *items) {
+void checkpoint_story_inspect(fixture *by, item *items) {
   for (uint64_t key = 0; key < CUT_KEYS; key++) items[key] = fixture_get(by, key);
 }
 
@@ -87,7 +87,7 @@ void checkpoint_story_judge(fixture *by, bool retire) {
   if (retire) fixture_retire_dead(by);
   fixture_require(fixture_put(by, 8, 5555, 70000) == DSM_OK, "writes go on");
   cut_take(&later, by);
-  checkpoint_story_look(by, now);
+  checkpoint_story_inspect(by, now);
   checkpoint_story_require_same(later.sink.items, now, "the next checkpoint holds what there is");
   checkpoint_story_require_nothing_saved(by);
   fixture_retire_dead(by);

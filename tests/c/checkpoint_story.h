@@ -18,7 +18,7 @@
 void checkpoint_story_fill(fixture *by);
 /* One change, another one with each step. */
 void checkpoint_story_change(fixture *by, uint32_t step);
-void checkpoint_story_look(fixture *by, item *items);
+void checkpoint_story_inspect(fixture *by, item *items);
 void checkpoint_story_require_same(const item *found, const item *expected, const char *what);
 void checkpoint_story_require_nothing_saved(fixture *by);
 /* Takes the next checkpoint; then all keys are deleted, and nothing may be left. */

@@ -98,7 +98,7 @@ static void replace(fixture *by) {
   bool intact = true;
   dsm_nodes_catch_up(call);
   for (unsigned node = 0; node < call->space->node_count; node++) {
-    dsm_loss loss = dsm_loss_look(call, node, true);
+    dsm_loss loss = dsm_loss_detect(call, node, true);
     if (loss == DSM_LOSS_NONE) continue;
     dsm_status status = dsm_rebuild(call, node, loss);
     if (status == DSM_OK) continue;

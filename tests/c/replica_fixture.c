@@ -106,14 +106,14 @@ dsm_status replica_add(replica_fixture *self, unsigned replica, uint64_t number,
   return submit(self, replica, number, &record, result);
 }
 
-typedef struct look {
+typedef struct observation {
   uint8_t *bytes;
   dsm_present object;
   bool there;
-} look;
+} observation;
 
 static const dsm_value *copy_of(void *context, const dsm_present *object) {
-  look *self = context;
+  observation *self = context;
   self->there = object && object->codec != DSM_CODEC_ABSENT;
   if (!self->there) return NULL;
   self->bytes = realloc(self->bytes, object->length);
@@ -125,7 +125,7 @@ static const dsm_value *copy_of(void *context, const dsm_present *object) {
 item replica_get(replica_fixture *self, unsigned replica, uint64_t number) {
   fixture home = *self->by;
   fixture_key key;
-  look found = {0};
+  observation found = {0};
   dsm_sums_shm sums;
   home.region = self->group.replicas[replica].copy;
   fixture_key_make(&home, &key, number);

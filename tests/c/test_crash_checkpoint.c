@@ -53,7 +53,7 @@ static bool try_writer(fixture *by, unsigned at) {
   snprintf(fixture_story, sizeof fixture_story, "replication %u, writer killed at point %u",
            by->replicas, at);
   checkpoint_story_fill(by);
-  checkpoint_story_look(by, expected);
+  checkpoint_story_inspect(by, expected);
   cut_open(&taken, by);
   cut_step(&taken, by);
   pid_t child = crash_child_start(at, cluster_name, write_all, NULL);

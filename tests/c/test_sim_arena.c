@@ -72,7 +72,7 @@ static void give(unsigned holder) {
   held[holder] = 0;
   /* Whoever kept the number of the page is not told that the run is still in use. */
   dsm_run run;
-  CHECK(dsm_arena_look(&self.call, NODE, page, &run) != DSM_OK || run.kind < DSM_RUN_SLAB ||
+  CHECK(dsm_arena_read_run(&self.call, NODE, page, &run) != DSM_OK || run.kind < DSM_RUN_SLAB ||
         run.kind > DSM_RUN_COLD);
 }
 

@@ -82,7 +82,7 @@ static bool try_death(void *context, unsigned at) {
   self->step = self->dead = 0;
   self->writer = crash_attach(CLUSTER, &self->writer_pid);
   self->taker = crash_attach(CLUSTER, &self->taker_pid);
-  checkpoint_story_look(&self->taker, self->expected);
+  checkpoint_story_inspect(&self->taker, self->expected);
   bool left = crash_jump(at, go_on, self);
   snprintf(fixture_story, sizeof fixture_story, "replication %u, point %u %s, %s", self->replicas,
            at, crash_point_name(), dsm_sim_process_pid() == self->writer_pid ? "writer" : "taker");
@@ -121,7 +121,7 @@ static void try_damage(uint32_t replicas) {
   fixture by = fixture_create(&shape);
   item expected[CUT_KEYS];
   checkpoint_story_fill(&by);
-  checkpoint_story_look(&by, expected);
+  checkpoint_story_inspect(&by, expected);
   for (uint64_t key = 1; key < CUT_KEYS; key++) {
     fixture_key name;
     dsm_read read;
@@ -173,7 +173,7 @@ static void try_full(void) {
   dsm_snapshot_end(&by.call, false);
   cut_take(&taken, &by);
   item now[CUT_KEYS];
-  checkpoint_story_look(&by, now);
+  checkpoint_story_inspect(&by, now);
   checkpoint_story_require_same(taken.sink.items, now, "the next one is whole");
   checkpoint_story_require_nothing_saved(&by);
   fixture_close(&by, true);
@@ -188,7 +188,7 @@ static void try_without_pins(void) {
   checkpoint_story_fill(&by);
   CHECK_EQUAL(fixture_put(&by, 2, 76, CUT_VALUE_MAX), DSM_OK);
   item then[CUT_KEYS];
-  checkpoint_story_look(&by, then);
+  checkpoint_story_inspect(&by, then);
   cut_open(&taken, &by);
   dsm_store_relaxed_u64(&dsm_space_snapshot(by.call.space)->pin_count, DSM_SNAPSHOT_PINS_MAX);
   CHECK_EQUAL(fixture_put(&by, 2, 77, 64), DSM_OK);

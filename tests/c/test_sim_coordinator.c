@@ -85,11 +85,11 @@ static void orphan(scene *self) {
   CHECK(retired);
 }
 
-static void look(member *self) {
+static void inspect(member *self) {
   dsm_sim_process_run(self->pid);
   dsm_watch_wait(&self->watch, &self->cluster->space, 0, record_death, self);
   dsm_watch_refresh(&self->watch, &self->cluster->space, record_death, self);
-  dsm_liveness_look(self->peers, &self->cluster->space, dsm_os_monotonic_ns());
+  dsm_liveness_evaluate(self->peers, &self->cluster->space, dsm_os_monotonic_ns());
 }
 
 /* One heartbeat of time: the nodes named by the mask beat, those of the other one look. */
@@ -98,7 +98,7 @@ static void round_of(scene *self, unsigned beating, unsigned looking) {
   for (int node = 0; node < NODES; node++)
     if (beating >> node & 1) beat(&self->nodes[node]);
   for (int node = 0; node < NODES; node++)
-    if (looking >> node & 1) look(&self->nodes[node]);
+    if (looking >> node & 1) inspect(&self->nodes[node]);
 }
 
 static dsm_peer_state verdict(const scene *self, int observer, uint32_t participant) {

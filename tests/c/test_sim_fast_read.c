@@ -17,7 +17,7 @@ static dsm_fast_read found;
 static uint8_t copy[BYTES_MAX];
 
 /* Finds a key that is there and copies its value: what a reader does before it asks. */
-static void look(uint64_t key) {
+static void inspect(uint64_t key) {
   fixture_key_make(&self, &name, key);
   CHECK(dsm_fast_read_find(self.call.space, &name.key, &found));
   CHECK(found.value_bytes <= sizeof copy);
@@ -45,7 +45,7 @@ static void test_finds_what_was_put(void) {
   for (uint64_t key = 0; key < KEYS; key++) {
     uint64_t seed, bytes = 16 + key * 20;
     CHECK_EQUAL(fixture_put(&self, key, key + 1, bytes), DSM_OK);
-    look(key);
+    inspect(key);
     CHECK(believed());
     CHECK_EQUAL(found.value_bytes, bytes);
     CHECK(pattern_holds(copy, bytes, &seed));
@@ -63,13 +63,13 @@ static void test_overtaken(void) {
   start("overtaken");
   for (uint64_t bytes = 16; bytes <= 256; bytes *= 4) {
     CHECK_EQUAL(fixture_put(&self, 1, 1, bytes), DSM_OK);
-    look(1);
+    inspect(1);
     CHECK_EQUAL(fixture_put(&self, 1, 2, bytes), DSM_OK);
     CHECK(!believed());
-    look(1);
+    inspect(1);
     CHECK_EQUAL(fixture_put(&self, 2, 2, bytes), DSM_OK);
     CHECK(!believed());
-    look(1);
+    inspect(1);
     CHECK_EQUAL(fixture_delete(&self, 1), DSM_OK);
     CHECK(!believed());
     CHECK(!dsm_fast_read_find(self.call.space, &name.key, &found));
@@ -81,7 +81,7 @@ static void test_overtaken(void) {
 static void test_another_route(void) {
   start("another route");
   CHECK_EQUAL(fixture_put(&self, 1, 1, 64), DSM_OK);
-  look(1);
+  inspect(1);
   dsm_atomic_u64 *route = dsm_space_route(self.call.space, found.stripe);
   uint64_t word = dsm_load_relaxed_u64(route);
   dsm_store_relaxed_u64(route, word ^ 1ull << 40);
@@ -94,7 +94,7 @@ static void test_another_route(void) {
 static void test_other_bytes(void) {
   start("other bytes");
   CHECK_EQUAL(fixture_put(&self, 1, 1, 64), DSM_OK);
-  look(1);
+  inspect(1);
   for (unsigned bit = 0; bit < 64 * 8; bit++) {
     copy[bit / 8] ^= (uint8_t)(1u << bit % 8);
     CHECK(!believed());

@@ -124,7 +124,7 @@ static void an_id_is_used_again(void) {
   dsm_sight sight;
   uint64_t present;
   fixture_key_make(&reader, &key, 0); /* 9,000 bytes: it can be pinned */
-  CHECK_EQUAL(dsm_read_set_look(&reader.call, &key.key, &sight), DSM_OK);
+  CHECK_EQUAL(dsm_read_set_lookup(&reader.call, &key.key, &sight), DSM_OK);
   dsm_read pinned;
   CHECK_EQUAL(dsm_read_begin(&reader.call, &key.key, &pinned), DSM_OK);
   CHECK_EQUAL(dsm_read_pin(&reader.call, &pinned), DSM_OK);

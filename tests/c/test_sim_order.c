@@ -51,7 +51,7 @@ static void after_store(const char *point) {
 }
 
 /* What each replica holds of the key, and where. */
-static void look(void) {
+static void inspect(void) {
   fixture_key name;
   dsm_space *space = self.call.space;
   fixture_key_make(&self, &name, KEY);
@@ -73,7 +73,7 @@ static void look(void) {
 
 static void overwrite(uint64_t bytes_before, uint64_t bytes_after) {
   CHECK_EQUAL(fixture_put(&self, KEY, 1, bytes_before), DSM_OK);
-  look();
+  inspect();
   stores_seen = 0;
   dsm_crash_hook = after_store;
   CHECK_EQUAL(fixture_put(&self, KEY, 2, bytes_after), DSM_OK);

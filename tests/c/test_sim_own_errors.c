@@ -50,17 +50,17 @@ static void lose_copy(scene *self) {
   fixture_require(dsm_os_segment_unlink(name) == DSM_OK, "a file is lost");
 }
 
-static void look_at_arrays(scene *self) {
+static void check_arrays(scene *self) {
   static dsm_array_watch watch;
   dsm_atomic_u32 stop = 0;
   memset(&watch, 0, sizeof watch);
   for (int deep = 1; deep >= 0; deep--)
-    dsm_array_watch_look(&watch, self->poor.cluster, deep, &stop);
+    dsm_array_watch_poll(&watch, self->poor.cluster, deep, &stop);
 }
 
-static void look_at_segments(scene *self) {
+static void check_segments(scene *self) {
   for (unsigned node = 0; node < NODES; node++) {
-    dsm_loss loss = dsm_loss_look(&self->poor.call, node, true);
+    dsm_loss loss = dsm_loss_detect(&self->poor.call, node, true);
     fixture_require(loss == DSM_LOSS_NONE, "no segment is lost");
   }
 }
@@ -71,12 +71,12 @@ static void reap(void *context, uint32_t participant, uint32_t incarnation, dsm_
   fixture_require(false, "nobody has ended");
 }
 
-static void look_at_processes(scene *self) {
+static void check_processes(scene *self) {
   dsm_watch watch;
   dsm_space *space = self->poor.call.space;
   bool retired;
   if (dsm_watch_open(&watch, space) == DSM_OK) {
-    for (int looks = 0; looks < 2; looks++) dsm_watch_refresh(&watch, space, reap, NULL);
+    for (int attempts = 0; attempts < 2; attempts++) dsm_watch_refresh(&watch, space, reap, NULL);
     dsm_watch_wait(&watch, space, 0, reap, NULL);
   }
   dsm_watch_close(&watch);
@@ -129,9 +129,9 @@ static void follow(scene *self) {
 
 static const deed deeds[] = {
     {"opens an array", open_array, NULL, 0},
-    {"looks at arrays", look_at_arrays, NULL, 0},
-    {"looks at segments", look_at_segments, NULL, 0},
-    {"looks at processes", look_at_processes, NULL, 0},
+    {"looks at arrays", check_arrays, NULL, 0},
+    {"looks at segments", check_segments, NULL, 0},
+    {"looks at processes", check_processes, NULL, 0},
     {"joins", join, NULL, 0},
     {"makes a cluster of that name", make_again, NULL, 0},
     {"follows", follow, add_node, 1},

@@ -124,10 +124,10 @@ static void test_many_in_limbo(void) {
     CHECK_EQUAL(seed_of(&other, &reads[key]), key);
     if (key % 2) dsm_read_unpin(other.call.space, &reads[key]);
   }
-  for (int look = 0; look < 4; look++) fixture_limbo_pages(&owner);
+  for (int attempt = 0; attempt < 4; attempt++) fixture_limbo_pages(&owner);
   CHECK_EQUAL(fixture_limbo_pages(&owner), MANY / 2 * pages_of(5000));
   for (uint64_t key = 0; key < MANY; key += 2) dsm_read_unpin(other.call.space, &reads[key]);
-  for (int look = 0; look < 4; look++) fixture_limbo_pages(&owner);
+  for (int attempt = 0; attempt < 4; attempt++) fixture_limbo_pages(&owner);
   end(true);
 }
 

@@ -18,7 +18,7 @@
 
 static fixture owner, other;
 static uint32_t owner_pid, other_pid;
-static unsigned looks;
+static unsigned attempts;
 static dsm_route held;
 
 /* Node 0 is named by no route any more, and still has all its objects: as a rebuild leaves it. */
@@ -74,7 +74,7 @@ static void examine_all(const char *name) {
     if (status == DSM_LOCK_TIMEOUT) continue; /* who replaces has it */
     CHECK_EQUAL(status, DSM_OK);
     expect_sound(stripe);
-    looks++;
+    attempts++;
   }
   dsm_sim_process_run(owner_pid);
   dsm_crash_hook = examine_all;
@@ -83,7 +83,7 @@ static void examine_all(const char *name) {
 static void stripes_are_sound_at_every_instant(void) {
   begin();
   replace(examine_all);
-  CHECK(looks > 10 * STRIPES);
+  CHECK(attempts > 10 * STRIPES);
   end();
 }
 

@@ -74,8 +74,8 @@ static void get(run *self, dsm_call *call, uint32_t key) {
   dsm_key name = damage_key(self->world, key);
   dsm_read read;
   dsm_status status = dsm_read_begin(call, &name, &read);
-  for (int looks = 0; status == DSM_OK; looks++) {
-    if (looks > 4) wrong(self, "a read is offered damaged bytes again and again", key, status);
+  for (int attempts = 0; status == DSM_OK; attempts++) {
+    if (attempts > 4) wrong(self, "a read is offered damaged bytes again and again", key, status);
     if (read.header.value_bytes > DAMAGE_VALUE_BYTES_MAX) {
       wrong(self, "get promises more bytes than any value has", key, status);
       return;
@@ -284,7 +284,7 @@ static void attach(run *self) {
 }
 
 /* What was pinned before the damage stays what it was, unless its own bytes or pins were hit. */
-static void look_at_view(run *self) {
+static void check_view(run *self) {
   uint8_t wanted[DAMAGE_VALUE_BYTES_MAX];
   damage_area area = self->trial->area;
   if (area == AREA_LIMBO || area == AREA_PINS || area == AREA_PARTICIPANTS || area == AREA_CONTROL)
@@ -356,7 +356,7 @@ damage_outcome damage_run(damage_world *world, damage_trial *trial) {
   for (int i = 0; i < 10; i++) one_operation(&self);
   get_all(&self, &self.call);
   scan(&self);
-  look_at_view(&self);
+  check_view(&self);
   check(&self, false);
   uint64_t before_repair = self.missed;
   check(&self, true);

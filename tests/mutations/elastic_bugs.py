@@ -12,7 +12,7 @@ BUGS = (
     Bug(
         "a read does not recheck the epoch",
         "engine",
-        "object/read_look.h",
+        "object/read_lookup.h",
         " == read->route_word &&\n         dsm_space_current(space, read->epoch);",
         " == read->route_word;",
     ),

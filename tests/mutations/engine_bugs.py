@@ -34,7 +34,7 @@ BUGS = (
     Bug(
         "a table lookup is trusted without validation",
         "engine",
-        "object/read_look.c",
+        "object/read_lookup.c",
         "  if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;\n",
         "",
     ),

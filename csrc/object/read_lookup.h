@@ -1,6 +1,6 @@
 /* The state of a read, and the lookup of its key at one replica. For read.c and read_damaged.c. */
-#ifndef DSM_OBJECT_READ_LOOK_H
-#define DSM_OBJECT_READ_LOOK_H
+#ifndef DSM_OBJECT_READ_LOOKUP_H
+#define DSM_OBJECT_READ_LOOKUP_H
 
 #include "../stripe/table.h"
 
@@ -22,9 +22,9 @@ typedef struct dsm_read {
 
 /* Looks for the key at one replica of the route;
  * DSM_CORRUPT if what is there does not hold together, DSM_RETRY if it was changed meanwhile. */
-dsm_status dsm_read_look(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out);
+dsm_status dsm_read_lookup(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out);
 /* The same at out->node. `alone`: no backup bears out a miss, so the slots on the way must. */
-dsm_status dsm_read_look_here(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out);
+dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out);
 /* For read.c: what to make of a look that gave no value (read_damaged.c). */
 dsm_status dsm_read_doubted(dsm_call *call, const dsm_key *key, dsm_status status, dsm_read *out);
 

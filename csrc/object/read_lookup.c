@@ -1,5 +1,5 @@
 /* Looks up a key at one replica. */
-#include "read_look.h"
+#include "read_lookup.h"
 
 #include "../base/crash.h"
 #include "../stripe/route.h"
@@ -71,7 +71,7 @@ static bool length_holds(const dsm_read *read) {
   return read->header.flags & DSM_OBJECT_LAZY && dsm_read_header_valid(read, 0);
 }
 
-dsm_status dsm_read_look_here(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out) {
+dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out) {
   const dsm_space *space = call->space;
   DSM_CRASH_POINT("read.routed"); /* where tests let others change what is looked at */
   out->copy = dsm_space_stripe_copy(space, out->node, out->stripe);
@@ -89,7 +89,7 @@ dsm_status dsm_read_look_here(dsm_call *call, const dsm_key *key, bool alone, ds
                   (int)out->node, out->stripe, out->gen_word, out->offset);
 }
 
-dsm_status dsm_read_look(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out) {
+dsm_status dsm_read_lookup(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out) {
   dsm_route route;
   out->epoch = dsm_space_epoch(call->space);
   out->route_word = dsm_load_acquire_u64(dsm_space_route(call->space, out->stripe));
@@ -99,5 +99,5 @@ dsm_status dsm_read_look(dsm_call *call, const dsm_key *key, uint32_t replica, d
   }
   if (replica >= route.count) return DSM_RETRY;
   out->node = route.nodes[replica];
-  return dsm_read_look_here(call, key, false, out);
+  return dsm_read_lookup_at_node(call, key, false, out);
 }
