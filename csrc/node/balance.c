@@ -192,11 +192,11 @@ static uint32_t pace(const dsm_space *space, dsm_balancer *self, uint64_t bytes,
   uint64_t limit = dsm_load_relaxed_u64(&dsm_space_balance(space)->bytes_per_s);
   uint64_t now = dsm_os_monotonic_ns();
   if (limit == 0) limit = DSM_BALANCE_BYTES_PER_S;
-  self->owed -= (double)(now - self->paid_ns) * (double)limit / 1e9;
-  if (self->owed < 0) self->owed = 0;
-  self->owed += (double)(bytes + objects * OBJECT_BYTES);
+  self->debt_bytes -= (double)(now - self->paid_ns) * (double)limit / 1e9;
+  if (self->debt_bytes < 0) self->debt_bytes = 0;
+  self->debt_bytes += (double)(bytes + objects * OBJECT_BYTES);
   self->paid_ns = now;
-  double pause_us = self->owed * 1e6 / (double)limit;
+  double pause_us = self->debt_bytes * 1e6 / (double)limit;
   return pause_us < PACE_US ? (uint32_t)pause_us : PACE_US;
 }
 

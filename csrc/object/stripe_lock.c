@@ -10,8 +10,8 @@
 #include "../stripe/route.h"
 
 #define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
-#define TURN_US 300u                         /* longer than it takes to wake a sleeper */
-#define OWED (RESERVED | DSM_PENDING_DAMAGE) /* what the next holder must do first */
+#define TURN_US 300u                                 /* longer than it takes to wake a sleeper */
+#define PENDING_WORK (RESERVED | DSM_PENDING_DAMAGE) /* what the next holder must do first */
 
 static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -43,7 +43,7 @@ static dsm_status repair(dsm_call *call, uint32_t stripe, const dsm_route *route
   DSM_CRASH_POINT("stripe.recovered");
   dsm_route_copy(space, stripe, route->word);
   for (uint32_t i = 0; i < route->count; i++)
-    dsm_stripe_owe_checksum(space, route->nodes[i], stripe);
+    dsm_stripe_defer_checksum(space, route->nodes[i], stripe);
   /* What the dead one took for a transaction and what it unlinked goes back. */
   dsm_fetch_or_acq_rel_u32(&dsm_space_lock(space, stripe)->pending, DSM_PENDING_EXTENTS);
   DSM_TRY(release_reserved(call, stripe, route));
@@ -158,7 +158,8 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
   if (DSM_UNLIKELY(must_repair)) {
     if (status == DSM_OK) status = attend(call, stripe, lost, route, true);
     dsm_lock_repaired(lock, status);
-  } else if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & OWED) && status == DSM_OK) {
+  } else if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & PENDING_WORK) &&
+             status == DSM_OK) {
     status = attend(call, stripe, lost, route, false);
   }
   if (DSM_UNLIKELY(status != DSM_OK)) {

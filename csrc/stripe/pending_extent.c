@@ -111,9 +111,9 @@ dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pend
   DSM_TRY(dsm_log_commit(&log));
   DSM_CRASH_POINT("pending.given");
   /* Each gives back one run at most, and a copy has room for a few: so release at once. */
-  bool owed =
+  bool is_pending =
       dsm_load_relaxed_u32(&dsm_space_lock(call->space, stripe)->pending) & DSM_PENDING_RELEASE;
-  for (uint32_t i = 0; i < count && owed; i++)
+  for (uint32_t i = 0; i < count && is_pending; i++)
     DSM_TRY(dsm_stripe_release_reserved(call, stripe, nodes[i]));
   return DSM_OK;
 }

@@ -109,7 +109,7 @@ dsm_status dsm_put_locked(dsm_putting *self) {
   DSM_TRY(dsm_log_commit(&log));
   if (self->wanted.flags & DSM_OBJECT_LAZY)
     for (uint32_t i = 0; i < change->replicas; i++)
-      dsm_stripe_owe_checksum(change->call->space, change->route.nodes[i], change->stripe);
+      dsm_stripe_defer_checksum(change->call->space, change->route.nodes[i], change->stripe);
   return DSM_OK;
 }
 

@@ -33,7 +33,8 @@ static inline dsm_status dsm_stripe_gen(dsm_call *call, unsigned node, uint32_t 
 }
 
 /* Marks that values of the stripe at the node wait for their checksum. */
-static inline void dsm_stripe_owe_checksum(const dsm_space *space, unsigned node, uint32_t stripe) {
+static inline void dsm_stripe_defer_checksum(const dsm_space *space, unsigned node,
+                                             uint32_t stripe) {
   dsm_fetch_or_acq_rel_u64(dsm_space_checksums_owed(space, node, stripe), 1ull << (stripe % 64));
 }
 

@@ -147,7 +147,7 @@ static void finish_group(const dsm_commit *self, uint32_t first) {
     access->version = group->gen;
     if (access->kind == DSM_ACCESS_PUT && access->new_object.flags & DSM_OBJECT_LAZY)
       for (uint32_t i = 0; i < access->replicas; i++)
-        dsm_stripe_owe_checksum(self->call->space, group->route.nodes[i], access->stripe);
+        dsm_stripe_defer_checksum(self->call->space, group->route.nodes[i], access->stripe);
   }
 }
 

@@ -235,7 +235,7 @@ cdef class MembershipNode:
     cdef dsm_membership_outputs outputs
     cdef readonly int node
     cdef readonly int capacity
-    cdef object owed
+    cdef object pending_writes
 
     def __cinit__(self):
         self.members = NULL
@@ -273,7 +273,7 @@ cdef class MembershipNode:
         if self.members == NULL:
             raise MemoryError()
         incarnation = durable.get("incarnation", 0) + 1
-        self.owed = (("incarnation", incarnation),)
+        self.pending_writes = (("incarnation", incarnation),)
         _check(dsm_membership_init(&self.core, self.members, capacity, node, incarnation,
                                    &options, now))
         dsm_membership_outputs_clear(&self.outputs)
@@ -351,5 +351,5 @@ cdef class MembershipNode:
         messages = [_message(&raw.messages[i]) for i in range(raw.message_count)]
         changes = tuple([_news(&raw.changes[i]) for i in range(raw.change_count)])
         dsm_membership_outputs_clear(raw)
-        owed, self.owed = self.owed, ()
-        return Outputs(tuple(messages), owed, (), changes)
+        pending_writes, self.pending_writes = self.pending_writes, ()
+        return Outputs(tuple(messages), pending_writes, (), changes)

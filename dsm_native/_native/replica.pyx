@@ -178,8 +178,9 @@ cdef class ReplicaCore(ReplicaReader):
         # At a stronger level a change comes after all earlier ones, and reaches every copy.
         if timeout is not None and not timeout_seconds(timeout) >= 0:
             raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
-        if (self.owes
-                or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):
+        if (self.must_catch_up
+                or not dsm_replica_is_usable(self.handle.space,
+                                             &self.group.replicas[self.replica])):
             self._await_required(timeout)
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             return self.submit(record, key, timeout)

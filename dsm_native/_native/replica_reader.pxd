@@ -7,8 +7,9 @@ from dsm_native._native.reader cimport RegionReader
 cdef class ReplicaReader(RegionReader):
     cdef dsm_group group
     cdef unsigned replica  # whose copy this handle reads: its home
-    cdef uint64_t owed[5]        # what the home must have before the next call, by stamps of logs
-    cdef bint owes               # whether that may be more than it has
+    # what the home must have before the next call, by stamps of logs
+    cdef uint64_t required_clock[5]
+    cdef bint must_catch_up               # whether that may be more than it has
 
     cdef int sit(self, unsigned replica) except -1
     cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
@@ -19,7 +20,7 @@ cdef class ReplicaReader(RegionReader):
 cdef inline int home_ready(ReplicaReader self) except -1:
     # No method, which would be called by its table: that is a twentieth of a get.
     handle_ready(self.handle)
-    if (self.owes
+    if (self.must_catch_up
             or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):
         self._await_required()
     return 0

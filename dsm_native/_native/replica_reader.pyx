@@ -214,10 +214,11 @@ cdef class ReplicaReader(RegionReader):
         """Wait until the home replica is synchronized and has all required timestamps."""
         cdef uint64_t wanted[5]
         handle_ready(self.handle)
-        memcpy(wanted, self.owed, sizeof(wanted))
+        memcpy(wanted, self.required_clock, sizeof(wanted))
         self.reach(self.replica, wanted, timeout, self.name, "Nothing was done")
-        if memcmp(wanted, self.owed, sizeof(wanted)) == 0:  # else another thread was handed more
-            self.owes = False
+        # else another thread was handed more
+        if memcmp(wanted, self.required_clock, sizeof(wanted)) == 0:
+            self.must_catch_up = False
 
     def _await_everywhere(self, stamps, subject, str what, timeout=None):
         """Wait until every replica has reached the timestamps."""
@@ -337,7 +338,7 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         for log in range(self.group.log_count):
             clock[log] = dsm_replica_started(&self.group.replicas[self.replica], log)
-        dsm_vector_clock_merge(clock, clock, self.owed, self.group.log_count)
+        dsm_vector_clock_merge(clock, clock, self.required_clock, self.group.log_count)
         return tuple([clock[log] for log in range(self.group.log_count)])
 
     def _log_ends(self):
@@ -374,8 +375,8 @@ cdef class ReplicaReader(RegionReader):
         """Make the next call wait until the home has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         load_clock(clock, stamps)
-        dsm_vector_clock_merge(self.owed, self.owed, clock, DSM_GROUP_SIZE_MAX)
-        self.owes = True
+        dsm_vector_clock_merge(self.required_clock, self.required_clock, clock, DSM_GROUP_SIZE_MAX)
+        self.must_catch_up = True
 
     def get(self, key, default=None, *, consistency=None):
         """Return a private copy of a key's value from the home replica.

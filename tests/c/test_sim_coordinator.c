@@ -159,7 +159,7 @@ static void test_own_absence_is_forgiven(void) {
 
 /* A node owes beats from its joining on, whether its service thread has begun or not; an owner, who
  * starts its thread when all nodes are there, from its first one on. */
-static void test_from_when_on_beats_are_owed(void) {
+static void test_when_heartbeats_become_due(void) {
   scene self;
   begin(&self, 3);
   dsm_space *space = &self.nodes[0].cluster->space;
@@ -305,7 +305,7 @@ static void test_a_coordinator_is_killed_while_it_starts(void) {
 int main(void) {
   test_silence_is_judged_in_steps();
   test_own_absence_is_forgiven();
-  test_from_when_on_beats_are_owed();
+  test_when_heartbeats_become_due();
   test_who_is_coordinator();
   test_a_coordinator_is_killed_while_it_fences();
   test_a_coordinator_is_killed_while_it_starts();

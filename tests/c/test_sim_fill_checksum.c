@@ -42,7 +42,7 @@ static void fill_all_checksums(void) {
   for (unsigned node = 0; node < shape.nodes; node++) dsm_fill_checksum_node(&self.call, node);
 }
 
-static void test_owed_then_paid(void) {
+static void test_deferred_then_computed(void) {
   for (uint64_t key = 0; key < 40; key++) CHECK_EQUAL(fixture_put(&self, key, key, BYTES), DSM_OK);
   dsm_read read = read_of(1);
   CHECK(read.header.flags & DSM_OBJECT_LAZY);
@@ -142,7 +142,7 @@ static void test_no_pin_to_fill_in_with(void) {
 int main(void) {
   dsm_sim_start(51);
   self = fixture_create(&shape);
-  test_owed_then_paid();
+  test_deferred_then_computed();
   test_damage_is_noticed_once_filled_in();
   test_damage_before();
   test_small_values_are_covered_at_once();
