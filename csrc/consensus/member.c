@@ -12,7 +12,7 @@ static dsm_status join(dsm_member *member) {
   dsm_atomic_u32 *joined = &group->replicas[member->replica].state->joined;
   member->epoch = dsm_member_epoch_wanted(member);
   if (dsm_load_relaxed_u32(joined) != member->epoch) {
-    dsm_member_fall_silent(member);
+    dsm_member_halt(member);
     DSM_TRY(dsm_journal_erase(member->space, group, member->replica));
   }
   dsm_store_release_u32(joined, member->epoch);
@@ -40,8 +40,8 @@ dsm_status dsm_member_open(dsm_member *member, uint64_t now_us) {
     status = dsm_journal_open(&member->journal, member->space, &member->group, member->replica);
   if (status == DSM_OK) status = member->protocol->open(member, now_us);
   if (status != DSM_OK)
-    dsm_member_fall_silent(member);
-  else if (dsm_load_relaxed_u64(&dsm_member_words(member)->view) == DSM_MEMBER_SILENT)
+    dsm_member_halt(member);
+  else if (dsm_load_relaxed_u64(&dsm_member_words(member)->view) == DSM_MEMBER_HALTED)
     dsm_member_show(member, 0, DSM_GROUP_SIZE_MAX);
   return status;
 }

@@ -155,9 +155,9 @@ void dsm_member_answer(dsm_member *member, uint64_t upto);
 void dsm_member_show(dsm_member *member, uint64_t term, unsigned leader);
 
 /* It says nothing any more: what it had kept is lost, or its protocol cannot go on. */
-static inline void dsm_member_fall_silent(dsm_member *member) {
+static inline void dsm_member_halt(dsm_member *member) {
   member->state = NULL;
-  dsm_store_release_u64(&dsm_member_words(member)->view, DSM_MEMBER_SILENT);
+  dsm_store_release_u64(&dsm_member_words(member)->view, DSM_MEMBER_HALTED);
 }
 
 static inline uint64_t dsm_cut_pack(dsm_cut cut) {

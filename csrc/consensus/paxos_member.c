@@ -233,9 +233,10 @@ static void stop_waiting(paxos_state *self, uint64_t now_us, dsm_paxos_outputs *
   const dsm_round *round = &self->latest.round;
   if (!self->latest.busy || !round->refused || now_us < self->latest.wake_us) return;
   for (unsigned replica = 0; replica < DSM_GROUP_SIZE_MAX; replica++) {
-    dsm_paxos_message silent = {.kind = DSM_PAXOS_REFUSE, .from = replica, .ballot = round->ballot};
+    dsm_paxos_message refusal = {
+        .kind = DSM_PAXOS_REFUSE, .from = replica, .ballot = round->ballot};
     if (!(round->replied & dsm_replica_bit(replica)))
-      dsm_register_receive(&self->latest, &self->identity, &silent, now_us, out);
+      dsm_register_receive(&self->latest, &self->identity, &refusal, now_us, out);
   }
 }
 

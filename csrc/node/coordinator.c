@@ -11,7 +11,8 @@ bool dsm_node_coordinator_absent(const dsm_space *space, uint32_t node) {
          dsm_report_dead(space, 1 + node, dsm_load_relaxed_u32(&slot->incarnation));
 }
 
-static bool silent(const dsm_space *space, const dsm_liveness *liveness, uint32_t participant) {
+static bool is_unresponsive(const dsm_space *space, const dsm_liveness *liveness,
+                            uint32_t participant) {
   const dsm_participant_shm *slot = dsm_space_participant(space, participant);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   return dsm_liveness_verdict(liveness, participant, incarnation) != DSM_PEER_ALIVE;
@@ -24,7 +25,7 @@ static bool owned(const dsm_space *space) {
 static bool lowest(const dsm_space *space, const dsm_liveness *liveness) {
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
     if (1 + node == space->participant) return true;
-    if (!dsm_node_coordinator_absent(space, node) && !silent(space, liveness, 1 + node))
+    if (!dsm_node_coordinator_absent(space, node) && !is_unresponsive(space, liveness, 1 + node))
       return false;
   }
   return false;
@@ -32,7 +33,7 @@ static bool lowest(const dsm_space *space, const dsm_liveness *liveness) {
 
 bool dsm_node_coordinator_evaluates(const dsm_space *space, const dsm_liveness *liveness) {
   if (space->participant == 0) return true;
-  return (!owned(space) || silent(space, liveness, 0)) && lowest(space, liveness);
+  return (!owned(space) || is_unresponsive(space, liveness, 0)) && lowest(space, liveness);
 }
 
 bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liveness) {

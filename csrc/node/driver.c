@@ -189,7 +189,7 @@ static bool is_left_alone(const dsm_member *member, unsigned replica) {
   dsm_op next;
   const dsm_member_shm *words = &member->group.replicas[replica].state->member;
   return !dsm_member_is_driven(member, replica) ||
-         dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_SILENT ||
+         dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_HALTED ||
          (dsm_oplog_read(&member->group, DSM_REQUESTS(replica), member->walk[replica], &next) ==
               DSM_OK &&
           dsm_os_monotonic_ns() >
@@ -236,7 +236,7 @@ static bool serve(dsm_member *member) {
   uint64_t now = now_us(), reads = dsm_load_acquire_u64(&words->reads);
   if (DSM_UNLIKELY(member->state_lost) && member->state) {
     member->protocol->close(member);
-    dsm_member_fall_silent(member);
+    dsm_member_halt(member);
     member->wake_us = now + REOPEN_US;
   }
   dsm_member_measure_links(member);

@@ -149,6 +149,6 @@ bool dsm_detector_check(dsm_detector *detector, const dsm_local_health *health, 
 }
 
 void dsm_detector_forgive(dsm_detector *detector, uint64_t stall_us, uint64_t now_us) {
-  uint64_t silent_us = silence_us(detector, now_us);
-  detector->last_beat_us += stall_us < silent_us ? stall_us : silent_us;
+  uint64_t quiet_us = silence_us(detector, now_us);
+  detector->last_beat_us += stall_us < quiet_us ? stall_us : quiet_us;
 }

@@ -47,11 +47,11 @@ static uint64_t must_acknowledge(const dsm_logged_coordinator *coordinator) {
 
 /* In the non-blocking mode the word already holds the decision, so nothing waits for the log. */
 static void send_commit(const dsm_logged_coordinator *coordinator, dsm_logged_outputs *outputs) {
-  uint64_t silent = must_acknowledge(coordinator) & ~coordinator->acknowledged;
+  uint64_t unresponsive = must_acknowledge(coordinator) & ~coordinator->acknowledged;
   if (coordinator->options.non_blocking)
-    send_to_all(coordinator, silent, DSM_TWO_PHASE_COMMIT, outputs->now, &outputs->now_count);
+    send_to_all(coordinator, unresponsive, DSM_TWO_PHASE_COMMIT, outputs->now, &outputs->now_count);
   else
-    send_to_all(coordinator, silent, DSM_TWO_PHASE_COMMIT, outputs->once_durable,
+    send_to_all(coordinator, unresponsive, DSM_TWO_PHASE_COMMIT, outputs->once_durable,
                 &outputs->once_durable_count);
 }
 
@@ -193,8 +193,9 @@ void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t n
   if (now_us < coordinator->resend_at_us) return;
   coordinator->resend_at_us = now_us + coordinator->options.resend_us;
   if (coordinator->state == DSM_COORDINATOR_PREPARING) {
-    uint64_t silent = coordinator->participants & ~coordinator->yes & ~coordinator->read_only;
-    send_to_all(coordinator, silent, DSM_TWO_PHASE_PREPARE, outputs->now, &outputs->now_count);
+    uint64_t unresponsive = coordinator->participants & ~coordinator->yes & ~coordinator->read_only;
+    send_to_all(coordinator, unresponsive, DSM_TWO_PHASE_PREPARE, outputs->now,
+                &outputs->now_count);
   } else if (coordinator->state == DSM_COORDINATOR_COMMITTING) {
     send_commit(coordinator, outputs);
   }

@@ -41,7 +41,7 @@ typedef struct dsm_member_shm {
   dsm_atomic_u32 born;   /* 1 + the epoch in which it has kept something last */
 } dsm_member_shm;
 _Static_assert(sizeof(dsm_member_shm) == 64, "a line");
-#define DSM_MEMBER_SILENT UINT64_MAX /* a view: it has lost what it had kept, or cannot begin */
+#define DSM_MEMBER_HALTED UINT64_MAX /* a view: it has lost what it had kept, or cannot begin */
 
 typedef struct dsm_replica_state_shm {
   dsm_applied_shm applied[DSM_GROUP_SIZE_MAX];

@@ -58,7 +58,7 @@ cdef extern from "consensus/member.h" nogil:
     void dsm_member_decide(dsm_member *member, dsm_cut cut) noexcept
     void dsm_member_publish(dsm_member *member) noexcept
     bint dsm_member_has_saved_state(const dsm_member *member) noexcept
-    void dsm_member_fall_silent(dsm_member *member) noexcept
+    void dsm_member_halt(dsm_member *member) noexcept
     void dsm_member_answer(dsm_member *member, uint64_t upto) noexcept
     cdef struct dsm_cluster_custom "dsm_cluster":
         const dsm_protocol *custom
@@ -197,7 +197,7 @@ cdef void end(dsm_member *member) noexcept:
           f"raised an exception. The member is unresponsive until readmit():", file=sys.stderr)
     traceback.print_exc()
     custom_close(member)
-    dsm_member_fall_silent(member)
+    dsm_member_halt(member)
 
 
 cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with gil:

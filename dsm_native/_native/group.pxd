@@ -24,7 +24,7 @@ cdef extern from "stripe/object.h" nogil:
 cdef extern from "replica/group.h" nogil:
     enum:
         DSM_LEVEL_SEQUENTIAL
-    const uint64_t DSM_MEMBER_SILENT
+    const uint64_t DSM_MEMBER_HALTED
     ctypedef struct dsm_member_shm:
         uint64_t view
         uint64_t driver

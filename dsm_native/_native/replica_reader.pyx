@@ -12,7 +12,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
-    DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_SILENT, DSM_OP_TRANSACTION, DSM_GROUP_SIZE_MAX,
+    DSM_LEVEL_SEQUENTIAL, DSM_MEMBER_HALTED, DSM_OP_TRANSACTION, DSM_GROUP_SIZE_MAX,
     dsm_driver_node, dsm_ends, dsm_group, dsm_group_home, dsm_group_lag, dsm_group_node,
     dsm_group_open, dsm_lag, dsm_link_get, dsm_links_clean, dsm_op, dsm_oplog_read, dsm_oplog_tail,
     dsm_reach, dsm_read_round, dsm_requests_ordered, dsm_replica_applied, dsm_replica_started,
@@ -159,13 +159,13 @@ cdef class ReplicaReader(RegionReader):
         handle_ready(self.handle)
         found = []
         for replica in range(self.group.replica_count):
-            view = DSM_MEMBER_SILENT
+            view = DSM_MEMBER_HALTED
             if self.group.replicas[replica].state.joined == self.group.replicas[0].state.epoch:
                 view = self.group.replicas[replica].state.member.view
             driver = self.group.replicas[replica].state.member.driver
-            driven = view != DSM_MEMBER_SILENT and dsm_driver_node(driver) == dsm_group_node(
+            driven = view != DSM_MEMBER_HALTED and dsm_driver_node(driver) == dsm_group_node(
                 self.handle.space, &self.group, replica)
-            if view == DSM_MEMBER_SILENT:
+            if view == DSM_MEMBER_HALTED:
                 view = 0
             call = dsm_call_make(self.handle.space, 0)
             ordered = dsm_requests_ordered(self.handle.space, &self.group, replica)
