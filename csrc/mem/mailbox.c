@@ -153,7 +153,7 @@ bool dsm_mailbox_has_input(const dsm_mailbox_end *end) {
  * want where it does not. So after a wait that a spin would have covered, slept through or not, the
  * next one spins in full; every other wait halves the patience. A wait ends with the ring: what the
  * kernel then takes to wake the sleeper, a spin would have saved. */
-static uint32_t patience(const dsm_mailbox_end *end, uint32_t spin_ns, uint64_t waited_ns) {
+static uint32_t next_spin_ns(const dsm_mailbox_end *end, uint32_t spin_ns, uint64_t waited_ns) {
   uint32_t full_ns = end->sender >= 0 ? SENDER_SPIN_NS : NODE_SPIN_NS;
   if (waited_ns < full_ns) return full_ns;
   return spin_ns / 2 < SPIN_NS_MIN ? 0 : spin_ns / 2;
@@ -216,7 +216,7 @@ bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_
   if (listener == DSM_LISTENER_FIRST && *spin_ns && spin(end, start + *spin_ns)) return true;
   /* What has lain there for a slice, a first listener who is kept from his post will not take. */
   if (doze(end, listener, wait_us, &ended))
-    *spin_ns = patience(end, *spin_ns, ended > start ? ended - start : 0);
+    *spin_ns = next_spin_ns(end, *spin_ns, ended > start ? ended - start : 0);
   return dsm_mailbox_has_input(end);
 }
 

@@ -91,8 +91,8 @@ static void complete_group(dsm_applier *self, watched_group *watched, bool colle
   uint64_t tail;
   if (dsm_oplog_tail(&call, &group->logs[0], &tail) != DSM_OK) return;
   if (is_abandoned(self, &watched->requests, dsm_requests_pending(call.space, group), tail)) {
-    dsm_call patient = dsm_call_make(call.space, 1);
-    dsm_requests_advance(&patient, group);
+    dsm_call waiting_call = dsm_call_make(call.space, 1);
+    dsm_requests_advance(&waiting_call, group);
     dsm_oplog_tail(&call, &group->logs[0], &tail);
   }
   for (unsigned replica = 0; replica < group->replica_count; replica++) {

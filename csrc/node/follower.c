@@ -82,7 +82,7 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
     for (unsigned replica = 0; replica < group->replica_count; replica++) {
       dsm_call call = dsm_call_make(&self->cluster->space, 0);
       if (!is_behind(&call, group, replica)) continue;
-      dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX, .patient = true};
+      dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX, .may_wait = true};
       dsm_status status = dsm_replica_follow(&call, group, replica, &some);
       progress |= some.applied > 0;
       if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;

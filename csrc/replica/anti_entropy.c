@@ -18,7 +18,7 @@ static dsm_link link_of(const dsm_space *space, const dsm_group *group, const ds
 /* Records that are merely on their way should arrive through the logs, and not count as repairs. */
 static dsm_follow one_lap(const dsm_group *group) {
   return (dsm_follow){
-      .limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX, .patient = true};
+      .limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX, .may_wait = true};
 }
 
 void dsm_repair_stop(dsm_repair_run *run) {
@@ -143,7 +143,7 @@ static dsm_status compare(dsm_call *call, const dsm_group *group, dsm_repair_run
       return dsm_digest_rebuild_step(call, group, replica);
   }
   dsm_follow lap = one_lap(group);
-  lap.patient = false;
+  lap.may_wait = false;
   DSM_TRY(dsm_replica_follow(call, group, run->target, &lap));
   DSM_TRY(dsm_replica_source_places(call, group, run->source, &run->places));
   if (!dsm_replica_is_usable(call->space, source)) return DSM_OK;

@@ -25,7 +25,7 @@ typedef struct dsm_follow {
   uint64_t due_ns;  /* when a slow link lets the next one pass; UINT64_MAX: nobody knows */
   bool behind;      /* something is left to be applied */
   bool any_link;    /* whatever the links hold back */
-  bool patient;     /* a resynchronization may wait for digests that are being rebuilt */
+  bool may_wait;    /* a resynchronization may wait for digests that are being rebuilt */
 } dsm_follow;
 
 #define DSM_FOLLOW_ALL                                                                             \

@@ -21,7 +21,7 @@ void dsm_replica_unlock(const dsm_group *group, unsigned replica) {
 dsm_status dsm_replica_follow_locked(dsm_call *call, const dsm_group *group, unsigned replica,
                                      dsm_follow *self) {
   DSM_TRY(dsm_replica_apply_pending(call, group, replica, self));
-  return self->behind ? dsm_join_if_lost(call, group, replica, self->patient) : DSM_OK;
+  return self->behind ? dsm_join_if_lost(call, group, replica, self->may_wait) : DSM_OK;
 }
 
 dsm_status dsm_replica_follow(dsm_call *call, const dsm_group *group, unsigned replica,

@@ -153,7 +153,7 @@ dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned
 }
 
 dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned replica,
-                            bool patient) {
+                            bool may_wait) {
   uint32_t sources = 0;
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
@@ -163,8 +163,8 @@ dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned rep
     if (position != DSM_PLACE_LOST) continue;
     DSM_TRY(dsm_join_find_source(call, group, replica, log, &source));
     if (source < 0) continue;
-    if (patient && !(dsm_digest_complete(&group->replicas[replica]) &&
-                     dsm_digest_complete(&group->replicas[source])))
+    if (may_wait && !(dsm_digest_complete(&group->replicas[replica]) &&
+                      dsm_digest_complete(&group->replicas[source])))
       return DSM_OK;
     sources |= 1u << source;
   }

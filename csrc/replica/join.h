@@ -24,9 +24,10 @@
 /* The open, reachable seat that is furthest in the log; -1 if there is none. For anybody. */
 dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned replica,
                                 unsigned log, int *source);
-/* Repairs the replica if it has lost its place and a source can be reached. A `patient` caller
+/* Repairs the replica if it has lost its place and a source can be reached. A `may_wait` caller
  * leaves it open while a digest is incomplete. */
-dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned replica, bool patient);
+dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned replica,
+                            bool may_wait);
 /* Goes on with what has begun, or begins because objects were lost, perhaps of this copy. */
 dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned replica);
 

@@ -10,10 +10,10 @@
 #define SPACE_FREED (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
 
 /* Whether the oldest record that a seat lacks is so old that the log goes on without it. */
-static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t patience) {
+static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t timeout_ns) {
   dsm_op oldest;
   return dsm_oplog_read(group, log, position, &oldest) == DSM_OK &&
-         dsm_os_monotonic_ns() > oldest.written_ns + patience;
+         dsm_os_monotonic_ns() > oldest.written_ns + timeout_ns;
 }
 
 dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned log) {

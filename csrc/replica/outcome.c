@@ -56,8 +56,8 @@ static void end_awaited(dsm_space *space, const dsm_group *group, dsm_op_shm *sl
                         uint64_t stamp) {
   uint64_t expected = stamp;
   if (DSM_LIKELY(dsm_cas_acq_rel_u64(&slot->awaited, &expected, 0))) return;
-  dsm_call patient = dsm_call_make(space, DSM_LOCK_SLICE_MS);
-  dsm_payload_drop(&patient, group, stamp);
+  dsm_call waiting_call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
+  dsm_payload_drop(&waiting_call, group, stamp);
 }
 
 void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *record) {

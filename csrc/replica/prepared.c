@@ -126,7 +126,7 @@ dsm_status dsm_prepared_overwrite(dsm_call *call, const dsm_group *group, unsign
       dsm_oplog_read(group, 0, tail - DSM_OPLOG_SLOTS, &before) != DSM_OK)
     return dsm_oplog_write(call, group, log, record);
   DSM_TRY(dsm_oplog_write(call, group, log, record));
-  dsm_call patient = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
-  forget(&patient, &before);
+  dsm_call waiting_call = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
+  forget(&waiting_call, &before);
   return DSM_OK;
 }

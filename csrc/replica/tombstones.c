@@ -176,16 +176,16 @@ dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombs
   DSM_TRY(is_behind_all(call, group, self, &behind));
   if (!behind) return DSM_OK;
   sweeping run = {.group = group, .horizon = self->horizon, .tombstone = {.group = group}};
-  dsm_call patient = dsm_call_make(call->space, SWEEP_WAIT_MS);
+  dsm_call waiting_call = dsm_call_make(call->space, SWEEP_WAIT_MS);
   self->horizon = 0;
   self->keys_repaired = dsm_load_relaxed_u64(&group->rounds->keys_repaired);
   if (run.horizon > dsm_load_relaxed_u64(&group->rounds->swept))
     dsm_store_release_u64(&group->rounds->swept, run.horizon);
-  dsm_status status = sweep(&patient, &run);
+  dsm_status status = sweep(&waiting_call, &run);
   if (status == DSM_OK && run.counters && forget(call->space, group, &run.blocked))
-    status = sweep(&patient, &run);
+    status = sweep(&waiting_call, &run);
   self->blocked_ns = run.blocked ? dsm_os_monotonic_ns() : 0;
   free(run.tombstone.buffer);
-  if (status != DSM_OK) call->fault = patient.fault;
+  if (status != DSM_OK) call->fault = waiting_call.fault;
   return status;
 }

@@ -11,7 +11,7 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.group cimport dsm_group
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.replica_reader cimport ReplicaReader
-from dsm_native._native.waiting cimport Call, Patience
+from dsm_native._native.waiting cimport Call, TimedCall
 from libcpp cimport bool as cbool
 
 
@@ -114,14 +114,14 @@ def set_interval(ReplicaReader region not None, interval_us):
 
 def drop_updates(ReplicaReader region not None, unsigned replica, uint64_t count):
     """Make the seat drop its next `count` remote updates."""
-    cdef Patience patience = Patience(region.handle)
+    cdef TimedCall timed_call = TimedCall(region.handle)
     cdef dsm_status status
     if replica >= region.group.replica_count:
         raise IndexError(replica)
     while True:
         with nogil:
-            status = dsm_repair_drop_updates(&patience.raw, &region.group, replica, count)
-        if patience.done(status, region.name):
+            status = dsm_repair_drop_updates(&timed_call.raw, &region.group, replica, count)
+        if timed_call.done(status, region.name):
             return
 
 

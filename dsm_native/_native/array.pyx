@@ -16,7 +16,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lock_error, lost_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 
 import os
 from threading import get_ident
@@ -163,15 +163,15 @@ cdef class ArrayMap:
     def begin(self, uint64_t low, uint64_t high, bint writes, timeout=None,
               bint accepts_torn=False, bint holds=False):
         """An open block over bytes [low, high), or None if the name means other segments now."""
-        cdef Patience patience = Patience(self.handle, timeout)
+        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
         cdef ArrayBlock self_block = ArrayBlock.__new__(ArrayBlock)
-        cdef dsm_call *call = &patience.raw
+        cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
         self_block.prepare(self, low, high, writes)
         self_block.block.accepts_torn = accepts_torn
         self_block.block.holds = holds
         while True:
-            call.wait_ms = patience.slice_ms()
+            call.wait_ms = timed_call.slice_ms()
             with nogil:
                 if writes:
                     status = dsm_array_write_begin(call, &self.array, &self_block.block)
@@ -184,7 +184,7 @@ cdef class ArrayMap:
                 self.copied(status, &call.fault)
                 return None
             try:
-                patience.again(status, &call.fault, self.name)
+                timed_call.again(status, &call.fault, self.name)
             except BaseException:
                 self_block.cancel()
                 raise

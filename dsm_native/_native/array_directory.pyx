@@ -16,7 +16,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lost_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 
 from time import sleep
 
@@ -31,8 +31,8 @@ def find_array(Handle handle, str name, timeout=None):
     """The mapping of the array of that name, or None. Copies that are lost are made anew; one whose
     file is open elsewhere is used as it is while that cannot be done."""
     cdef ArrayMap found
-    cdef Patience patience = Patience(handle, timeout)
-    cdef dsm_call *call = &patience.raw
+    cdef TimedCall timed_call = TimedCall(handle, timeout)
+    cdef dsm_call *call = &timed_call.raw
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
@@ -55,7 +55,7 @@ def find_array(Handle handle, str name, timeout=None):
                 return found
             if status == DSM_NO_REPLICAS:
                 raise lost_error(name)
-        if not patience.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
+        if not timed_call.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
             sleep(0 if status == DSM_RETRY else PAUSE_S)
 
 
@@ -165,19 +165,19 @@ cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
 
 
 cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) except -1:
-    cdef Patience patience = Patience(map.handle)
+    cdef TimedCall timed_call = TimedCall(map.handle)
     cdef dsm_status status
     while True:
         with nogil:
-            status = dsm_array_publish(&patience.raw, entry, segment_number)
-        if patience.done(status, map.name):
+            status = dsm_array_publish(&timed_call.raw, entry, segment_number)
+        if timed_call.done(status, map.name):
             return 0
 
 
 def create_array(Handle handle, str name, asked, timeout=None):
     """The mapping of a new array, zeroed; None if the name exists by now."""
     cdef ArrayMap created = ArrayMap.make(handle, name)
-    cdef Patience patience = Patience(handle, timeout)
+    cdef TimedCall timed_call = TimedCall(handle, timeout)
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
@@ -186,10 +186,10 @@ def create_array(Handle handle, str name, asked, timeout=None):
     cdef uint32_t length = <uint32_t>len(encoded)
     while True:
         with nogil:
-            status = dsm_array_reserve_new(&patience.raw, text, length, &entry, &segment_number)
+            status = dsm_array_reserve_new(&timed_call.raw, text, length, &entry, &segment_number)
         if status == DSM_RETRY:
             return None
-        if patience.done(status, name):
+        if timed_call.done(status, name):
             break
         sleep(PAUSE_S)
     try:
@@ -205,16 +205,16 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
     nothing. The new mapping; False if the name no longer means `old`. Writers and readers of `old`
     are waited for and kept away until it is done."""
     cdef ArrayMap created = ArrayMap.make(old.handle, old.name)
-    cdef Patience patience = Patience(old.handle, timeout)
+    cdef TimedCall timed_call = TimedCall(old.handle, timeout)
     cdef dsm_status status
     cdef uint64_t segment_number = 0, current = old.array.number
     cdef uint32_t entry = old.array.entry
     while True:
         with nogil:
-            status = dsm_array_reserve(&patience.raw, entry, current, &segment_number)
+            status = dsm_array_reserve(&timed_call.raw, entry, current, &segment_number)
         if status == DSM_RETRY:
             return False
-        if patience.done(status, old.name):
+        if timed_call.done(status, old.name):
             break
         sleep(PAUSE_S)
     block = None

@@ -6,7 +6,7 @@ from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_ref,
     dsm_cluster_unref, dsm_status,
 )
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 from posix.unistd cimport getpid
 
 
@@ -60,15 +60,16 @@ cdef class Registration:
 def register_notifier(ArrayMap mapping not None):
     """Create a semaphore for the array. Return None if the mapping is outdated."""
     cdef Registration registration = Registration.__new__(Registration)
-    cdef Patience patience = Patience(mapping.handle)
+    cdef TimedCall timed_call = TimedCall(mapping.handle)
     cdef dsm_status status
     while True:
         with nogil:
-            status = dsm_array_notifier_open(&patience.raw, &mapping.array, &registration.notifier)
+            status = dsm_array_notifier_open(&timed_call.raw, &mapping.array,
+                                             &registration.notifier)
         if status == DSM_OK:
             registration.cluster, registration.pid = mapping.cluster, getpid()
             dsm_cluster_ref(mapping.cluster)
             return registration
         if status == DSM_RETRY:
             return None
-        patience.done(status, mapping.name)
+        timed_call.done(status, mapping.name)

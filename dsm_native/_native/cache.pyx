@@ -36,7 +36,7 @@ from dsm_native._native.record_codec cimport (
 from dsm_native._native.region cimport lay_parts
 from dsm_native._native.transaction cimport dsm_read_set_again, dsm_read_set_lookup, dsm_sight
 from dsm_native._native.view cimport PinnedBuffer
-from dsm_native._native.waiting cimport Call, Patience
+from dsm_native._native.waiting cimport Call, TimedCall
 from libc.math cimport INFINITY
 from libc.string cimport memcpy, memset
 
@@ -658,14 +658,14 @@ cdef class CacheCore:
 
     cdef dsm_status write_patiently(self, const dsm_key *encoded, dsm_cache_request *request,
                                     object key, object timeout, dsm_call *outcome) except *:
-        cdef Patience patience = Patience(self.handle, timeout)
-        cdef dsm_call *call = &patience.raw
+        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
+        cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
         while True:
             request.now = self.now()
             with nogil:
                 status = dsm_cache_write(call, &self.cache, encoded, request)
-            if status == DSM_CORRUPT and patience.passed() < min(REPLACING_S, patience.limit):
+            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
                 # Beyond repair in place: the coordinator is giving the node another segment.
                 with nogil:
                     dsm_repair_request(call.space, dsm_key_stripe(call.space, encoded.hash))
@@ -673,7 +673,7 @@ cdef class CacheCore:
             elif status != DSM_LOCK_TIMEOUT:
                 outcome[0] = call[0]
                 return status
-            patience.again(DSM_LOCK_TIMEOUT, &call.fault, key)
+            timed_call.again(DSM_LOCK_TIMEOUT, &call.fault, key)
 
     cdef int write(self, const dsm_key *encoded, dsm_cache_request *request, object key,
                    object timeout, uint32_t expected) except -1:
@@ -1032,14 +1032,14 @@ cdef class CacheCore:
         dsm_cache_listen(self.handle.space, &self.cache)
 
     def _set_bound(self, bint counts_entries, uint64_t limit):
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_bound bound
         cdef dsm_status status
         bound.kind, bound.limit = DSM_BOUND_ENTRIES if counts_entries else DSM_BOUND_BYTES, limit
         while True:
             with nogil:
-                status = dsm_cache_set_bound(&patience.raw, &self.cache, bound)
-            if patience.done(status, self.name):
+                status = dsm_cache_set_bound(&timed_call.raw, &self.cache, bound)
+            if timed_call.done(status, self.name):
                 return
 
     def _weight(self):
@@ -1055,12 +1055,12 @@ cdef class CacheCore:
 
     def _trim(self, timeout=None):
         """Evict until the cache is within its bound. Dirty and held entries stay."""
-        cdef Patience patience = Patience(self.handle, timeout)
+        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
         cdef dsm_status status
         while True:
             with nogil:
-                status = dsm_cache_trim(&patience.raw, &self.cache)
-            if patience.done(status, self.name):
+                status = dsm_cache_trim(&timed_call.raw, &self.cache)
+            if timed_call.done(status, self.name):
                 return
 
     def _needs_maintenance(self):
@@ -1085,13 +1085,13 @@ cdef class CacheCore:
 
     def _check_tickets(self):
         """Verify the queues and rebuild them if needed. Returns (were valid, tickets in use)."""
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef uint32_t used = 0
         while True:
             with nogil:
-                status = dsm_tickets_check(&patience.raw, &self.cache, &used)
-            if status == DSM_CORRUPT or patience.done(status, self.name):
+                status = dsm_tickets_check(&timed_call.raw, &self.cache, &used)
+            if status == DSM_CORRUPT or timed_call.done(status, self.name):
                 return status == DSM_OK, used
 
     cdef inline uint32_t dirty_count(self) noexcept:
@@ -1105,7 +1105,7 @@ cdef class CacheCore:
 
     def _dirty_tickets(self, delay=None, most=None):
         """List the tickets that have been dirty for `delay` seconds, or all dirty ones."""
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef bint everything = delay is None
         cdef uint32_t delay_ms = 0 if everything else <uint32_t>min(delay * 1000, 2e9), count = 0
@@ -1114,29 +1114,29 @@ cdef class CacheCore:
         cdef uint32_t *numbers = <uint32_t *>PyByteArray_AS_STRING(memory)
         while True:
             with nogil:
-                status = dsm_tickets_list_dirty(&patience.raw, &self.cache, delay_ms, everything,
+                status = dsm_tickets_list_dirty(&timed_call.raw, &self.cache, delay_ms, everything,
                                                 numbers, capacity, &count)
-            if patience.done(status, self.name):
+            if timed_call.done(status, self.name):
                 return [numbers[i] for i in range(count)]
 
     def _dirty_key(self, uint32_t ticket):
         """Return the key of a dirty ticket, or the missing marker if its entry is clean or gone."""
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_key key
         cdef dsm_status status
         memory = PyByteArray_FromStringAndSize(NULL, DSM_KEY_BYTES_MAX)
         cdef uint8_t *buffer = <uint8_t *>PyByteArray_AS_STRING(memory)
-        cdef dsm_call quick = dsm_call_make(patience.raw.space, 0)
+        cdef dsm_call quick = dsm_call_make(timed_call.raw.space, 0)
         status = dsm_cache_dirty_key(&quick, &self.cache, ticket, buffer, &key)
-        patience.raw.fault = quick.fault
+        timed_call.raw.fault = quick.fault
         while status == DSM_LOCK_TIMEOUT:
             with nogil:
-                status = dsm_cache_dirty_key(&patience.raw, &self.cache, ticket, buffer, &key)
+                status = dsm_cache_dirty_key(&timed_call.raw, &self.cache, ticket, buffer, &key)
             if status == DSM_LOCK_TIMEOUT:
-                patience.again(status, &patience.raw.fault, self.name)
+                timed_call.again(status, &timed_call.raw.fault, self.name)
         if status == DSM_NOT_FOUND:
             return MISSING
-        patience.check(status, self.name)
+        timed_call.check(status, self.name)
         return decode_key(key.kind, buffer, key.length)
 
     def _mark_saved(self, key, Entry entry not None):

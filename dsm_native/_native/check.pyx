@@ -12,7 +12,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, fault_text, lost_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Call, Patience
+from dsm_native._native.waiting cimport Call, TimedCall
 
 from time import sleep
 
@@ -130,21 +130,21 @@ def inspect_array(Handle handle, str name):
 def repair_array(Handle handle, str name):
     """Makes anew what the array has lost; how many copies, or words of tiles. It waits for open
     blocks: LockTimeoutError. NoReplicasAvailableError, StoreFullError."""
-    cdef Patience patience = Patience(handle)
+    cdef TimedCall timed_call = TimedCall(handle)
     cdef dsm_array_repaired done
     cdef dsm_status status
     cdef uint32_t entry = 0
     cdef uint64_t segment_number = 0
     while True:
-        status = look_up(name, &patience.raw, &entry, &segment_number)
+        status = look_up(name, &timed_call.raw, &entry, &segment_number)
         if status == DSM_OK:
             with nogil:
-                status = dsm_array_repair(&patience.raw, entry, segment_number, &done)
+                status = dsm_array_repair(&timed_call.raw, entry, segment_number, &done)
         if status == DSM_NOT_FOUND:
             return 0
         if status == DSM_NO_REPLICAS:
             raise lost_error(name)
-        if patience.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
+        if timed_call.done(DSM_LOCK_TIMEOUT if status == DSM_RETRY else status, name):
             return done.copies
         sleep(0.001)
 
@@ -205,10 +205,10 @@ def lost_stripes(Handle handle):
 
 def accept_losses(Handle handle, uint32_t stripe):
     """From now on an absent key of the stripe is an absent key. Blocks for its lock."""
-    cdef Patience patience = Patience(handle)
+    cdef TimedCall timed_call = TimedCall(handle)
     cdef dsm_status status
     while True:
         with nogil:
-            status = dsm_losses_accept(&patience.raw, stripe)
-        if patience.done(status, handle.name):
+            status = dsm_losses_accept(&timed_call.raw, stripe)
+        if timed_call.done(status, handle.name):
             return

@@ -8,7 +8,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.frames cimport FrameBuffer, dsm_frames
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
 
@@ -77,15 +77,15 @@ cdef class Cut:
 
     def begin(self, timeout=None):
         """Becomes the one who takes a checkpoint; waits for another one's end."""
-        cdef Patience patience = Patience(self.handle, timeout)
-        cdef dsm_call *call = &patience.raw
+        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
+        cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
         while True:
-            call.wait_ms = patience.slice_ms()
+            call.wait_ms = timed_call.slice_ms()
             with nogil:
                 status = dsm_snapshot_begin(call, &self.number)
             try:
-                if patience.done(status, "checkpoint"):
+                if timed_call.done(status, "checkpoint"):
                     self.taken = True
                     return
             except LockTimeoutError:
@@ -93,7 +93,7 @@ cdef class Cut:
                     raise
                 raise LockTimeoutError(
                     f"pid {call.fault.process.pid} is taking a checkpoint of cluster "
-                    f"{self.handle.name!r}, and was not done within {patience.limit:.3g} s; a "
+                    f"{self.handle.name!r}, and was not done within {timed_call.limit:.3g} s; a "
                     f"cluster takes one at a time, so try again later or with a longer "
                     f"timeout") from None
             time.sleep(BUSY_PAUSE_S)
@@ -108,7 +108,7 @@ cdef class Cut:
 
         before: generations of the checkpoint before, as bytes, or None.
         """
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef uint64_t *gens_before = NULL
         if before is not None:
@@ -118,10 +118,10 @@ cdef class Cut:
             gens_before = <uint64_t *>PyBytes_AS_STRING(self.before)
         while True:
             with nogil:
-                status = dsm_snapshot_open(&patience.raw, self.number, arrays_sum)
+                status = dsm_snapshot_open(&timed_call.raw, self.number, arrays_sum)
             if status == DSM_RETRY:
                 return False
-            if patience.done(status, "checkpoint"):
+            if timed_call.done(status, "checkpoint"):
                 break
         # Regions of before the snapshot point are all known after it.
         dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
@@ -130,14 +130,14 @@ cdef class Cut:
 
     def fill(self, FrameBuffer buffer):
         """Adds frames to the buffer; whether all stripes are done."""
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef cbool done = False
         while True:
             with nogil:
-                dsm_preimage_reserve(&patience.raw)
-                status = dsm_checkpoint_scan_fill(&patience.raw, self.scan, &buffer.frames, &done)
-            if patience.done(status, "checkpoint"):
+                dsm_preimage_reserve(&timed_call.raw)
+                status = dsm_checkpoint_scan_fill(&timed_call.raw, self.scan, &buffer.frames, &done)
+            if timed_call.done(status, "checkpoint"):
                 break
         self.check()
         self.done = done

@@ -15,7 +15,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 
 import sys
 from pickle import PickleBuffer
@@ -153,14 +153,14 @@ cdef int put(Handle handle, uint16_t region, object key, const dsm_value *value)
     cdef dsm_condition condition
     cdef uint64_t version = 0
     cdef dsm_status status
-    cdef Patience patience = Patience(handle)
+    cdef TimedCall timed_call = TimedCall(handle)
     _keep = encode_key(key, scratch, handle, region, &encoded)
     condition.replicas = 1
     condition.if_version = DSM_ANY_VERSION
     while True:
         with nogil:
-            status = dsm_put(&patience.raw, &encoded, value, condition, &version)
-        if patience.done(status, "a task's data"):
+            status = dsm_put(&timed_call.raw, &encoded, value, condition, &version)
+        if timed_call.done(status, "a task's data"):
             return 0
 
 

@@ -26,7 +26,7 @@ from dsm_native._native.group cimport DSM_CODEC_ABSENT
 from dsm_native._native.pickles cimport pickle_holds
 from dsm_native._native.record_codec cimport decode_record, is_record
 from dsm_native._native.view cimport PinnedBuffer
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcpy
 
 import warnings
@@ -551,18 +551,18 @@ cdef class KeyListing:
         return 0
 
     cdef int scan(self, RegionReader region, uint32_t stripe) except -1:
-        cdef Patience patience = Patience(region.handle)
+        cdef TimedCall timed_call = TimedCall(region.handle)
         cdef dsm_status status
         cdef uint64_t used = 0
         if self.capacity == 0:
             self.reserve(LISTING_BYTES)
         while True:
             with nogil:
-                status = dsm_scan_stripe(&patience.raw, region.index, stripe, self.buffer,
+                status = dsm_scan_stripe(&timed_call.raw, region.index, stripe, self.buffer,
                                          self.capacity, &used)
             if status == DSM_TOO_MANY:
                 self.reserve(used * 2)
-            elif patience.done(status, region.name):
+            elif timed_call.done(status, region.name):
                 break
         self.used = used
         self.at = 0

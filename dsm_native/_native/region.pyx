@@ -20,7 +20,7 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport BATCH, RegionReader, level_of
 from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, encode_record
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import UsageError, ValueTypeError
@@ -112,20 +112,20 @@ cdef class RegionCore(RegionReader):
 
     cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
         # Waits for the stripe without the GIL, in slices that re-check signals and the time-out.
-        cdef Patience patience = Patience(self.handle,
+        cdef TimedCall timed_call = TimedCall(self.handle,
                                           None if timeout is None else seconds_of(timeout))
-        cdef dsm_call *call = &patience.raw
+        cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
         while True:
             with nogil:
                 status = carry_out(call, change)
-            if status == DSM_CORRUPT and patience.passed() < min(REPLACING_S, patience.limit):
+            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
                 # Beyond repair in place: the coordinator is giving the node another segment.
                 with nogil:
                     dsm_repair_request(call.space, dsm_key_stripe(call.space, change.key.hash))
                     dsm_os_pause(5000)
                 status = DSM_LOCK_TIMEOUT
-            if patience.done(status, key):
+            if timed_call.done(status, key):
                 return 0
 
     cdef int change(self, Change *change, object key, object timeout) except -1:

@@ -20,7 +20,7 @@ from dsm_native._native.group cimport (
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport RegionReader, level_of
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcmp, memcpy
 from libcpp cimport bool as cbool
 
@@ -90,12 +90,12 @@ cdef class ReplicaReader(RegionReader):
 
     def _join_group(self, uint32_t region, unsigned replica):
         """Bind this handle to a region's replica group, with replica `replica` as its home."""
-        cdef Patience patience = Patience(self.handle)
+        cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         while True:
             with nogil:
-                status = dsm_group_open(&patience.raw, <uint16_t>region, &self.group)
-            if patience.done(status, self.name):
+                status = dsm_group_open(&timed_call.raw, <uint16_t>region, &self.group)
+            if timed_call.done(status, self.name):
                 break
         self.sit(replica)
 

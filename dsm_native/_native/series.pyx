@@ -17,7 +17,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.region cimport RegionCore
-from dsm_native._native.waiting cimport Patience
+from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcpy, memset
 
 import os
@@ -199,7 +199,7 @@ cdef class SeriesCore:
     cdef int commit(self, Update *update) except -1:
         cdef RegionCore region = self.region
         cdef dsm_key key = self.encoded  # a copy, in case another thread rebinds the series
-        cdef Patience patience
+        cdef TimedCall timed_call
         _memory = self.key_memory
         handle_ready(region.handle)
         cdef dsm_call call = dsm_call_make(region.handle.space, 0)
@@ -209,18 +209,18 @@ cdef class SeriesCore:
             return 0
         if status != DSM_LOCK_TIMEOUT and status != DSM_CORRUPT:
             raise fault_error(status, &call.fault, self.key, 0)
-        patience = Patience(region.handle)
+        timed_call = TimedCall(region.handle)
         while True:
             with nogil:
-                status = dsm_put_decided(&patience.raw, &key, region.replication_factor, decide,
+                status = dsm_put_decided(&timed_call.raw, &key, region.replication_factor, decide,
                                          update)
-            if status == DSM_CORRUPT and patience.passed() < min(REPLACING_S, patience.limit):
+            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
                 with nogil:  # the coordinator is giving the node a new segment
-                    dsm_repair_request(patience.raw.space,
-                                       dsm_key_stripe(patience.raw.space, key.hash))
+                    dsm_repair_request(timed_call.raw.space,
+                                       dsm_key_stripe(timed_call.raw.space, key.hash))
                     dsm_os_pause(5000)
                 status = DSM_LOCK_TIMEOUT
-            if patience.done(status, self.key):
+            if timed_call.done(status, self.key):
                 return 0
 
     cdef int apply(self, int operation, double amount, Py_ssize_t bucket) except -1:

@@ -18,7 +18,7 @@ cdef class Call:
     cdef int check(self, dsm_status status, object subject) except -1
 
 
-cdef class Patience(Call):
+cdef class TimedCall(Call):
     cdef uint64_t start
     cdef double limit
 

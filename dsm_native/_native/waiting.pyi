@@ -9,7 +9,7 @@ class Call:
     def __init__(self, handle: Handle, wait_ms: int | None = None) -> None: ...
 
 @disjoint_base
-class Patience(Call):
+class TimedCall(Call):
     def __init__(self, handle: Handle, timeout: float | None = None) -> None: ...
 
 @disjoint_base

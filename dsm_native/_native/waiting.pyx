@@ -66,7 +66,7 @@ cdef class Call:
         return raise_for(status, &self.raw, subject)
 
 
-cdef class Patience(Call):
+cdef class TimedCall(Call):
     """A call that is made again and again, each time for a slice. timeout: in seconds, None for the
     cluster's lock_timeout."""
 

@@ -9,13 +9,13 @@
 #include "../../csrc/os/os.h"
 #include "check_main.h"
 
-#define PATIENT_US 60000000u
+#define LONG_WAIT_US 60000000u
 
 /* The child answers each post of `pair[0]` with a post of `pair[1]`. */
 static pid_t start_echo(dsm_os_semaphore_shm *pair) {
   pid_t child = fork();
   if (child) return child;
-  while (dsm_os_semaphore_wait(&pair[0], PATIENT_US)) dsm_os_semaphore_post(&pair[1]);
+  while (dsm_os_semaphore_wait(&pair[0], LONG_WAIT_US)) dsm_os_semaphore_post(&pair[1]);
   _exit(1);
 }
 
@@ -25,7 +25,7 @@ static void check_echo(dsm_os_semaphore_shm *pair) {
   pid_t child = start_echo(pair);
   for (int round = 0; round < 20; round++) {
     dsm_os_semaphore_post(&pair[0]);
-    CHECK(dsm_os_semaphore_wait(&pair[1], PATIENT_US));
+    CHECK(dsm_os_semaphore_wait(&pair[1], LONG_WAIT_US));
   }
   kill(child, SIGKILL);
   waitpid(child, NULL, 0);

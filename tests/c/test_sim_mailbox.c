@@ -208,7 +208,7 @@ static void send_and_wake_late(void *ns) {
 }
 
 /* How long node 1 would spin next, after a task that came so late in its sleep. */
-static uint32_t patience_after(uint64_t ns, uint32_t spin_ns) {
+static uint32_t spin_after(uint64_t ns, uint32_t spin_ns) {
   dsm_record_shm record;
   dsm_sim_while_waiting(send_and_wake_late, &ns);
   CHECK(dsm_mailbox_wait(node_end(1), DSM_LISTENER_FIRST, &spin_ns, 50000));
@@ -218,13 +218,13 @@ static uint32_t patience_after(uint64_t ns, uint32_t spin_ns) {
 
 /* What counts is when the task came, not when the kernel had woken the sleeper: a node whose tasks
  * follow closely would else sleep before each one for ever. */
-static void test_patience_is_for_what_comes_soon(void) {
+static void test_spinning_is_for_short_waits(void) {
   begin();
-  CHECK(patience_after(40000, 0) >= 40000);
-  CHECK(patience_after(300000, 0) >= 300000); /* its sender had slept, and has copied an array */
-  CHECK_EQUAL(patience_after(900000, 0), 0);
-  CHECK_EQUAL(patience_after(900000, 64000), 32000);
-  CHECK(patience_after(40000, 32000) >= 40000);
+  CHECK(spin_after(40000, 0) >= 40000);
+  CHECK(spin_after(300000, 0) >= 300000); /* its sender had slept, and has copied an array */
+  CHECK_EQUAL(spin_after(900000, 0), 0);
+  CHECK_EQUAL(spin_after(900000, 64000), 32000);
+  CHECK(spin_after(40000, 32000) >= 40000);
 }
 
 /* When the sleep began, and what came then. */
@@ -312,7 +312,7 @@ int main(void) {
   test_a_killed_producer_leaves_whole_records();
   test_a_task_is_begun_or_taken_back_but_not_both();
   test_the_listener_on_duty_is_woken();
-  test_patience_is_for_what_comes_soon();
+  test_spinning_is_for_short_waits();
   test_who_shares_a_processor_with_the_other_does_not_spin();
   free(boxes);
   dsm_sim_stop();

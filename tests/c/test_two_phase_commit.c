@@ -152,7 +152,7 @@ static void deliver(dsm_two_phase_message message) {
 }
 
 /* One that has prepared and waited for long looks at the word, and closes it. */
-static void lose_patience(uint32_t node) {
+static void exhaust_spin(uint32_t node) {
   if (walk.participants[node].state != DSM_PARTICIPANT_PREPARED) return;
   bool committed = decide(DSM_OUTCOME_ABORTED) == DSM_OUTCOME_COMMITTED;
   deliver(say(committed ? DSM_TWO_PHASE_COMMIT : DSM_TWO_PHASE_ABORT, 0, node, 0));
@@ -175,7 +175,7 @@ static void step(void) {
   } else if (action < 980) {
     tick();
   } else if (action < 990) {
-    lose_patience(node);
+    exhaust_spin(node);
   } else if (node == 0) {
     walk.coordinator_known = false;
   } else {
@@ -200,7 +200,7 @@ static dsm_two_phase_outcome walk_once(uint64_t seed) {
   }
   if (walk.coordinator_known) DSM_ASSERT(walk.coordinator.state == DSM_COORDINATOR_DONE);
   for (uint32_t node = 1; node < PARTIES; node++) {
-    lose_patience(node);
+    exhaust_spin(node);
     DSM_ASSERT(walk.participants[node].state != DSM_PARTICIPANT_PREPARED);
   }
   return walk.committed ? DSM_OUTCOME_COMMITTED : DSM_OUTCOME_ABORTED;
