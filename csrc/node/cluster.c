@@ -159,7 +159,7 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   space->pin_floor_of_child = 0;
   if (!dsm_cluster_forked(cluster)) dsm_user_claim(space); /* the file is opened again below */
   if (cluster->keeps && dsm_header_guard_detached(&cluster->guard, space))
-    cluster->heir = dsm_os_segment_hand_over(&space->control, 0);
+    cluster->successor = dsm_os_segment_hand_over(&space->control, 0);
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
     return DSM_NOBODY;
   dsm_call call = dsm_call_make(space, ATTACH_WAIT_MS);
@@ -169,14 +169,14 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
 }
 
 void dsm_cluster_fork_end(dsm_cluster *cluster) {
-  bool heir = cluster->heir >= 0;
+  bool successor = cluster->successor >= 0;
   if (dsm_cluster_forked(cluster)) {
-    if (heir) dsm_os_segment_inherit(&cluster->space.control, cluster->heir);
-    cluster->keeps = heir; /* otherwise the file lock is the parent's */
-  } else if (heir) {
-    dsm_os_close(cluster->heir);
+    if (successor) dsm_os_segment_inherit(&cluster->space.control, cluster->successor);
+    cluster->keeps = successor; /* otherwise the file lock is the parent's */
+  } else if (successor) {
+    dsm_os_close(cluster->successor);
   }
-  cluster->heir = -1;
+  cluster->successor = -1;
 }
 
 dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault *fault) {

@@ -16,7 +16,7 @@ dsm_cluster *dsm__cluster_new(void) {
   dsm_cluster *cluster = calloc(1, sizeof *cluster);
   if (!cluster) return NULL;
   cluster->space.participant = DSM_NOBODY;
-  cluster->heir = -1;
+  cluster->successor = -1;
   dsm_store_relaxed_u64(&cluster->references, 1);
   return cluster;
 }

@@ -21,8 +21,8 @@ typedef struct dsm_cluster {
   const struct dsm_protocol *custom; /* how it drives protocols that are written in Python */
   dsm_atomic_u64 references;         /* threads inside calls << 32 | the others */
   dsm_atomic_u32 closed;
-  bool keeps; /* it lives on for us (lifetime.h) */
-  int heir;   /* while we fork: what the child is to have of that; -1 */
+  bool keeps;    /* it lives on for us (lifetime.h) */
+  int successor; /* while we fork: what the child is to have of that; -1 */
   dsm_header_guard guard;
 } dsm_cluster;
 /* A handle with one reference that maps nothing yet; NULL without memory. */

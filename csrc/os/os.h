@@ -71,7 +71,7 @@ bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number);
  * be none. Afterwards the child inherits: it puts the heir in the place of what it shares; the
  * parent closes it. */
 int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number);
-void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir);
+void dsm_os_segment_inherit(const dsm_os_segment *segment, int successor);
 dsm_status dsm_os_segment_unlink(const char *name);
 /* Gives the segment one more name. DSM_NO_CLUSTER if it has none any more, DSM_EXISTS. */
 dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name);

@@ -44,16 +44,16 @@ static int reopen(int descriptor) {
 
 int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number) {
   if (!may_lock(segment)) return -1;
-  dsm_os_segment heir = {.handle = reopen(segment->handle)};
-  if (heir.handle < 0) return -1;
-  if (flock(heir.handle, LOCK_SH) == 0 && dsm_os_file_lock(&heir, number, DSM_OS_SHARED))
-    return heir.handle;
-  close(heir.handle);
+  dsm_os_segment successor = {.handle = reopen(segment->handle)};
+  if (successor.handle < 0) return -1;
+  if (flock(successor.handle, LOCK_SH) == 0 && dsm_os_file_lock(&successor, number, DSM_OS_SHARED))
+    return successor.handle;
+  close(successor.handle);
   return -1;
 }
 
-void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir) {
-  if (heir < 0) return;
-  dup3(heir, segment->handle, O_CLOEXEC);
-  close(heir);
+void dsm_os_segment_inherit(const dsm_os_segment *segment, int successor) {
+  if (successor < 0) return;
+  dup3(successor, segment->handle, O_CLOEXEC);
+  close(successor);
 }

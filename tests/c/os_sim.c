@@ -149,9 +149,9 @@ int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number) {
   return -1;
 }
 
-void dsm_os_segment_inherit(const dsm_os_segment *segment, int heir) {
+void dsm_os_segment_inherit(const dsm_os_segment *segment, int successor) {
   (void)segment;
-  (void)heir;
+  (void)successor;
 }
 
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out) {

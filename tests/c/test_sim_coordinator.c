@@ -216,15 +216,15 @@ static void test_a_coordinator_is_killed_while_it_fences(void) {
       CHECK(dsm_node_coordinator_evaluates(&self.nodes[1].cluster->space, self.nodes[1].peers));
       judge_action(&self.nodes[1]);
     }
-    const member *heir = &self.nodes[1];
+    const member *successor = &self.nodes[1];
     dsm_os_process hung = {.pid = self.nodes[2].pid, .start_ticks = self.nodes[2].pid * 100ull};
     CHECK(!dsm_os_process_alive(&hung));
     round_of(&self, 2, 2);
-    CHECK_EQUAL(count_of(heir, DSM_EVENT_SUSPECTED, 3), 1);
-    CHECK_EQUAL(count_of(heir, DSM_EVENT_FENCED, 3), 1);
-    CHECK_EQUAL(count_of(heir, DSM_EVENT_DEAD, 3), 1);
-    CHECK_EQUAL(count_of(heir, DSM_EVENT_CLEARED, 3), 0);
-    CHECK_EQUAL(count_of(heir, DSM_EVENT_DEAD, 1), 1);
+    CHECK_EQUAL(count_of(successor, DSM_EVENT_SUSPECTED, 3), 1);
+    CHECK_EQUAL(count_of(successor, DSM_EVENT_FENCED, 3), 1);
+    CHECK_EQUAL(count_of(successor, DSM_EVENT_DEAD, 3), 1);
+    CHECK_EQUAL(count_of(successor, DSM_EVENT_CLEARED, 3), 0);
+    CHECK_EQUAL(count_of(successor, DSM_EVENT_DEAD, 1), 1);
     dsm_sim_stop();
   }
 }

@@ -261,21 +261,21 @@ static void service_round(void *context) {
 }
 
 /* The service that noticed the owner's death dies in the middle of seeing to it. */
-static void test_owner_and_heir_die(void) {
+static void test_owner_and_successor_die(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {
     dsm_sim_start(7);
     fixture owner = fixture_create(&shape);
-    uint32_t owner_pid = dsm_sim_process_pid(), heir_pid = dsm_sim_process_new();
+    uint32_t owner_pid = dsm_sim_process_pid(), successor_pid = dsm_sim_process_new();
     uint32_t last_pid = dsm_sim_process_new();
-    dsm_sim_process_run(heir_pid);
-    dsm_cluster *heir = start_node(0);
+    dsm_sim_process_run(successor_pid);
+    dsm_cluster *successor = start_node(0);
     dsm_sim_process_run(last_pid);
     dsm_cluster *last = start_node(1);
     dsm_sim_process_kill(owner_pid);
-    dsm_sim_process_run(heir_pid);
-    left = crash_jump(at, service_round, heir);
-    dsm_sim_process_kill(heir_pid);
+    dsm_sim_process_run(successor_pid);
+    left = crash_jump(at, service_round, successor);
+    dsm_sim_process_kill(successor_pid);
     dsm_sim_process_run(last_pid);
     /* A new cluster may have the name by now; it must keep it. */
     bool free_name = dsm_sim_named_segments() == 0;
@@ -332,7 +332,7 @@ static void test_node_is_started_again(void) {
 
 int main(void) {
   test_node_is_started_again();
-  test_owner_and_heir_die();
+  test_owner_and_successor_die();
   test_creator_is_killed();
   test_remover_is_killed();
   test_creation_without_memory();

@@ -351,19 +351,19 @@ static void test_slots_taken_anew(void) {
   dsm_sim_process_run(world.first_pid);
   fixture_retire_dead(&world.first);
   uint32_t pid;
-  fixture heir = crash_attach(CLUSTER, &pid);
-  CHECK_EQUAL(heir.cluster->space.participant, slot);
+  fixture successor = crash_attach(CLUSTER, &pid);
+  CHECK_EQUAL(successor.cluster->space.participant, slot);
   bool died;
   uint32_t died_pid;
-  CHECK_EQUAL(dsm_sync_lock_release(&heir.call, &world.sync, 7), DSM_NOT_OWNER);
-  CHECK_EQUAL(dsm_sync_lock_try(&heir.call, &world.sync, 7, &died, &died_pid), DSM_OK);
+  CHECK_EQUAL(dsm_sync_lock_release(&successor.call, &world.sync, 7), DSM_NOT_OWNER);
+  CHECK_EQUAL(dsm_sync_lock_try(&successor.call, &world.sync, 7, &died, &died_pid), DSM_OK);
   CHECK(died);
   dsm_sim_process_run(world.first_pid);
   CHECK_EQUAL(dsm_sync_reap_all(&world.first.call, slot, before, true), DSM_OK);
   CHECK_EQUAL(dsm_sync_lock_try(&world.first.call, &world.sync, 7, &died, &died_pid), DSM_RETRY);
   /* Who leaves in good order leaves nothing taken. */
   dsm_sim_process_run(pid);
-  fixture_close(&heir, false);
+  fixture_close(&successor, false);
   dsm_sim_process_run(world.first_pid);
   CHECK_EQUAL(dsm_sync_lock_try(&world.first.call, &world.sync, 7, &died, &died_pid), DSM_OK);
   end();
