@@ -79,12 +79,12 @@ static void deliver(dsm_driver *self, const dsm_message *message) {
 /* Takes what has come. True if there was something. */
 static bool read_messages(dsm_driver *self) {
   dsm_message message;
-  bool news = false;
+  bool has_input = false;
   for (unsigned i = 0; i < MESSAGES_AT_ONCE && dsm_post_take(self->post, &message); i++) {
     deliver(self, &message);
-    news = true;
+    has_input = true;
   }
-  return news;
+  return has_input;
 }
 
 /* ---- seats -------------------------------------------------------------------------------------
@@ -210,7 +210,7 @@ static bool is_responsible_for(const dsm_member *member, unsigned replica) {
 
 /* Proposes what clients have left. True if there was something new. */
 static bool propose(dsm_member *member, uint64_t now) {
-  bool news = false;
+  bool has_input = false;
   for (unsigned replica = 0; replica < member->group.replica_count && member->state; replica++) {
     uint64_t tail = 0;
     dsm_call call = dsm_call_make(member->space, 0);
@@ -222,12 +222,12 @@ static bool propose(dsm_member *member, uint64_t now) {
       member->asked[replica] = 0;
       continue;
     }
-    news |= tail > member->asked[replica];
+    has_input |= tail > member->asked[replica];
     member->asked[replica] = tail;
     member->asked_us[replica] = now;
     member->protocol->propose(member, (dsm_cut){tail, (uint8_t)replica}, now);
   }
-  return news;
+  return has_input;
 }
 
 /* What clients want of a seat, and the clock. True if there was something new. */

@@ -43,9 +43,9 @@ dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, 
   return DSM_OK;
 }
 
-static bool greater(const dsm_member_update *news, const dsm_member *member) {
-  if (news->incarnation != member->incarnation) return news->incarnation > member->incarnation;
-  return news->state > (uint32_t)member->state;
+static bool greater(const dsm_member_update *update, const dsm_member *member) {
+  if (update->incarnation != member->incarnation) return update->incarnation > member->incarnation;
+  return update->state > (uint32_t)member->state;
 }
 
 static void report_change(const dsm_member *member, uint32_t node, uint32_t accuser,
@@ -60,62 +60,62 @@ static void count_member(dsm_membership *membership, dsm_member_state state, uin
   if (state == DSM_MEMBER_SUSPECT) membership->suspect_count += by;
 }
 
-static void put(dsm_membership *membership, const dsm_member_update *news, uint64_t now_us,
+static void put(dsm_membership *membership, const dsm_member_update *update, uint64_t now_us,
                 dsm_membership_outputs *outputs) {
-  dsm_member *member = &membership->members[news->node];
-  if (news->node != membership->node) {
+  dsm_member *member = &membership->members[update->node];
+  if (update->node != membership->node) {
     count_member(membership, member->state, UINT32_MAX);
-    count_member(membership, (dsm_member_state)news->state, 1);
+    count_member(membership, (dsm_member_state)update->state, 1);
   }
-  member->state = (dsm_member_state)news->state;
-  member->incarnation = news->incarnation;
+  member->state = (dsm_member_state)update->state;
+  member->incarnation = update->incarnation;
   member->transmits = 0;
   member->confirmer_count = 0;
   if (member->state == DSM_MEMBER_SUSPECT) {
     member->suspect_since_us = now_us;
-    member->confirmers[member->confirmer_count++] = news->accuser;
+    member->confirmers[member->confirmer_count++] = update->accuser;
   }
-  report_change(member, news->node, news->accuser, outputs);
+  report_change(member, update->node, update->accuser, outputs);
 }
 
 /* A further accuser of a standing suspicion shortens it, and is worth telling. */
-static void confirm(dsm_membership *membership, const dsm_member_update *news) {
-  dsm_member *member = &membership->members[news->node];
+static void confirm(dsm_membership *membership, const dsm_member_update *update) {
+  dsm_member *member = &membership->members[update->node];
   if (member->confirmer_count > membership->options.confirmations) return;
   for (uint32_t i = 0; i < member->confirmer_count; i++)
-    if (member->confirmers[i] == news->accuser) return;
-  member->confirmers[member->confirmer_count++] = news->accuser;
+    if (member->confirmers[i] == update->accuser) return;
+  member->confirmers[member->confirmer_count++] = update->accuser;
   member->transmits = 0;
 }
 
 /* SWIM section 4.2: an accused member outbids the accusation; Lifeguard: being accused is a sign
  * that this node itself is slow. A member that left does not come back in the same life. */
-static void refute(dsm_membership *membership, const dsm_member_update *news, uint64_t now_us,
+static void refute(dsm_membership *membership, const dsm_member_update *update, uint64_t now_us,
                    dsm_membership_outputs *outputs) {
   const dsm_member *self = &membership->members[membership->node];
-  bool older = news->incarnation < self->incarnation;
-  bool harmless = news->state == DSM_MEMBER_ALIVE && news->incarnation == self->incarnation;
+  bool older = update->incarnation < self->incarnation;
+  bool harmless = update->state == DSM_MEMBER_ALIVE && update->incarnation == self->incarnation;
   if (self->state == DSM_MEMBER_LEFT || older || harmless) return;
   dsm_local_health_note(&membership->health, 1);
-  dsm_member_update alive = {news->incarnation + 1, membership->node, membership->node,
+  dsm_member_update alive = {update->incarnation + 1, membership->node, membership->node,
                              DSM_MEMBER_ALIVE};
   put(membership, &alive, now_us, outputs);
 }
 
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
+dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
                                uint64_t now_us, dsm_membership_outputs *outputs) {
-  if (news->node >= membership->capacity || news->accuser >= membership->capacity ||
-      news->state < DSM_MEMBER_ALIVE || news->state > DSM_MEMBER_LEFT ||
-      news->incarnation == UINT64_MAX)
+  if (update->node >= membership->capacity || update->accuser >= membership->capacity ||
+      update->state < DSM_MEMBER_ALIVE || update->state > DSM_MEMBER_LEFT ||
+      update->incarnation == UINT64_MAX)
     return DSM_USAGE;
-  const dsm_member *member = &membership->members[news->node];
-  if (news->node == membership->node)
-    refute(membership, news, now_us, outputs);
-  else if (member->state == DSM_MEMBER_UNKNOWN || greater(news, member))
-    put(membership, news, now_us, outputs);
-  else if (member->state == DSM_MEMBER_SUSPECT && news->state == DSM_MEMBER_SUSPECT &&
-           news->incarnation == member->incarnation)
-    confirm(membership, news);
+  const dsm_member *member = &membership->members[update->node];
+  if (update->node == membership->node)
+    refute(membership, update, now_us, outputs);
+  else if (member->state == DSM_MEMBER_UNKNOWN || greater(update, member))
+    put(membership, update, now_us, outputs);
+  else if (member->state == DSM_MEMBER_SUSPECT && update->state == DSM_MEMBER_SUSPECT &&
+           update->incarnation == member->incarnation)
+    confirm(membership, update);
   return DSM_OK;
 }
 
@@ -134,11 +134,11 @@ dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64
 void dsm__membership_accuse(dsm_membership *membership, uint32_t node, uint64_t now_us,
                             dsm_membership_outputs *outputs) {
   const dsm_member *member = &membership->members[node];
-  dsm_member_update news = {member->incarnation, node, membership->node, DSM_MEMBER_SUSPECT};
+  dsm_member_update update = {member->incarnation, node, membership->node, DSM_MEMBER_SUSPECT};
   if (member->state == DSM_MEMBER_ALIVE)
-    put(membership, &news, now_us, outputs);
+    put(membership, &update, now_us, outputs);
   else if (member->state == DSM_MEMBER_SUSPECT)
-    confirm(membership, &news);
+    confirm(membership, &update);
 }
 
 static uint32_t transmit_limit(const dsm_membership *membership) {
@@ -147,8 +147,8 @@ static uint32_t transmit_limit(const dsm_membership *membership) {
 }
 
 static bool carried(const dsm_membership_message *message, uint32_t node) {
-  for (uint32_t i = 0; i < message->news_count; i++)
-    if (message->news[i].node == node) return true;
+  for (uint32_t i = 0; i < message->update_count; i++)
+    if (message->updates[i].node == node) return true;
   return false;
 }
 
@@ -158,7 +158,7 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
   if (member->state == DSM_MEMBER_UNKNOWN || carried(message, node)) return;
   uint32_t accuser =
       member->confirmer_count != 0 ? member->confirmers[member->confirmer_count - 1] : node;
-  message->news[message->news_count++] =
+  message->updates[message->update_count++] =
       (dsm_member_update){member->incarnation, node, accuser, member->state};
   membership->members[node].transmits++;
 }
@@ -166,7 +166,7 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
 /* One pass over the table, which keeps the best few by insertion. */
 static void carry_least_sent(dsm_membership *membership, dsm_membership_message *message) {
   uint32_t limit = transmit_limit(membership), count = 0;
-  uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->news_count;
+  uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->update_count;
   uint32_t best[DSM_MEMBERSHIP_UPDATES_MAX];
   for (uint32_t node = 0; node < membership->capacity; node++) {
     const dsm_member *member = &membership->members[node];
@@ -197,8 +197,8 @@ void dsm__membership_compose(dsm_membership *membership, uint32_t kind, uint32_t
   message->about = about;
   if (membership->members[to].state > DSM_MEMBER_ALIVE) carry(membership, to, message);
   carry_least_sent(membership, message);
-  for (uint32_t i = 0; i < membership->capacity && message->news_count < DSM_MEMBERSHIP_UPDATES_MAX;
-       i++) {
+  for (uint32_t i = 0;
+       i < membership->capacity && message->update_count < DSM_MEMBERSHIP_UPDATES_MAX; i++) {
     carry(membership, membership->next_filler, message);
     membership->next_filler = (membership->next_filler + 1) % membership->capacity;
   }

@@ -52,8 +52,8 @@ typedef struct dsm_membership_message {
   uint32_t kind;
   uint32_t from, to;
   uint32_t about; /* PING_REQ: whom to ping; ACK: who is alive */
-  uint32_t news_count;
-  dsm_member_update news[DSM_MEMBERSHIP_UPDATES_MAX];
+  uint32_t update_count;
+  dsm_member_update updates[DSM_MEMBERSHIP_UPDATES_MAX];
 } dsm_membership_message;
 
 typedef struct dsm_membership_outputs {
@@ -112,8 +112,8 @@ uint64_t dsm_suspicion_timeout_us(uint32_t confirmations, uint32_t expected, uin
 dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, uint32_t capacity,
                                uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us);
-/* Takes `news` as heard from outside: how a node learns of its first members. */
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
+/* Takes `update` as heard from outside: how a node learns of its first members. */
+dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
                                uint64_t now_us, dsm_membership_outputs *outputs);
 /* Takes a member as alive from a list that everybody has, so that nobody is told of it: how many
  * nodes start at once. DSM_USAGE for this node itself and for one that is known already. */

@@ -154,10 +154,10 @@ static void receive_ack(dsm_membership *membership, const dsm_membership_message
 dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membership_message *message,
                                   uint64_t now_us, dsm_membership_outputs *outputs) {
   if (message->from >= membership->capacity || message->from == membership->node ||
-      message->about >= membership->capacity || message->news_count > DSM_MEMBERSHIP_UPDATES_MAX)
+      message->about >= membership->capacity || message->update_count > DSM_MEMBERSHIP_UPDATES_MAX)
     return DSM_USAGE;
-  for (uint32_t i = 0; i < message->news_count; i++)
-    DSM_TRY(dsm_membership_hear(membership, &message->news[i], now_us, outputs));
+  for (uint32_t i = 0; i < message->update_count; i++)
+    DSM_TRY(dsm_membership_hear(membership, &message->updates[i], now_us, outputs));
   if (membership->members[membership->node].state == DSM_MEMBER_LEFT) return DSM_OK;
   switch (message->kind) {
   case DSM_MEMBERSHIP_PING:

@@ -78,8 +78,8 @@ cdef extern from "proto/membership.h" nogil:
         uint32_t source "from"
         uint32_t target "to"
         uint32_t about
-        uint32_t news_count
-        dsm_member_update *news
+        uint32_t update_count
+        dsm_member_update *updates
 
     ctypedef struct dsm_membership_outputs:
         dsm_membership_message *messages
@@ -115,7 +115,7 @@ cdef extern from "proto/membership.h" nogil:
                                    uint32_t capacity, uint32_t node, uint64_t incarnation,
                                    const dsm_membership_options *options,
                                    uint64_t now_us) noexcept
-    dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *news,
+    dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
                                    uint64_t now_us, dsm_membership_outputs *outputs) noexcept
     dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node,
                                    uint64_t incarnation) noexcept

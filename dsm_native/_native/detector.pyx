@@ -18,7 +18,7 @@ cdef extern from "Python.h":
 
 # The shape of testing.protocol.Outputs; this layer imports nothing from the one above.
 Outputs = namedtuple("Outputs", "send_now persist send_after_persist apply")
-News = namedtuple("News", "node state incarnation accuser")
+MemberUpdate = namedtuple("MemberUpdate", "node state incarnation accuser")
 
 PEER_STATES = ("alive", "suspected", "dead")
 MEMBER_STATES = ("unknown", "alive", "suspect", "dead", "left")
@@ -154,19 +154,19 @@ cdef class Detector:
         return dsm_detector_phi(&self.core, &health.core, PyNumber_Index(now))
 
 
-cdef dsm_member_update _raw_news(news) except *:
+cdef dsm_member_update _raw_update(update) except *:
     cdef dsm_member_update raw
-    raw.node = PyNumber_Index(news.node)
-    if news.state not in MEMBER_STATES:
-        raise UsageError(f"a member is one of {MEMBER_STATES[1:]}, not {news.state!r}")
-    raw.state = MEMBER_STATES.index(news.state)
-    raw.incarnation = PyNumber_Index(news.incarnation)
-    raw.accuser = PyNumber_Index(news.accuser)
+    raw.node = PyNumber_Index(update.node)
+    if update.state not in MEMBER_STATES:
+        raise UsageError(f"a member is one of {MEMBER_STATES[1:]}, not {update.state!r}")
+    raw.state = MEMBER_STATES.index(update.state)
+    raw.incarnation = PyNumber_Index(update.incarnation)
+    raw.accuser = PyNumber_Index(update.accuser)
     return raw
 
 
-cdef _news(const dsm_member_update *raw):
-    return News(raw.node, MEMBER_STATES[raw.state], raw.incarnation, raw.accuser)
+cdef _update(const dsm_member_update *raw):
+    return MemberUpdate(raw.node, MEMBER_STATES[raw.state], raw.incarnation, raw.accuser)
 
 
 cdef class MembershipMessage:
@@ -178,30 +178,30 @@ cdef class MembershipMessage:
     cdef readonly object sequence
     cdef readonly int about
     cdef dsm_member_update[DSM_MEMBERSHIP_UPDATES_MAX] raw
-    cdef readonly uint32_t news_count
+    cdef readonly uint32_t update_count
     cdef tuple cached_updates
 
-    def __init__(self, source, target, kind, sequence, about, news=()):
+    def __init__(self, source, target, kind, sequence, about, updates=()):
         self.source = source
         self.target = target
         self.kind = kind
         self.sequence = sequence
         self.about = about
-        self.cached_updates = tuple(news)
+        self.cached_updates = tuple(updates)
         if len(self.cached_updates) > DSM_MEMBERSHIP_UPDATES_MAX:
             raise UsageError(f"{len(self.cached_updates)} news exceed {DSM_MEMBERSHIP_UPDATES_MAX}")
-        self.news_count = len(self.cached_updates)
+        self.update_count = len(self.cached_updates)
         for i, item in enumerate(self.cached_updates):
-            self.raw[i] = _raw_news(item)
+            self.raw[i] = _raw_update(item)
 
     @property
-    def news(self):
+    def updates(self):
         if self.cached_updates is None:
-            self.cached_updates = tuple([_news(&self.raw[i]) for i in range(self.news_count)])
+            self.cached_updates = tuple([_update(&self.raw[i]) for i in range(self.update_count)])
         return self.cached_updates
 
     def _key(self):
-        return (self.source, self.target, self.kind, self.sequence, self.about, self.news)
+        return (self.source, self.target, self.kind, self.sequence, self.about, self.updates)
 
     def __eq__(self, other):
         return isinstance(other, MembershipMessage) and self._key() == other._key()
@@ -210,7 +210,8 @@ cdef class MembershipMessage:
         return hash(self._key())
 
     def __repr__(self):
-        listed = " ".join([f"n{news.node}={news.state}.{news.incarnation}" for news in self.news])
+        listed = " ".join([f"n{update.node}={update.state}.{update.incarnation}"
+                           for update in self.updates])
         about = "" if self.kind == "ping" else f" n{self.about}"
         return f"{self.source}->{self.target} {self.kind}{about} #{self.sequence} [{listed}]"
 
@@ -219,15 +220,16 @@ cdef MembershipMessage _message(const dsm_membership_message *sent):
     cdef MembershipMessage wrapped = MembershipMessage.__new__(MembershipMessage)
     wrapped.source, wrapped.target = sent.source, sent.target
     wrapped.kind, wrapped.sequence, wrapped.about = KINDS[sent.kind], sent.sequence, sent.about
-    wrapped.news_count = sent.news_count
-    memcpy(wrapped.raw, sent.news, sent.news_count * sizeof(dsm_member_update))
+    wrapped.update_count = sent.update_count
+    memcpy(wrapped.raw, sent.updates, sent.update_count * sizeof(dsm_member_update))
     return wrapped
 
 
 cdef class MembershipNode:
     """One SWIM node. `durable` keeps its incarnation; `seeds` are the members it first knows.
 
-    A client's message has kind "leave". `apply` holds a `News` for each change of the table.
+    A client's message has kind "leave". `apply` holds a `MemberUpdate` for each change of the
+    table.
     """
 
     cdef dsm_membership core
@@ -279,7 +281,7 @@ cdef class MembershipNode:
         dsm_membership_outputs_clear(&self.outputs)
         for member in seeds:
             if member != node:
-                raw = _raw_news(News(member, "alive", 0, member))
+                raw = _raw_update(MemberUpdate(member, "alive", 0, member))
                 _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
                 dsm_membership_outputs_clear(&self.outputs)
 
@@ -314,10 +316,10 @@ cdef class MembershipNode:
                 _check(dsm_membership_know(&self.core, PyNumber_Index(node),
                                            PyNumber_Index(incarnation)))
 
-    def hear(self, news, now):
+    def hear(self, update, now):
         """Take one news from outside the gossip."""
         now = PyNumber_Index(now)
-        cdef dsm_member_update raw = _raw_news(news)
+        cdef dsm_member_update raw = _raw_update(update)
         _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
         return self._taken()
 
@@ -336,8 +338,8 @@ cdef class MembershipNode:
         raw.source = received.source
         raw.target = received.target
         raw.about = received.about
-        raw.news_count = received.news_count
-        memcpy(raw.news, received.raw, received.news_count * sizeof(dsm_member_update))
+        raw.update_count = received.update_count
+        memcpy(raw.updates, received.raw, received.update_count * sizeof(dsm_member_update))
         _check(dsm_membership_receive(&self.core, &raw, now, &self.outputs))
         return self._taken()
 
@@ -349,7 +351,7 @@ cdef class MembershipNode:
     cdef _taken(self):
         cdef dsm_membership_outputs *raw = &self.outputs
         messages = [_message(&raw.messages[i]) for i in range(raw.message_count)]
-        changes = tuple([_news(&raw.changes[i]) for i in range(raw.change_count)])
+        changes = tuple([_update(&raw.changes[i]) for i in range(raw.change_count)])
         dsm_membership_outputs_clear(raw)
         pending_writes, self.pending_writes = self.pending_writes, ()
         return Outputs(tuple(messages), pending_writes, (), changes)

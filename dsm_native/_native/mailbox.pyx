@@ -194,7 +194,7 @@ cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uin
     # wake a node for, and the end of the cluster is rung by our own service thread: so a node may
     # sleep through all its slices; a sender looks whether a node was killed.
     cdef dsm_cluster *cluster
-    cdef bint news = False
+    cdef bint has_input = False
     cdef uint32_t each = DSM_LOCK_SLICE_MS * 1000
     if end.sender < 0:
         each, slices = each * slices, 1
@@ -202,12 +202,12 @@ cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uin
     cluster = handle.cluster
     dsm_cluster_enter(cluster)
     with nogil:
-        while slices and not news and dsm_cluster_running(cluster):
-            news = dsm_mailbox_wait(end, listener, spin_ns, each)
+        while slices and not has_input and dsm_cluster_running(cluster):
+            has_input = dsm_mailbox_wait(end, listener, spin_ns, each)
             slices -= 1
         dsm_cluster_exit(cluster)
     PyErr_CheckSignals()
-    return news
+    return has_input
 
 
 def plain(Handle handle, value):

@@ -615,15 +615,15 @@ cdef class Wakeup:
         cdef dsm_mailbox_end end
         cdef uint32_t unused = 0
         cdef uint32_t calls
-        cdef bint news = False
+        cdef bint has_input = False
         if cluster == NULL:
             return False
         end = self.end(changes)
         with nogil:
             calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
-            while (slices and not news and not self.over and calls == self.answered
+            while (slices and not has_input and not self.over and calls == self.answered
                     and dsm_cluster_running(cluster)):
-                news = dsm_mailbox_wait(&end, DSM_LISTENER_SECOND, &unused,
+                has_input = dsm_mailbox_wait(&end, DSM_LISTENER_SECOND, &unused,
                                         DSM_LOCK_SLICE_MS * 1000)
                 slices -= 1
                 calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])

@@ -32,7 +32,7 @@ static uint64_t dice(uint64_t sides) {
 static void absorb(const dsm_membership_outputs *outputs) {
   for (uint32_t i = 0; i < outputs->message_count; i++) {
     messages++;
-    DSM_ASSERT(outputs->messages[i].to < count && outputs->messages[i].news_count > 0);
+    DSM_ASSERT(outputs->messages[i].to < count && outputs->messages[i].update_count > 0);
     if (dice(100) == 0) continue; /* lost */
     DSM_ASSERT(net_count < NET_MAX);
     net[net_count++] = outputs->messages[i];
@@ -81,9 +81,10 @@ static void start(uint32_t wanted) {
                DSM_OK);
     for (uint32_t seed = 0; seed < 3 && seed < count; seed++) {
       dsm_membership_outputs outputs;
-      dsm_member_update news = {0, seed, seed, DSM_MEMBER_ALIVE};
+      dsm_member_update update = {0, seed, seed, DSM_MEMBER_ALIVE};
       dsm_membership_outputs_clear(&outputs);
-      if (seed != node) DSM_ASSERT(dsm_membership_hear(&nodes[node], &news, 0, &outputs) == DSM_OK);
+      if (seed != node)
+        DSM_ASSERT(dsm_membership_hear(&nodes[node], &update, 0, &outputs) == DSM_OK);
     }
   }
 }
@@ -125,9 +126,9 @@ static void every_member_is_probed_once_per_round(void) {
   down = 0; /* only node 0 is driven here, by hand */
   dsm_membership_outputs outputs;
   for (uint32_t other = 3; other < CAPACITY; other++) {
-    dsm_member_update news = {1, other, other, DSM_MEMBER_ALIVE};
+    dsm_member_update update = {1, other, other, DSM_MEMBER_ALIVE};
     dsm_membership_outputs_clear(&outputs);
-    DSM_ASSERT(dsm_membership_hear(&nodes[0], &news, 0, &outputs) == DSM_OK);
+    DSM_ASSERT(dsm_membership_hear(&nodes[0], &update, 0, &outputs) == DSM_OK);
   }
   uint64_t now_us = 0;
   for (int round = 0; round < 20; round++) {

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from membership_trial import FAST, MS, cluster, states
 
-from dsm_native._native.detector import MembershipMessage, MembershipNode, News
+from dsm_native._native.detector import MembershipMessage, MembershipNode, MemberUpdate
 from dsm_native.testing.faults import Fault
 from dsm_native.testing.protocol import CLIENT, Message
 
@@ -14,7 +14,7 @@ RANK = {"alive": 1, "suspect": 2, "dead": 3, "left": 4}
 
 def news_strategy(nodes):
     return st.builds(
-        News,
+        MemberUpdate,
         st.sampled_from(nodes),
         st.sampled_from(list(RANK)),
         st.integers(0, 4),
@@ -56,10 +56,10 @@ def test_confirmations_count_each_accuser_once_and_shorten_the_suspicion():
     node = MembershipNode(0, {}, 1, 0, capacity=8, seeds=range(6), **FAST)
     told = ((1, 0), (1, 0), (1, 0), (2, 1), (1, 1), (2, 1), (3, 2), (4, 3), (5, 3))
     for accuser, counted in told:
-        node.hear(News(7, "suspect", 3, accuser), 0)
+        node.hear(MemberUpdate(7, "suspect", 3, accuser), 0)
         assert node.confirmations(7) == counted
     assert not node.tick(149 * MS).apply
-    assert News(7, "dead", 3, 0) in node.tick(150 * MS).apply
+    assert MemberUpdate(7, "dead", 3, 0) in node.tick(150 * MS).apply
 
 
 def test_who_is_known_from_a_list_is_not_told_on():
@@ -67,10 +67,10 @@ def test_who_is_known_from_a_list_is_not_told_on():
     node.know(dict.fromkeys(range(200), 3))
     assert node.view() == {member: ("alive", 3 if member else 1) for member in range(200)}
     assert node.counts == (199, 0)
-    node.hear(News(150, "suspect", 3, 9), 0)
+    node.hear(MemberUpdate(150, "suspect", 3, 9), 0)
     answer = node.step(MembershipMessage(7, 0, "ping", 5, 0), 1).send_now[0]
-    assert News(150, "suspect", 3, 9) in answer.news[:2], "news before what all know"
-    assert (answer.news_count, len(answer.news)) == (32, 32), "what all know fills the room"
+    assert MemberUpdate(150, "suspect", 3, 9) in answer.updates[:2], "news before what all know"
+    assert (answer.update_count, len(answer.updates)) == (32, 32), "what all know fills the room"
     for member in (0, 7, 200):
         with pytest.raises(ValueError, match="outside its documented range"):
             node.know({member: 1} if member else {8: 1})
@@ -78,10 +78,10 @@ def test_who_is_known_from_a_list_is_not_told_on():
 
 def test_a_message_tells_its_target_first_what_it_must_refute():
     node = MembershipNode(0, {}, 1, 0, capacity=200, seeds=range(150), **FAST)
-    node.hear(News(199, "suspect", 7, 3), 0)
+    node.hear(MemberUpdate(199, "suspect", 7, 3), 0)
     answer = node.step(MembershipMessage(199, 0, "ping", 5, 0), 1).send_now[0]
-    assert answer.news[0] == News(199, "suspect", 7, 3)
-    assert len(answer.news) == 32
+    assert answer.updates[0] == MemberUpdate(199, "suspect", 7, 3)
+    assert len(answer.updates) == 32
 
 
 def test_damaged_messages_are_refused():
@@ -90,8 +90,8 @@ def test_damaged_messages_are_refused():
         MembershipMessage(9, 0, "ping", 1, 0),
         MembershipMessage(0, 0, "ping", 1, 0),
         MembershipMessage(1, 0, "ack", 1, 4),
-        MembershipMessage(1, 0, "ping", 1, 0, [News(4, "alive", 1, 1)]),
-        MembershipMessage(1, 0, "ping", 1, 0, [News(1, "unknown", 1, 1)]),
+        MembershipMessage(1, 0, "ping", 1, 0, [MemberUpdate(4, "alive", 1, 1)]),
+        MembershipMessage(1, 0, "ping", 1, 0, [MemberUpdate(1, "unknown", 1, 1)]),
     ]
     for message in bad:
         with pytest.raises(ValueError, match="outside its documented range"):
