@@ -188,9 +188,9 @@ static dsm_status drain(dsm_call *call, unsigned node,
   DSM_TRY(dsm_registry_take(call));
   uint64_t epoch = dsm_load_relaxed_u64(&dsm_space_control(call->space)->epoch);
   dsm_status status = locked(call, node);
-  bool begun = dsm_load_relaxed_u64(&dsm_space_control(call->space)->epoch) != epoch;
+  bool started = dsm_load_relaxed_u64(&dsm_space_control(call->space)->epoch) != epoch;
   dsm_registry_drop(call);
-  if (status == DSM_OK && begun) {
+  if (status == DSM_OK && started) {
     dsm_event event = {
         .kind = DSM_EVENT_DRAINING, .node = (int32_t)node, .status = DSM_STATUS_UNKNOWN};
     dsm_event_post(call, &event); /* told or not, it drains */

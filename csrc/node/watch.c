@@ -99,7 +99,7 @@ static void handle_thread(dsm_watch *watch, const dsm_space *space, uint32_t tag
                 dsm_load_relaxed_u32(&slot->incarnation) == entry->incarnation;
   forget(watch, &entry->threads[i]);
   if (doomed && !entry->over)
-    on_death(context, participant, entry->incarnation, DSM_ENDING_BEGUN, noticed_ns);
+    on_death(context, participant, entry->incarnation, DSM_ENDING_STARTED, noticed_ns);
 }
 
 bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,

@@ -34,8 +34,8 @@ typedef struct dsm_watch {
 } dsm_watch;
 
 typedef enum dsm_ending {
-  DSM_ENDING_BEGUN, /* it is bound to end; perhaps never told */
-  DSM_ENDING_OVER,  /* there is nothing left that could run */
+  DSM_ENDING_STARTED, /* it is bound to end; perhaps never told */
+  DSM_ENDING_OVER,    /* there is nothing left that could run */
 } dsm_ending;
 
 /* The process of that incarnation ends; `noticed_ns` is when we heard of it. */

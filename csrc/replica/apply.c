@@ -45,8 +45,8 @@ bool dsm_replica_is_furthest(dsm_call *call, const dsm_group *group, unsigned lo
 }
 
 void dsm_replica_start(const dsm_replica *replica, unsigned log, uint64_t stamp) {
-  dsm_atomic_u64 *begun = &replica->state->applied[log].begun;
-  if (dsm_load_relaxed_u64(begun) < stamp) dsm_store_release_u64(begun, stamp);
+  dsm_atomic_u64 *started = &replica->state->applied[log].started;
+  if (dsm_load_relaxed_u64(started) < stamp) dsm_store_release_u64(started, stamp);
 }
 
 void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned replica,

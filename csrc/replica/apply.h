@@ -50,7 +50,7 @@ const dsm_present *dsm_replica_unless_forgotten(const dsm_group *group, const ds
 
 /* What its readers may have seen is no later than this. For anybody. */
 static inline uint64_t dsm_replica_started(const dsm_replica *replica, unsigned log) {
-  return dsm_load_acquire_u64(&replica->state->applied[log].begun);
+  return dsm_load_acquire_u64(&replica->state->applied[log].started);
 }
 void dsm_replica_start(const dsm_replica *replica, unsigned log, uint64_t stamp);
 

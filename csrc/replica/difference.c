@@ -265,15 +265,15 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
 static bool admit(const dsm_space *space, const dsm_difference *self) {
   const dsm_group *group = self->group;
   const dsm_replica *source = &group->replicas[self->source];
-  uint64_t begun[DSM_GROUP_SIZE_MAX];
+  uint64_t started[DSM_GROUP_SIZE_MAX];
   if (self->closed) return true;
   bool usable = dsm_replica_is_usable(space, source);
   for (unsigned log = 0; log < group->log_count; log++)
-    begun[log] = dsm_replica_started(source, log);
+    started[log] = dsm_replica_started(source, log);
   if (group->level != DSM_LEVEL_EVENTUAL)
-    return usable && dsm_replica_covers(group, self->target, begun);
+    return usable && dsm_replica_covers(group, self->target, started);
   for (unsigned log = 0; log < group->log_count; log++)
-    dsm_replica_start(&group->replicas[self->target], log, begun[log]);
+    dsm_replica_start(&group->replicas[self->target], log, started[log]);
   return true;
 }
 

@@ -18,10 +18,10 @@
 
 /* What a copy has applied of one log: the next position, and the stamp of the one before it. The
  * stamp is stored first, so that a kill between repeats a record, which changes nothing. Readers
- * may see what a record does before it counts as applied, hence `begun`, which is stored before
+ * may see what a record does before it counts as applied, hence `started`, which is stored before
  * that. */
 typedef struct dsm_applied_shm {
-  dsm_atomic_u64 begun;
+  dsm_atomic_u64 started;
   dsm_atomic_u64 stamp;
   dsm_atomic_u64 position; /* sealed; DSM_PLACE_LOST: the log has gone on without this seat */
 } dsm_applied_shm;

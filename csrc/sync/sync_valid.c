@@ -54,7 +54,7 @@ static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
 typedef struct progress {
   uint64_t next, end;
   uint32_t block;
-  bool begun;
+  bool started;
 } progress;
 
 /* DSM_RETRY if there are more: others go on with the queue in between. */
@@ -67,7 +67,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   uint64_t items, slots = (tail - head) & DSM_SEAL_VALUE_MASK;
   DSM_TRY(dsm__queue_length(call, sync, head, tail, &items));
   if (maxsize && items > maxsize) return dsm_sync_damaged(call, sync, "ends of a queue");
-  if (!at->begun) *at = (progress){.next = head, .end = tail, .begun = true};
+  if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
   /* While the item before the next one waits, its block is where it was. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
     at->next = head;

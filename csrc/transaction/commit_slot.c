@@ -126,10 +126,10 @@ dsm_status dsm_commit_slot_take(dsm_call *call, uint64_t pending, dsm_commit_slo
 
 dsm_status dsm_commit_slot_begin(dsm_call *call, dsm_commit_slot *slot, uint64_t pending) {
   dsm_decision_shm *decision = dsm_space_decision(call->space, slot->record);
-  uint64_t begun, decided;
-  DSM_TRY(dsm_decision_word(call, &decision->number, &begun));
+  uint64_t started, decided;
+  DSM_TRY(dsm_decision_word(call, &decision->number, &started));
   DSM_TRY(dsm_decision_word(call, &decision->decision, &decided));
-  slot->number = (begun > decided ? begun : decided) + 1;
+  slot->number = (started > decided ? started : decided) + 1;
   dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->number, slot->number);
   DSM_CRASH_POINT("slot.numbered");
   dsm_sealed_store(call->space, DSM_CONTROL_SEGMENT, &decision->pending_count, pending);

@@ -154,7 +154,7 @@ cdef class Mailbox:
     def counts(self):
         """(tasks done, seconds spent in them, tasks queued, tasks begun) of this node."""
         cdef uint64_t word, senders
-        cdef int queued = 0, begun = 0, sender
+        cdef int queued = 0, started = 0, sender
         handle_ready(self.handle)
         cdef dsm_worker_shm *worker = self.worker()
         cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
@@ -165,11 +165,11 @@ cdef class Mailbox:
             for slot in range(DSM_MAILBOX_SLOTS):
                 word = dsm_load_relaxed_u64(&all.boxes[sender][self.node].claims[slot])
                 if word & DSM_CLAIM_STARTED:
-                    begun += 1
+                    started += 1
                 elif word:
                     queued += 1
         return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
-                queued, begun)
+                queued, started)
 
 
 def progress(Handle handle):

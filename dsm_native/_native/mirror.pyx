@@ -39,7 +39,7 @@ cdef extern from "replica/clock.h" nogil:
 
 cdef enum:
     APPLIED = 0  # all changes up to this revision are in the copy
-    BEGUN = 1    # and none above this one
+    STARTED = 1    # and none above this one
     TORN = 2     # 0, or why the copy shows parts of a change
     ENGINE = 3   # the number that the engine has given itself
     WORDS = 4
@@ -131,10 +131,10 @@ cdef class Watermark(SyncCore):
         return dsm__word(self.sync.heap, APPLIED)
 
     @property
-    def begun(self):
+    def started(self):
         """The latest revision of which anybody on this host may have seen something."""
         handle_ready(self.handle)
-        return max(self.seen, dsm__word(self.sync.heap, BEGUN))
+        return max(self.seen, dsm__word(self.sync.heap, STARTED))
 
     @property
     def torn(self):
@@ -146,12 +146,12 @@ cdef class Watermark(SyncCore):
         """Before the copy is changed."""
         handle_ready(self.handle)
         dsm__set_word(self.sync.heap, TORN, torn)
-        dsm__set_word(self.sync.heap, BEGUN, revision)
+        dsm__set_word(self.sync.heap, STARTED, revision)
 
     def finish(self, uint64_t revision):
         """After it."""
         handle_ready(self.handle)
-        dsm__set_word(self.sync.heap, BEGUN, revision)
+        dsm__set_word(self.sync.heap, STARTED, revision)
         dsm__set_word(self.sync.heap, APPLIED, revision)
         dsm__set_word(self.sync.heap, TORN, CONSISTENT)
 

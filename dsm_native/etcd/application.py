@@ -226,7 +226,9 @@ class Application:
         """The latest revision of which this process may have seen something."""
         follower = self._follower
         return (
-            self._seen if follower is None or follower.mark._handle.closed else follower.mark.begun
+            self._seen
+            if follower is None or follower.mark._handle.closed
+            else follower.mark.started
         )
 
     def session(self, *, after: bytes | None = None) -> EtcdSession:

@@ -82,7 +82,7 @@ class _Revisions:
         self._mark, self._number = mark, number
 
     def _observed(self) -> tuple[int, ...]:
-        return (self._mark.begun,)
+        return (self._mark.started,)
 
     _log_ends = _observed
 
@@ -251,13 +251,13 @@ class Follower:
             except ClosedError:
                 raise
             except CompactedError:
-                self.mark.begin(self.mark.begun, LOADING)
+                self.mark.begin(self.mark.started, LOADING)
             except (UnreachableError, AccessDeniedError) as error:
                 self._report(error)
                 return
             except UsageError:  # another etcd: nobody reads the copy, unless others can follow
                 if self._compared:
-                    self.mark.begin(self.mark.begun, LOADING)
+                    self.mark.begin(self.mark.started, LOADING)
                 raise
             except (LostError, OutcomeUnknownError) as error:
                 if isinstance(error.__cause__, TimeoutError) and isinstance(error, LostError):
@@ -273,7 +273,7 @@ class Follower:
         """Return whether the replica holds no part of a revision after the applied one."""
         # A new watermark has seen nothing, so its `begun` is the shared word alone.
         shared = Watermark(self._handle, own_name(self._name))
-        return not shared.torn and shared.begun <= shared.applied
+        return not shared.torn and shared.started <= shared.applied
 
     def _report(self, error: DSMError) -> None:
         """Record why the replica does not advance, and log each new kind of cause."""
@@ -393,7 +393,7 @@ class Follower:
         }
         there: dict[str, set[bytes]] = {}
         if revision is None:
-            self.mark.begin(self.mark.begun, LOADING)
+            self.mark.begin(self.mark.started, LOADING)
         else:
             body["revision"] = str(revision)
         while not self._ended.is_set():

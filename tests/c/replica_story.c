@@ -50,7 +50,7 @@ void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *
   for (unsigned i = 0; i < REPLICAS; i++) {
     unsigned replica = (from + i) % REPLICAS;
     if (!kind->conflict) {
-      self->begun++;
+      self->started++;
       fixture_require(replica_add(&feed, replica, COUNTER, 1, &result) == DSM_OK, "add");
       self->added++;
     }
@@ -82,7 +82,7 @@ void replica_story_judge(const replica_kind *kind, const replica_tally *self, fi
     fixture_require(replica_get(&feed, 0, SPENT).seed == before + REPLICAS,
                     "a deleted counter begins anew, in whichever copies it still lies");
     sum = replica_get(&feed, 0, COUNTER).seed;
-    fixture_require(self->added <= sum && sum <= self->begun, "each addition counts once");
+    fixture_require(self->added <= sum && sum <= self->started, "each addition counts once");
     uint64_t large = replica_get(&feed, 1, LARGE).seed;
     fixture_require(large == self->large || large == self->pending, "the latest put is there");
     for (unsigned replica = 0; sum && replica < REPLICAS; replica++)

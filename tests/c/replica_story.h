@@ -21,7 +21,7 @@ extern const replica_kind replica_kinds[REPLICA_KINDS];
 
 /* What all of them together have begun, and what was acknowledged. */
 typedef struct replica_tally {
-  uint64_t begun, added;
+  uint64_t started, added;
   uint64_t large;   /* seed of the latest acknowledged large value */
   uint64_t pending; /* … and of one that may have come after it */
 } replica_tally;

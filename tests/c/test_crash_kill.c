@@ -23,7 +23,7 @@
 /* Shared with the children. */
 typedef struct notes {
   dsm_atomic_u64 started;
-  dsm_atomic_u64 begun[BUSY_KEYS], done[BUSY_KEYS]; /* seeds of the busy loop's operations */
+  dsm_atomic_u64 attempted[BUSY_KEYS], done[BUSY_KEYS]; /* seeds of the busy loop's operations */
 } notes;
 
 static char cluster_name[32];
@@ -113,7 +113,7 @@ static void busy_loop(void *context, fixture *self) {
   for (uint64_t seed = random_below(&random, 1u << 30) << 20;; seed++) {
     uint64_t key = random_below(&random, BUSY_KEYS);
     uint64_t bytes = 8 + random_below(&random, seed % 4 ? 200 : 20000);
-    dsm_store_release_u64(&shared->begun[key], seed);
+    dsm_store_release_u64(&shared->attempted[key], seed);
     if (fixture_put(self, key, seed, bytes) != DSM_OK) _exit(1);
     dsm_store_release_u64(&shared->done[key], seed);
   }
@@ -134,15 +134,16 @@ static void try_random_kills(uint32_t replicas, unsigned rounds, uint64_t *rando
     kill(child, SIGKILL);
     fixture_require(crash_child_killed(child), "the child is killed");
     for (uint64_t key = 0; key < BUSY_KEYS; key++) {
-      uint64_t begun = dsm_load_acquire_u64(&shared->begun[key]);
+      uint64_t attempted = dsm_load_acquire_u64(&shared->attempted[key]);
       uint64_t done = dsm_load_acquire_u64(&shared->done[key]);
       fixture_check_replicas(&owner, key);
       item present = fixture_get(&owner, key);
-      fixture_require(present.kind == ITEM_ABSENT ? done == 0
-                                                  : present.seed == done || present.seed == begun,
+      fixture_require(present.kind == ITEM_ABSENT
+                          ? done == 0
+                          : present.seed == done || present.seed == attempted,
                       "what was acknowledged is there");
       if (present.kind == ITEM_VALUE) dsm_store_release_u64(&shared->done[key], present.seed);
-      dsm_store_release_u64(&shared->begun[key], present.seed);
+      dsm_store_release_u64(&shared->attempted[key], present.seed);
     }
     fixture_retire_dead(&owner);
     if (round % 8 == 0) fixture_check_clean(&owner);

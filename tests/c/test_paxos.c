@@ -71,7 +71,7 @@ static struct walk {
   uint32_t net_count, held_count;
   uint64_t now_us, random;
   /* A register that counts: every change adds one. */
-  uint64_t begun, refused, done, highest, at_begin[PROPOSERS];
+  uint64_t started, refused, done, highest, at_begin[PROPOSERS];
 } walk;
 
 static uint64_t seed_now;
@@ -177,7 +177,7 @@ static void begin(uint32_t proposer) {
   dsm_register *reg = &walk.registers[proposer];
   if (reg->busy) return;
   walk.at_begin[proposer] = walk.highest;
-  walk.begun++;
+  walk.started++;
   DSM_ASSERT(dsm_register_begin(reg, &walk.identities[proposer], false, walk.now_us,
                                 walk.now_us + 2000, fresh()) == DSM_OK);
   complete(proposer);
@@ -257,9 +257,9 @@ int main(int argc, char **argv) {
     calm(200);
     DSM_ASSERT(!walk.registers[0].busy);
     /* At most once: what the register counts lies between the done and the possibly done. */
-    DSM_ASSERT(walk.done <= walk.highest && walk.highest <= walk.begun - walk.refused);
+    DSM_ASSERT(walk.done <= walk.highest && walk.highest <= walk.started - walk.refused);
     done += walk.done;
-    unknown += walk.begun - walk.refused - walk.done;
+    unknown += walk.started - walk.refused - walk.done;
   }
   DSM_ASSERT(done > walks && unknown > 0);
   printf("paxos: %llu walks, %llu changes done, %llu unknown\n", (unsigned long long)walks,

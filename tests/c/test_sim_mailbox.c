@@ -156,7 +156,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
   CHECK(deaths > 3);
 }
 
-static void test_a_task_is_begun_or_taken_back_but_not_both(void) {
+static void test_a_task_is_started_or_taken_back_but_not_both(void) {
   begin();
   dsm_mailbox_shm *box = &boxes->boxes[0][0];
   dsm_store_release_u64(&box->claims[9], 41);
@@ -310,7 +310,7 @@ int main(void) {
   test_records_have_a_largest_size_that_fits_wherever_the_ring_stands();
   test_corruption_is_reported();
   test_a_killed_producer_leaves_whole_records();
-  test_a_task_is_begun_or_taken_back_but_not_both();
+  test_a_task_is_started_or_taken_back_but_not_both();
   test_the_listener_on_duty_is_woken();
   test_spinning_is_for_short_waits();
   test_who_shares_a_processor_with_the_other_does_not_spin();

@@ -42,7 +42,7 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
         region.update(expected)
         monkeypatch.delitem(sys.modules, "paints")
         if anew:
-            shop._follower.mark.begin(shop._follower.mark.begun, follower.LOADING)
+            shop._follower.mark.begin(shop._follower.mark.started, follower.LOADING)
         assert len(near) == 2
         monkeypatch.setitem(sys.modules, "paints", module)
         assert dict(near) == expected
@@ -70,7 +70,7 @@ def test_a_page_that_is_too_large_is_asked_for_in_parts(shop, monkeypatch):
 
     shop._follower.end()
     near.update(dict.fromkeys(range(50), 1))
-    shop._follower.mark.begin(shop._follower.mark.begun, follower.LOADING)
+    shop._follower.mark.begin(shop._follower.mark.started, follower.LOADING)
     monkeypatch.setattr(shop.gateway, "read", slow)
     assert len(near) == 50
 
