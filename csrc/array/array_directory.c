@@ -70,7 +70,7 @@ uint64_t dsm_array_directory_sum(const dsm_space *space) {
   return sum;
 }
 
-static dsm_status damaged(dsm_call *call, uint32_t entry) {
+static dsm_status fail_corrupt(dsm_call *call, uint32_t entry) {
   return dsm_fail(call, DSM_CORRUPT, "an entry of the array directory is corrupt", -1, -1, entry,
                   0);
 }
@@ -83,7 +83,7 @@ static dsm_status complete_locked(dsm_call *call, uint32_t index) {
   uint64_t current = word_read(space, &entry->current, &ok);
   uint64_t next = word_read(space, &entry->next, &ok);
   uint64_t last = word_read(space, &entry->last, &ok);
-  if (!ok) return damaged(call, index);
+  if (!ok) return fail_corrupt(call, index);
   if (next && next != current) dsm_array_unlink(space, next);
   DSM_CRASH_POINT("directory.unlinked");
   if (last && last != current) dsm_array_unlink(space, last);
@@ -135,16 +135,17 @@ uint32_t dsm_array_entries(const dsm_space *space) {
 static dsm_status find_locked(dsm_call *call, const char *name, uint32_t name_bytes,
                               uint32_t *entry) {
   uint32_t high = dsm_array_entries(call->space);
-  if (!dsm_array_directory_valid(call->space)) return damaged(call, DSM_ARRAYS_MAX);
+  if (!dsm_array_directory_valid(call->space)) return fail_corrupt(call, DSM_ARRAYS_MAX);
   *entry = high;
   for (uint32_t i = 0; i < high; i++) {
     const dsm_array_entry_shm *candidate = entry_of(call->space, i);
-    if (candidate->name_bytes == 0) return damaged(call, i); /* one that was ever used keeps it */
+    if (candidate->name_bytes == 0)
+      return fail_corrupt(call, i); /* one that was ever used keeps it */
     if (!in_use(candidate)) {
       if (*entry == high) *entry = i;
       continue;
     }
-    if (!name_holds(candidate)) return damaged(call, i);
+    if (!name_holds(candidate)) return fail_corrupt(call, i);
     if (candidate->name_bytes != name_bytes || memcmp(candidate->name, name, name_bytes) != 0)
       continue;
     *entry = i;
@@ -159,7 +160,7 @@ static dsm_status look_up(dsm_call *call, const char *name, uint32_t name_bytes,
   DSM_TRY(find_locked(call, name, name_bytes, entry));
   DSM_TRY(complete_if_dead(call, *entry, &busy));
   *segment_number = word_read(call->space, &entry_of(call->space, *entry)->current, &ok);
-  if (!ok) return damaged(call, *entry);
+  if (!ok) return fail_corrupt(call, *entry);
   if (*segment_number) return DSM_OK;
   return busy ? DSM_LOCK_TIMEOUT : DSM_NOT_FOUND;
 }
@@ -181,7 +182,7 @@ static dsm_status next_build(dsm_call *call, uint64_t *segment_number) {
   bool ok = true;
   dsm_atomic_u64 *segment_numbers = &dsm_space_arrays(call->space)->segment_numbers;
   *segment_number = word_read(call->space, segment_numbers, &ok) + 1;
-  if (!ok) return damaged(call, DSM_ARRAYS_MAX);
+  if (!ok) return fail_corrupt(call, DSM_ARRAYS_MAX);
   word_write(call->space, segment_numbers, *segment_number);
   return DSM_OK;
 }
@@ -203,7 +204,7 @@ static dsm_status reserve_new_locked(dsm_call *call, const char *name, uint32_t 
   if (status != DSM_NOT_FOUND) return status;
   /* A completed entry of the same name is free by now, so the look finds the first free one. */
   status = find_locked(call, name, name_bytes, entry);
-  if (status != DSM_NOT_FOUND) return status == DSM_OK ? damaged(call, *entry) : status;
+  if (status != DSM_NOT_FOUND) return status == DSM_OK ? fail_corrupt(call, *entry) : status;
   if (*entry >= DSM_ARRAYS_MAX)
     return dsm_fail(call, DSM_TOO_MANY, "arrays per cluster", -1, -1, DSM_ARRAYS_MAX, 0);
   dsm_array_entry_shm *taken = entry_of(call->space, *entry);

@@ -108,7 +108,7 @@ static uint32_t record_of(const dsm_space *space, dsm_locator decision) {
   return DSM_DECISIONS_MAX;
 }
 
-static dsm_status damaged(dsm_call *call, const char *what, uint64_t left, uint64_t right) {
+static dsm_status fail_corrupt(dsm_call *call, const char *what, uint64_t left, uint64_t right) {
   return dsm_fail(call, DSM_CORRUPT, what, -1, -1, left, right);
 }
 
@@ -116,11 +116,11 @@ static dsm_status verify_entries(dsm_call *call, const dsm_intent_entry_shm *ent
                                  uint64_t count, uint64_t checksum) {
   uint64_t found = entries_checksum(entries, count);
   if (found != checksum)
-    return damaged(call, "checksum mismatch in a transaction's log", found, checksum);
+    return fail_corrupt(call, "checksum mismatch in a transaction's log", found, checksum);
   for (uint64_t i = 0; i < count; i++) {
     dsm_locator locator = dsm_load_relaxed_u64(&entries[i].locator);
     if (!dsm_intent_word_fits(call->space, locator))
-      return damaged(call, "a transaction's log refers to an invalid address", locator, count);
+      return fail_corrupt(call, "a transaction's log refers to an invalid address", locator, count);
   }
   return DSM_OK;
 }
@@ -135,11 +135,11 @@ dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t 
   uint64_t count = dsm_load_relaxed_u64(&intent->count) & (ELSEWHERE - 1);
   uint64_t decided = dsm_load_relaxed_u64(&intent->decided);
   if (intent_checksum(intent, salt) != armed)
-    return damaged(call, "checksum mismatch in an intent record", armed, count);
+    return fail_corrupt(call, "checksum mismatch in an intent record", armed, count);
   uint32_t record = record_of(space, dsm_load_relaxed_u64(&intent->decision));
   if (record == DSM_DECISIONS_MAX)
-    return damaged(call, "an intent refers to an invalid decision record",
-                   dsm_load_relaxed_u64(&intent->decision), 0);
+    return fail_corrupt(call, "an intent refers to an invalid decision record",
+                        dsm_load_relaxed_u64(&intent->decision), 0);
   const dsm_atomic_u64 *decision = &dsm_space_decision(space, record)->decision;
   uint64_t number;
   DSM_TRY(dsm_decision_word(call, decision, &number));
@@ -149,8 +149,8 @@ dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t 
     uint64_t first = (dsm_load_relaxed_u64(&intent->entries[0].locator) - start) / sizeof *log;
     if (dsm_load_relaxed_u64(&intent->entries[0].locator) < start ||
         first > DSM_DECISION_ENTRIES_MAX || count > DSM_DECISION_ENTRIES_MAX - first)
-      return damaged(call, "an intent refers to entries outside its transaction's log", first,
-                     count);
+      return fail_corrupt(call, "an intent refers to entries outside its transaction's log", first,
+                          count);
     DSM_TRY(
         verify_entries(call, log + first, count, dsm_load_relaxed_u64(&intent->entries[0].value)));
     DSM_CRASH_POINT("decision.verified");

@@ -87,7 +87,7 @@ _Static_assert(sizeof(dsm_lock_shm) == 64, "one lock, one cache line");
 #define DSM_PENDING_EXTENTS                                                                        \
   4u /* a transaction's pending extents of the stripe could not be given back yet */
 #define DSM_PENDING_NOTIFY 8u /* somebody waits for a change; set without the lock */
-#define DSM_PENDING_DAMAGE                                                                         \
+#define DSM_PENDING_CORRUPTION                                                                     \
   16u                         /* the stripe is being repaired, or is to be: do not believe a miss */
 #define DSM_PENDING_LOST 32u  /* the stripe may have lost keys: its word in `losses` tells */
 #define DSM_PENDING_MOVER 64u /* a mover waits for the lock; set without it */

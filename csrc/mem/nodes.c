@@ -45,10 +45,10 @@ static uint64_t vote_on_entry(const dsm_space *space, unsigned node) {
 }
 
 /* A damaged entry is told anew by the copies; whoever changes the table meanwhile wins. */
-static uint64_t restore(const dsm_space *space, unsigned node, uint64_t damaged) {
+static uint64_t restore(const dsm_space *space, unsigned node, uint64_t corrupt) {
   dsm_atomic_u64 *entry = &dsm_space_node_table(space)->nodes[node];
   uint64_t word = vote_on_entry(space, node);
-  if (word) dsm_cas_acq_rel_u64(entry, &damaged, word);
+  if (word) dsm_cas_acq_rel_u64(entry, &corrupt, word);
   DSM_CRASH_POINT("nodes.restored");
   return dsm_load_acquire_u64(entry);
 }

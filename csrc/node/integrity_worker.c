@@ -49,7 +49,7 @@ static bool stopped(const dsm_integrity_worker *self) {
 static void repair_asked(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !stopped(self); stripe++) {
-    if (!(dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_DAMAGE))
+    if (!(dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION))
       continue;
     dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
     dsm_stripe_repair(&call, stripe);
@@ -99,10 +99,10 @@ static void verify_structure(dsm_integrity_worker *self, uint64_t now_ns) {
   for (; self->next < end && self->next < space->stripe_count && !stopped(self); self->next++)
     for (unsigned node = 0; node < space->node_count; node++) {
       dsm_call call = dsm_call_make(space, 0);
-      bool damaged = false;
+      bool corrupt = false;
       if (dsm_space_present(space, node))
-        dsm_scrub_stripe(&call, node, self->next, DSM_SCRUB_STRUCTURE, &damaged);
-      if (damaged)
+        dsm_scrub_stripe(&call, node, self->next, DSM_SCRUB_STRUCTURE, &corrupt);
+      if (corrupt)
         dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->scrubs[node].found, 1);
     }
   self->scrub_at_ns = now_ns + CHECK_NS;
@@ -119,11 +119,11 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   if (!dsm_space_present(space, node)) return;
   dsm_call call = dsm_call_make(space, 0);
-  bool damaged, values_only = owner_verifies_structure(self);
+  bool corrupt, values_only = owner_verifies_structure(self);
   uint64_t bytes = dsm_scrub_stripe(&call, node, self->next,
-                                    values_only ? DSM_SCRUB_VALUES : DSM_SCRUB_ALL, &damaged);
+                                    values_only ? DSM_SCRUB_VALUES : DSM_SCRUB_ALL, &corrupt);
   dsm_fetch_add_relaxed_u64(&record->bytes, bytes);
-  if (damaged) dsm_fetch_add_relaxed_u64(&record->found, 1);
+  if (corrupt) dsm_fetch_add_relaxed_u64(&record->found, 1);
   if (self->scrub_at_ns + LAG_NS_MAX < now_ns) self->scrub_at_ns = now_ns;
   self->scrub_at_ns += bytes * 1000000000u / rate;
   self->next++;
@@ -134,7 +134,7 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   self->scrub_at_ns = now_ns + ROUND_PAUSE_NS;
   dsm_fetch_add_relaxed_u64(&record->rounds, 1);
   /* The arena belongs to no stripe; the coordinator replaces what is beyond repairing. */
-  if (!values_only && dsm_loss_detect(&call, node, true) == DSM_LOSS_DAMAGED)
+  if (!values_only && dsm_loss_detect(&call, node, true) == DSM_LOSS_CORRUPT)
     dsm_fetch_add_relaxed_u32(&dsm_space_repair_counts(space)->asked, 1);
 }
 

@@ -14,7 +14,7 @@
 
 #define STEPS_MAX 1000000u /* of one stripe's move */
 
-static bool damaged(dsm_call *call, unsigned node, bool deep) {
+static bool is_corrupt(dsm_call *call, unsigned node, bool deep) {
   const dsm_space *space = call->space;
   dsm_node_shm *header = dsm_space_node(space, node);
   if (dsm_os_segment_truncated(&space->nodes[node])) return true;
@@ -45,7 +45,7 @@ dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep) {
   if (!dsm_space_present(space, node) || dsm_nodes_read(call, node, &entry) != DSM_OK ||
       entry.state != DSM_NODE_UP || entry.segment_number != space->segment_numbers[node])
     return DSM_LOSS_NONE;
-  if (damaged(call, node, deep)) return DSM_LOSS_DAMAGED;
+  if (is_corrupt(call, node, deep)) return DSM_LOSS_CORRUPT;
   dsm_space_segment_name(name, space, (int)node);
   if (dsm_os_segment_named(name, &space->nodes[node]) == DSM_NO_CLUSTER) return DSM_LOSS_UNNAMED;
   return asked(space, node) ? DSM_LOSS_ASKED : DSM_LOSS_NONE;
@@ -144,7 +144,7 @@ static dsm_status rebuild(dsm_call *call, unsigned node, dsm_loss loss, uint64_t
 static uint64_t lost_nodes(dsm_call *call, unsigned node, dsm_loss loss) {
   uint64_t lost = loss == DSM_LOSS_UNNAMED ? 0 : 1ull << node;
   for (unsigned other = 0; other < call->space->node_count; other++)
-    if (other != node && dsm_loss_detect(call, other, true) == DSM_LOSS_DAMAGED)
+    if (other != node && dsm_loss_detect(call, other, true) == DSM_LOSS_CORRUPT)
       lost |= 1ull << other;
   return lost;
 }

@@ -24,7 +24,7 @@
 typedef enum dsm_loss {
   DSM_LOSS_NONE,
   DSM_LOSS_UNNAMED, /* whole, but nobody else can open it */
-  DSM_LOSS_DAMAGED,
+  DSM_LOSS_CORRUPT,
   DSM_LOSS_ASKED, /* by the recovery strategy, after a death */
 } dsm_loss;
 

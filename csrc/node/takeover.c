@@ -73,13 +73,13 @@ static bool stripe_repaired(dsm_call *call, unsigned node, uint32_t stripe) {
     dsm_repair_request(space, stripe);
     return false;
   }
-  bool copied = !copy_holds(space, node, stripe), damaged = !copy_words_hold(space, node, stripe);
+  bool copied = !copy_holds(space, node, stripe), corrupt = !copy_words_hold(space, node, stripe);
   if (copied) dsm_store_relaxed_u64(dsm_space_node_route(space, node, stripe), route.word);
-  if (damaged && dsm_stripe_repair_locked(call, stripe, &route) != DSM_OK)
+  if (corrupt && dsm_stripe_repair_locked(call, stripe, &route) != DSM_OK)
     dsm_repair_request(space, stripe);
   dsm_stripe_drop(call, stripe, &route);
   DSM_CRASH_POINT("takeover.stripe");
-  return copied || damaged;
+  return copied || corrupt;
 }
 
 uint32_t dsm_takeover(dsm_call *call, unsigned node) {

@@ -231,7 +231,7 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
 /* Lost nodes aside, whoever takes a stripe repairs it first; what is marked still could not be. */
 static dsm_status check_repaired(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending);
-  if (self->lost || self->salvages || !(pending & DSM_PENDING_DAMAGE)) return DSM_OK;
+  if (self->lost || self->salvages || !(pending & DSM_PENDING_CORRUPTION)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the stripe has not been repaired yet", route->nodes[0],
                   self->stripe, pending, 0);
 }

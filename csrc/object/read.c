@@ -43,7 +43,7 @@ dsm_status dsm_read_again(dsm_call *call, const dsm_key *key, dsm_read *read) {
   return status;
 }
 
-static dsm_status damaged(dsm_call *call, const dsm_read *read, const char *what) {
+static dsm_status fail_corrupt(dsm_call *call, const dsm_read *read, const char *what) {
   return dsm_fail(call, DSM_CORRUPT, what, (int)read->node, read->stripe, read->offset,
                   read->header.version);
 }
@@ -74,13 +74,13 @@ dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
   DSM_CRASH_POINT("read.validated"); /* from here on, what is not pinned may be another's */
   if (lazy) {
     if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
-      return damaged(call, read, "checksum mismatch in the object's header");
+      return fail_corrupt(call, read, "checksum mismatch in the object's header");
     if (DSM_UNLIKELY(filled_in ? filled_in != dsm_value_hash(target, header->value_bytes) : zeroed))
-      return damaged(call, read, "checksum mismatch in the value");
+      return fail_corrupt(call, read, "checksum mismatch in the value");
     return DSM_OK;
   }
   if (DSM_UNLIKELY(!dsm_read_header_valid(read, dsm_value_hash(target, header->value_bytes))))
-    return damaged(call, read, "checksum mismatch in the object");
+    return fail_corrupt(call, read, "checksum mismatch in the object");
   return DSM_OK;
 }
 
@@ -97,7 +97,7 @@ dsm_status dsm_read_pin(dsm_call *call, dsm_read *read) {
   }
   if (read->header.flags & DSM_OBJECT_LAZY && !dsm_read_header_valid(read, 0)) {
     dsm_pin_release(space, pin);
-    return damaged(call, read, "checksum mismatch in the object's header");
+    return fail_corrupt(call, read, "checksum mismatch in the object's header");
   }
   read->pin = pin;
   return DSM_OK;
@@ -118,9 +118,9 @@ dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read) {
   if (!lazy)
     return dsm_read_header_valid(read, hash)
                ? DSM_OK
-               : damaged(call, read, "checksum mismatch in the object");
+               : fail_corrupt(call, read, "checksum mismatch in the object");
   bool good = expected ? expected == hash : still_there(space, read);
-  return good ? DSM_OK : damaged(call, read, "checksum mismatch in the value");
+  return good ? DSM_OK : fail_corrupt(call, read, "checksum mismatch in the value");
 }
 
 dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *version) {

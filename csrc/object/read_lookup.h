@@ -1,4 +1,4 @@
-/* The state of a read, and the lookup of its key at one replica. For read.c and read_damaged.c. */
+/* The state of a read, and the lookup of its key at one replica. For read.c and read_corrupt.c. */
 #ifndef DSM_OBJECT_READ_LOOKUP_H
 #define DSM_OBJECT_READ_LOOKUP_H
 
@@ -25,7 +25,7 @@ typedef struct dsm_read {
 dsm_status dsm_read_lookup(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out);
 /* The same at out->node. `alone`: no backup bears out a miss, so the slots on the way must. */
 dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out);
-/* For read.c: what to make of a look that gave no value (read_damaged.c). */
+/* For read.c: what to make of a look that gave no value (read_corrupt.c). */
 dsm_status dsm_read_doubted(dsm_call *call, const dsm_key *key, dsm_status status, dsm_read *out);
 
 /* After DSM_CORRUPT: DSM_RETRY if the stripe was repaired; else the object at another replica. */

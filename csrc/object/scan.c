@@ -96,7 +96,7 @@ static dsm_status scan_at(dsm_call *call, listing *self, uint32_t stripe, const 
 
 /* True if the primary's list of keys is to be believed: no repairing is under way. */
 static bool at_rest(const dsm_space *space, uint32_t stripe) {
-  return !(dsm_load_acquire_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_DAMAGE);
+  return !(dsm_load_acquire_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION);
 }
 
 static dsm_status scan_stripe(dsm_call *call, listing *self, uint32_t stripe) {

@@ -14,7 +14,7 @@
 #include "../stripe/losses.h"
 
 /* A slot's object does not verify, and nothing was changed meanwhile. */
-static bool slot_damaged(dsm_call *call, unsigned node, uint32_t stripe,
+static bool slot_corrupt(dsm_call *call, unsigned node, uint32_t stripe,
                          const dsm_atomic_u64 *slot_word, uint64_t table_word, uint64_t *bytes) {
   dsm_space *space = call->space;
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
@@ -37,7 +37,7 @@ static bool slot_damaged(dsm_call *call, unsigned node, uint32_t stripe,
   return !good && stable;
 }
 
-static bool values_damaged(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *bytes) {
+static bool values_corrupt(dsm_call *call, unsigned node, uint32_t stripe, uint64_t *bytes) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t gen = dsm_load_acquire_u64(&copy->gen), word = dsm_load_acquire_u64(&copy->table);
   dsm_table table;
@@ -50,12 +50,12 @@ static bool values_damaged(dsm_call *call, unsigned node, uint32_t stripe, uint6
   *bytes += dsm_table_bytes(table.size);
   for (uint32_t i = 0; i < table.capacity; i++) {
     if (dsm_load_relaxed_u64(&copy->table) != word) return false;
-    if (slot_damaged(call, node, stripe, &table.slots[i], word, bytes)) return true;
+    if (slot_corrupt(call, node, stripe, &table.slots[i], word, bytes)) return true;
   }
   return false;
 }
 
-static bool structure_damaged(dsm_call *call, uint32_t stripe, uint64_t *bytes) {
+static bool structure_corrupt(dsm_call *call, uint32_t stripe, uint64_t *bytes) {
   dsm_check_report report = {0};
   dsm_verify verify = {.call = call, .report = &report, .shallow = true, .stripe = stripe};
   uint32_t unsound;
@@ -69,22 +69,22 @@ static bool structure_damaged(dsm_call *call, uint32_t stripe, uint64_t *bytes) 
 }
 
 uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_scrub_parts parts,
-                          bool *damaged) {
+                          bool *corrupt) {
   dsm_route route;
   uint64_t bytes = 8;
   dsm_table table;
-  *damaged = false;
+  *corrupt = false;
   dsm_nodes_catch_up(call);
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
   if (!dsm_route_unseal(call->space, word, stripe, &route) || !dsm_route_names(&route, node))
     return bytes;
-  *damaged = parts & DSM_SCRUB_VALUES && values_damaged(call, node, stripe, &bytes);
+  *corrupt = parts & DSM_SCRUB_VALUES && values_corrupt(call, node, stripe, &bytes);
   word = dsm_load_acquire_u64(&dsm_space_stripe_copy(call->space, node, stripe)->table);
   bool large = dsm_table_decode(call->space, node, stripe, word, &table) && table.slots &&
                table.capacity > DSM_SCRUB_SLOTS;
-  if (!*damaged && parts & DSM_SCRUB_STRUCTURE && route.nodes[0] == node && !large)
-    *damaged = structure_damaged(call, stripe, &bytes);
-  if (*damaged) {
+  if (!*corrupt && parts & DSM_SCRUB_STRUCTURE && route.nodes[0] == node && !large)
+    *corrupt = structure_corrupt(call, stripe, &bytes);
+  if (*corrupt) {
     DSM_CRASH_POINT("scrub.found");
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
     dsm_repair_request(call->space, stripe); /* if this comes to nothing, others know */

@@ -18,9 +18,9 @@ typedef enum dsm_scrub_parts {
   DSM_SCRUB_ALL = 3,
 } dsm_scrub_parts;
 
-/* Returns the bytes looked at; *damaged: something was found, repaired or not. Nothing if the route
+/* Returns the bytes looked at; *corrupt: something was found, repaired or not. Nothing if the route
  * does not name the node. */
 uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_scrub_parts parts,
-                          bool *damaged);
+                          bool *corrupt);
 
 #endif

@@ -10,8 +10,8 @@
 #include "../stripe/route.h"
 
 #define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
-#define TURN_US 300u                                 /* longer than it takes to wake a sleeper */
-#define PENDING_WORK (RESERVED | DSM_PENDING_DAMAGE) /* what the next holder must do first */
+#define TURN_US 300u /* longer than it takes to wake a sleeper */
+#define PENDING_WORK (RESERVED | DSM_PENDING_CORRUPTION) /* what the next holder must do first */
 
 static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -109,7 +109,8 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
   dsm_status status = read_route(call, stripe, lost, route);
   if (status == DSM_OK) {
     dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
-    if (lost) dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_DAMAGE | DSM_PENDING_EXTENTS);
+    if (lost)
+      dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_CORRUPTION | DSM_PENDING_EXTENTS);
     DSM_CRASH_POINT("stripe.given up");
     if (!lost) status = dsm_stripe_repair_locked(call, stripe, route);
   }
@@ -132,7 +133,7 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
   dsm_status status =
       must_repair ? repair(call, stripe, &surviving) : release_reserved(call, stripe, &surviving);
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
-  if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_DAMAGE))))
+  if (lost || (status != DSM_CORRUPT && (status != DSM_OK || !(pending & DSM_PENDING_CORRUPTION))))
     return status;
   if (status == DSM_CORRUPT)
     dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);

@@ -44,7 +44,7 @@ bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
   sound &= !verify->starved;
   if (sound)
     dsm_fetch_and_acq_rel_u32(&dsm_space_lock(verify->call->space, verify->stripe)->pending,
-                              ~DSM_PENDING_DAMAGE);
+                              ~DSM_PENDING_CORRUPTION);
   return sound;
 }
 
@@ -58,7 +58,8 @@ dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *
   if (verify.starved)
     sound = false;
   else if (sound)
-    dsm_fetch_and_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, ~DSM_PENDING_DAMAGE);
+    dsm_fetch_and_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending,
+                              ~DSM_PENDING_CORRUPTION);
   else
     sound = dsm_verify_repaired(&verify, unsound);
   free(verify.extents);

@@ -112,8 +112,8 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   dsm_atomic_u32 *pending = &dsm_space_lock(space, verify->stripe)->pending;
   dsm_repair repair = {.verify = verify};
   bool repaired = false;
-  repair.resumed = dsm_load_relaxed_u32(pending) & DSM_PENDING_DAMAGE;
-  dsm_fetch_or_acq_rel_u32(pending, DSM_PENDING_DAMAGE);
+  repair.resumed = dsm_load_relaxed_u32(pending) & DSM_PENDING_CORRUPTION;
+  dsm_fetch_or_acq_rel_u32(pending, DSM_PENDING_CORRUPTION);
   DSM_CRASH_POINT("repair.begun");
   for (uint32_t i = verify->route.count; i-- > 0;)
     /* A copy that a dead repairer left may look sound, and lack what it had not yet put back. */

@@ -104,7 +104,7 @@ static bool verify_leftover(dsm_verify *verify, unsigned node) {
 /* The stripe's lock does not keep a segment that its route does not name: it may be replaced or
  * leave during the look. So what is wrong there counts only if it is still the node's afterwards.
  */
-static bool leftover_damaged(dsm_verify *verify, unsigned node) {
+static bool leftover_corrupt(dsm_verify *verify, unsigned node) {
   uint32_t segment_number = verify->call->space->segment_numbers[node];
   dsm_verify_voice voice = dsm_verify_hush(verify);
   dsm_node_entry entry;
@@ -122,7 +122,7 @@ bool dsm_verify_leftovers(dsm_verify *verify) {
   bool sound = true;
   for (unsigned node = 0; node < space->node_count; node++) {
     if (!dsm_space_present(space, node) || dsm_route_names(&verify->route, node) ||
-        !leftover_damaged(verify, node) || verify_leftover(verify, node))
+        !leftover_corrupt(verify, node) || verify_leftover(verify, node))
       continue;
     if (verify->repair) dsm_repair_leftover(verify, node);
     sound = false;

@@ -16,9 +16,9 @@ dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned
   bool ok;
   const dsm_replica *self = &group->replicas[replica];
   *position = dsm_sync_get(call->space, &self->state->applied[log].position, &ok);
-  return DSM_LIKELY(ok)
-             ? DSM_OK
-             : dsm_sync_damaged(call, &self->sync, "a position in a replication log is corrupt");
+  return DSM_LIKELY(ok) ? DSM_OK
+                        : dsm_sync_fail_corrupt(call, &self->sync,
+                                                "a position in a replication log is corrupt");
 }
 
 /* In this order. The timestamp may belong to a later position, but never to an earlier one. */

@@ -20,7 +20,7 @@ dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail) 
   *tail = dsm_sync_get(call->space, &log->sync.record->far_words[TAIL], &ok);
   return DSM_LIKELY(ok)
              ? DSM_OK
-             : dsm_sync_damaged(call, &log->sync, "the tail of a replication log is corrupt");
+             : dsm_sync_fail_corrupt(call, &log->sync, "the tail of a replication log is corrupt");
 }
 
 /* Payload's number, sums, key and value lie end to end; `key_bytes` counts the first three. */

@@ -56,8 +56,8 @@ static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned r
       ordered = record.seen[0];
   }
   if (!ordered && tail > DSM_OPLOG_SLOTS)
-    return dsm_sync_damaged(call, &group->replicas[replica].sync,
-                            "the count of ordered requests is corrupt");
+    return dsm_sync_fail_corrupt(call, &group->replicas[replica].sync,
+                                 "the count of ordered requests is corrupt");
   dsm_sync_set(call->space, &group->replicas[replica].state->member.ordered, ordered);
   return DSM_OK;
 }

@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 
 void dsm_repair_request(const dsm_space *space, uint32_t stripe) {
-  dsm_fetch_or_acq_rel_u32(&dsm_space_lock(space, stripe)->pending, DSM_PENDING_DAMAGE);
+  dsm_fetch_or_acq_rel_u32(&dsm_space_lock(space, stripe)->pending, DSM_PENDING_CORRUPTION);
   dsm_repair_request_arenas(space);
 }
 

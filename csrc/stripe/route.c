@@ -58,14 +58,14 @@ static uint64_t vote(const dsm_space *space, uint32_t stripe) {
 
 bool dsm_route_restore(const dsm_space *space, uint32_t stripe) {
   dsm_atomic_u64 *word = dsm_space_route(space, stripe);
-  uint64_t damaged = dsm_load_acquire_u64(word);
+  uint64_t corrupt = dsm_load_acquire_u64(word);
   dsm_route route;
   /* Of nodes that we do not have, but whole: a copy of it may be older. */
-  if (dsm_route_decode(damaged, stripe, &route))
-    return dsm_route_unseal(space, damaged, stripe, &route);
+  if (dsm_route_decode(corrupt, stripe, &route))
+    return dsm_route_unseal(space, corrupt, stripe, &route);
   uint64_t voted = vote(space, stripe);
   if (voted == 0) return false;
-  dsm_cas_acq_rel_u64(word, &damaged, voted);
+  dsm_cas_acq_rel_u64(word, &corrupt, voted);
   DSM_CRASH_POINT("route.restored");
   return dsm_route_unseal(space, dsm_load_acquire_u64(word), stripe, &route);
 }

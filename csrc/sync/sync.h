@@ -120,7 +120,8 @@ static inline void dsm_sync_set(const dsm_space *space, dsm_atomic_u64 *word, ui
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, word, value & DSM_SEAL_VALUE_MASK);
 }
 
-static inline dsm_status dsm_sync_damaged(dsm_call *call, const dsm_sync *sync, const char *what) {
+static inline dsm_status dsm_sync_fail_corrupt(dsm_call *call, const dsm_sync *sync,
+                                               const char *what) {
   return dsm_fail(call, DSM_CORRUPT, what, -1, -1, sync->index, sync->kind);
 }
 
@@ -130,7 +131,7 @@ static inline dsm_status dsm_sync_read(dsm_call *call, const dsm_sync *sync,
                                        uint64_t *value) {
   bool ok;
   *value = dsm_sync_get(call->space, word, &ok);
-  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_damaged(call, sync, what);
+  return DSM_LIKELY(ok) ? DSM_OK : dsm_sync_fail_corrupt(call, sync, what);
 }
 
 #endif

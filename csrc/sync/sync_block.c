@@ -31,7 +31,7 @@ dsm_status dsm_sync_block_next(dsm_call *call, const dsm_sync *sync, uint32_t bl
                                uint32_t *next) {
   bool ok;
   if (!dsm_sync_block_ours(call->space, sync, block))
-    return dsm_sync_damaged(call, sync, "chain of a queue");
+    return dsm_sync_fail_corrupt(call, sync, "chain of a queue");
   *next = dsm_sync_get(call->space, word_of(call->space, block), &ok) & NEXT_MASK;
   return DSM_OK;
 }

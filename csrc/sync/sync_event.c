@@ -20,7 +20,7 @@ dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, bool flag
   do {
     bool ok;
     uint64_t value = dsm_unseal(raw, salt, &ok);
-    if (!ok) return dsm_sync_damaged(call, sync, "the event's state is corrupt");
+    if (!ok) return dsm_sync_fail_corrupt(call, sync, "the event's state is corrupt");
     if ((value & 1) == flag) return DSM_OK;
     uint64_t times = (value >> 1) + flag;
     wanted = dsm_seal((times << 1 | flag) & DSM_SEAL_VALUE_MASK, salt);

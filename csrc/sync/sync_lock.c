@@ -104,7 +104,7 @@ dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t pa
   dsm_sync_party party = (uint32_t)now & PARTY_MASK;
   if (now == 0 || now & ABANDONED) return DSM_OK;
   if (dsm_sync_party_participant(party) >= DSM_PARTICIPANTS_MAX)
-    return dsm_sync_damaged(call, sync, "owner of a lock");
+    return dsm_sync_fail_corrupt(call, sync, "owner of a lock");
   if (dsm_sync_party_participant(party) != participant ||
       !dsm_sync_up_to(party >> 9, incarnation, DSM_SYNC_INCARNATION_BITS))
     return DSM_OK;

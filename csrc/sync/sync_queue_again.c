@@ -9,7 +9,7 @@
 static dsm_status at(dsm_call *call, const dsm_sync *sync, uint32_t place,
                      dsm_sync_place_shm **out) {
   if (!dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS))
-    return dsm_sync_damaged(call, sync, "a redelivery entry of the queue is corrupt");
+    return dsm_sync_fail_corrupt(call, sync, "a redelivery entry of the queue is corrupt");
   *out = dsm__queue_place(call->space, place);
   return DSM_OK;
 }

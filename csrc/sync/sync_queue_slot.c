@@ -53,11 +53,11 @@ static dsm_status append_slot(dsm_call *call, const dsm_sync *sync, const dsm_sy
   uint64_t size = *continued ? DSM_SYNC_SLOT_BYTES : head >> 36;
   if (size > DSM_SYNC_SLOT_BYTES || size > DSM_SYNC_ITEM_BYTES - out->length ||
       (head & SLOT_POSITION_MASK) != (position & SLOT_POSITION_MASK))
-    return dsm_sync_damaged(call, sync, "the header of a queue item is corrupt");
+    return dsm_sync_fail_corrupt(call, sync, "the header of a queue item is corrupt");
   uint8_t *target = out->bytes + out->length;
   memcpy(target, slot->bytes, size);
   if (check_of(sync, position, target, size) != dsm_load_relaxed_u64(&slot->check))
-    return dsm_sync_damaged(call, sync, "checksum mismatch in a queue item");
+    return dsm_sync_fail_corrupt(call, sync, "checksum mismatch in a queue item");
   out->length += (uint32_t)size;
   return DSM_OK;
 }
@@ -96,7 +96,7 @@ dsm_status dsm__queue_item_read(dsm_call *call, const dsm_sync *sync, uint64_t h
   out->position = head;
   dsm_status status = append_slot(call, sync, slot, head, out, &out->codec, &continued);
   if (status == DSM_OK && out->codec == DSM_SYNC_CONTINUATION)
-    status = dsm_sync_damaged(call, sync, "the first part of a queue item is missing");
+    status = dsm_sync_fail_corrupt(call, sync, "the first part of a queue item is missing");
   uint64_t position = after(head);
   for (unsigned slots = 1; slots < DSM_SYNC_ITEM_SLOTS && position != tail; slots++) {
     if (status == DSM_OK && !continued) break;
@@ -109,7 +109,7 @@ dsm_status dsm__queue_item_read(dsm_call *call, const dsm_sync *sync, uint64_t h
   }
   *end = position;
   return status == DSM_OK && continued
-             ? dsm_sync_damaged(call, sync, "the last part of a queue item is missing")
+             ? dsm_sync_fail_corrupt(call, sync, "the last part of a queue item is missing")
              : status;
 }
 

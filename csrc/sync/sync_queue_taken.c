@@ -107,7 +107,8 @@ static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *plac
   *place = (uint32_t)first;
   return dsm_sync_block_ours(call->space, sync, *place >> DSM__PLACE_BITS)
              ? DSM_OK
-             : dsm_sync_damaged(call, sync, "the queue's list of free delivery entries is corrupt");
+             : dsm_sync_fail_corrupt(call, sync,
+                                     "the queue's list of free delivery entries is corrupt");
 }
 
 /* A damaged item leaves its place, as it would leave the ring. */

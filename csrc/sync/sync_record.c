@@ -54,7 +54,7 @@ dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
 }
 
 /* Records are never removed, and each has its check as the last of what makes it whole. */
-static dsm_status recount_all(dsm_call *call, uint64_t damaged, uint32_t *count) {
+static dsm_status recount_all(dsm_call *call, uint64_t corrupt, uint32_t *count) {
   const dsm_space *space = call->space;
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
   for (*count = 0; *count < DSM_SYNCS_MAX; ++*count) {
@@ -62,7 +62,7 @@ static dsm_status recount_all(dsm_call *call, uint64_t damaged, uint32_t *count)
     if (!dsm__sync_record_holds(space, *count)) break;
   }
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
-  dsm_cas_acq_rel_u64(word, &damaged, dsm_seal(*count, salt));
+  dsm_cas_acq_rel_u64(word, &corrupt, dsm_seal(*count, salt));
   DSM_CRASH_POINT("sync.counted");
   return DSM_OK;
 }

@@ -36,7 +36,7 @@ dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
     held += cell & COUNT_MASK;
   }
   if (held > total)
-    return dsm_sync_damaged(call, sync, "more permits are held than the semaphore has");
+    return dsm_sync_fail_corrupt(call, sync, "more permits are held than the semaphore has");
   dsm_sync_set(call->space, &sync->record->words[AVAILABLE], total - held);
   return DSM_OK;
 }

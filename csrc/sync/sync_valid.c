@@ -25,7 +25,7 @@ static dsm_status verify(dsm_call *call, const dsm_sync *sync, const dsm_atomic_
                          uint32_t count, const char *what) {
   bool ok = true;
   for (uint32_t i = 0; i < count && ok; i++) dsm_sync_get(call->space, &words[i], &ok);
-  return ok ? DSM_OK : dsm_sync_damaged(call, sync, what);
+  return ok ? DSM_OK : dsm_sync_fail_corrupt(call, sync, what);
 }
 
 static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
@@ -35,7 +35,8 @@ static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
     held += dsm_sync_get(call->space, &cells[i], &ok) & SEMAPHORE_COUNT_MASK;
   uint64_t available = dsm_sync_get(call->space, &sync->record->words[1], &ok);
-  return held + available == total ? DSM_OK : dsm_sync_damaged(call, sync, "permits do not add up");
+  return held + available == total ? DSM_OK
+                                   : dsm_sync_fail_corrupt(call, sync, "permits do not add up");
 }
 
 static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
@@ -66,7 +67,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
   uint64_t items, slots = (tail - head) & DSM_SEAL_VALUE_MASK;
   DSM_TRY(dsm__queue_length(call, sync, head, tail, &items));
-  if (maxsize && items > maxsize) return dsm_sync_damaged(call, sync, "ends of a queue");
+  if (maxsize && items > maxsize) return dsm_sync_fail_corrupt(call, sync, "ends of a queue");
   if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
   /* While the item before the next one waits, its block is where it was. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {

@@ -19,7 +19,7 @@ typedef enum repair_way {
 
 typedef struct repair_story {
   const char *name;
-  void (*damage)(fixture *by);
+  void (*corruption)(fixture *by);
   repair_way way;
   uint32_t nodes;
   uint32_t replicas; /* fewest with which nothing is lost */

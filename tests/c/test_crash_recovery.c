@@ -19,7 +19,7 @@ static unsigned deaths, second_deaths;
 /* The damage is done by who then finds it. */
 static void act(void *context, fixture *self) {
   const repair_story *story = context;
-  story->damage(self);
+  story->corruption(self);
   repair_story_repair(story, self);
 }
 

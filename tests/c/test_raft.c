@@ -182,7 +182,7 @@ static void nodes_agree_under_loss_and_duplication(void) {
 
 /* Any bytes in the fields of a message: a status comes back, and the structures stay whole unless
  * the message could pass for a real one of a newer leader. */
-static void damaged_messages_are_survived(void) {
+static void corrupt_messages_are_survived(void) {
   for (uint32_t i = 0; i < 200000; i++) {
     dsm_raft_entry entries[4];
     uint8_t payload[8] = {1, 9, 200, 3, 4};
@@ -224,7 +224,7 @@ static void damaged_messages_are_survived(void) {
 
 int main(void) {
   nodes_agree_under_loss_and_duplication();
-  damaged_messages_are_survived();
+  corrupt_messages_are_survived();
   while (queue_count > 0) free(queue[--queue_count]);
   for (uint8_t node = 0; node < NODES; node++) free(memories[node]);
   return check_result("raft");

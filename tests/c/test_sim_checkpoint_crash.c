@@ -115,7 +115,7 @@ static void try_deaths(uint32_t replicas) {
 }
 
 /* What a bit was flipped in at the primary is taken from a backup; without one it is damage. */
-static void try_damage(uint32_t replicas) {
+static void try_corruption(uint32_t replicas) {
   dsm_sim_start(9);
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, 1, 4u << 20};
   fixture by = fixture_create(&shape);
@@ -203,8 +203,8 @@ static void try_without_pins(void) {
 
 int main(void) {
   for (uint32_t replicas = 1; replicas <= 3; replicas++) try_deaths(replicas);
-  try_damage(1);
-  try_damage(2);
+  try_corruption(1);
+  try_corruption(2);
   try_full();
   try_without_pins();
   CHECK(taker_deaths > 20);

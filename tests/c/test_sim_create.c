@@ -171,7 +171,7 @@ static void attach_and_leave(void) {
   if (cluster) dsm_cluster_unref(cluster);
 }
 
-static void test_damaged_before_attach(void) {
+static void test_corrupt_before_attach(void) {
   dsm_sim_start(4);
   fixture owner = fixture_create(&shape);
   dsm_cluster *cluster;
@@ -338,7 +338,7 @@ int main(void) {
   test_creation_without_memory();
   test_attach_without_memory();
   test_names();
-  test_damaged_before_attach();
+  test_corrupt_before_attach();
   test_owner_dies(false);
   test_owner_dies(true);
   return check_result("sim_create");

@@ -62,7 +62,7 @@ static void test_deferred_then_computed(void) {
   fixture_check_clean(&self);
 }
 
-static void test_damage_is_noticed_once_filled_in(void) {
+static void test_corruption_is_noticed_once_filled_in(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 99, BYTES), DSM_OK);
   dsm_read read = read_of(1);
   fill_all_checksums();
@@ -74,7 +74,7 @@ static void test_damage_is_noticed_once_filled_in(void) {
 }
 
 /* Unhashed: the window that stripe/fill_checksum.h names. The header is covered even then. */
-static void test_damage_before(void) {
+static void test_corruption_before(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 98, BYTES), DSM_OK);
   dsm_read read = read_of(1);
   value_of(&read)[100] ^= 1;
@@ -84,11 +84,11 @@ static void test_damage_before(void) {
   uint64_t shape_word = dsm_load_relaxed_u64(&object->shape);
   dsm_store_relaxed_u64(&object->shape, shape_word ^ 1ull << 40); /* another codec */
   fixture_key name;
-  dsm_read damaged;
+  dsm_read corrupt;
   fixture_key_make(&self, &name, 1);
-  CHECK_EQUAL(dsm_read_begin(&self.call, &name.key, &damaged), DSM_OK);
-  CHECK_EQUAL(copy(&damaged), DSM_OK);
-  CHECK(damaged.header.shape == shape_word); /* the backup's, which took its place */
+  CHECK_EQUAL(dsm_read_begin(&self.call, &name.key, &corrupt), DSM_OK);
+  CHECK_EQUAL(copy(&corrupt), DSM_OK);
+  CHECK(corrupt.header.shape == shape_word); /* the backup's, which took its place */
 }
 
 static void test_small_values_are_covered_at_once(void) {
@@ -143,8 +143,8 @@ int main(void) {
   dsm_sim_start(51);
   self = fixture_create(&shape);
   test_deferred_then_computed();
-  test_damage_is_noticed_once_filled_in();
-  test_damage_before();
+  test_corruption_is_noticed_once_filled_in();
+  test_corruption_before();
   test_small_values_are_covered_at_once();
   test_check_fills_in();
   test_no_pin_to_fill_in_with();

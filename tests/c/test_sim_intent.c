@@ -45,7 +45,7 @@ static void test_a_log_reads_its_own_stores(void) {
   CHECK_EQUAL(dsm_load_relaxed_u64(&log.intent->armed), 0);
 }
 
-static void test_a_damaged_word_fails_the_log(void) {
+static void test_a_corrupt_word_fails_the_log(void) {
   set_all(100);
   dsm_log log = make_log();
   dsm_log_set(&log, SEGMENT, word(0), 7);
@@ -116,8 +116,8 @@ static void test_every_flipped_bit_is_refused(void) {
   size_t words = (offsetof(dsm_intent_shm, entries) + WORDS * sizeof(dsm_intent_entry_shm)) / 8;
   for (size_t at = 0; at < words; at++) {
     for (unsigned bit = 0; bit < 64; bit += 7, bits++) {
-      dsm_atomic_u64 *damaged = (dsm_atomic_u64 *)(void *)armed_intent() + at;
-      dsm_store_relaxed_u64(damaged, dsm_load_relaxed_u64(damaged) ^ 1ull << bit);
+      dsm_atomic_u64 *corrupt = (dsm_atomic_u64 *)(void *)armed_intent() + at;
+      dsm_store_relaxed_u64(corrupt, dsm_load_relaxed_u64(corrupt) ^ 1ull << bit);
       refused += recover() == DSM_CORRUPT;
       CHECK_EQUAL(all_equal(100), WORDS);
     }
@@ -198,7 +198,7 @@ int main(void) {
   dsm_sim_start(12);
   self = fixture_create(&shape);
   test_a_log_reads_its_own_stores();
-  test_a_damaged_word_fails_the_log();
+  test_a_corrupt_word_fails_the_log();
   test_all_or_nothing();
   test_every_flipped_bit_is_refused();
   test_another_records_intent_is_refused();

@@ -145,7 +145,7 @@ static void no_version_comes_twice(void) {
 }
 
 /* A damaged object at the primary is taken from a backup; with no whole one, nothing is moved. */
-static void damage_is_not_copied(void) {
+static void corruption_is_not_copied(void) {
   fixture owner = begin(2);
   for (uint64_t key = 0; key < 5; key++)
     CHECK_EQUAL(fixture_put(&owner, key, 100 + key, 200), DSM_OK);
@@ -235,7 +235,7 @@ int main(void) {
   for (uint32_t replicas = 1; replicas <= 3; replicas++)
     for (uint64_t seed = 1; seed <= 4; seed++) random_moves(replicas, seed);
   no_version_comes_twice();
-  damage_is_not_copied();
+  corruption_is_not_copied();
   without_space();
   return check_result("sim_move");
 }

@@ -143,7 +143,7 @@ static void test_fewer_replicas(void) {
 }
 
 /* Counted anew, from what the primary holds. */
-static void test_a_damaged_count(void) {
+static void test_a_corrupt_count(void) {
   uint64_t length, before;
   CHECK_EQUAL(fixture_put(&self, 1, 1, 10), DSM_OK);
   CHECK_EQUAL(dsm_region_length(&self.call, self.region, &before), DSM_OK);
@@ -157,7 +157,7 @@ static void test_a_damaged_count(void) {
 }
 
 /* A record and the count of records are told by their copies. */
-static void test_a_damaged_record(void) {
+static void test_a_corrupt_record(void) {
   dsm_region_shm *record = dsm_space_region(self.call.space, self.region), intact = *record;
   dsm_atomic_u64 *count = &dsm_space_control(self.call.space)->region_count;
   uint64_t sound = dsm_load_relaxed_u64(count);
@@ -186,12 +186,12 @@ static void test_a_damaged_record(void) {
 int main(void) {
   dsm_sim_start(41);
   self = fixture_create(&shape);
-  test_a_damaged_record();
+  test_a_corrupt_record();
   test_settings();
   test_no_memory_for_its_counters();
   test_each_key_once();
   test_fewer_replicas();
-  test_a_damaged_count();
+  test_a_corrupt_count();
   test_names_and_numbers_are_limited();
   fixture_close(&self, true);
   dsm_sim_stop();

@@ -47,7 +47,7 @@ static bool try_death(void *context, unsigned at) {
   /* Both are there before the damage: an unlinked segment cannot be opened. */
   fixture next = crash_attach(CLUSTER, &next_pid), victim = crash_attach(CLUSTER, &victim_pid);
   self->by = &victim;
-  self->story->damage(&victim);
+  self->story->corruption(&victim);
   bool left = crash_jump(at, repair, self);
   snprintf(fixture_story, sizeof fixture_story, "%s, replication %u, point %u %s",
            self->story->name, self->replicas, at, crash_point_name());

@@ -99,7 +99,7 @@ static void test_random(uint64_t random, unsigned steps, uint64_t bytes_max, uns
   CHECK_EQUAL(dsm_arena_valid(&self.call, NODE, NULL, NULL), DSM_OK);
 }
 
-static void test_damage_is_refused(void) {
+static void test_corruption_is_refused(void) {
   take(64);
   uint64_t offset = out[0], slab_page = offset / DSM_ARENA_PAGE_BYTES;
   dsm_slab_shm *slab = (dsm_slab_shm *)(void *)extent_at(slab_page * DSM_ARENA_PAGE_BYTES);
@@ -134,7 +134,7 @@ int main(int argc, char **argv) {
   test_random(seed + 1, 6000, DSM_SLAB_BYTES_MAX, 500);
   test_random(seed + 2, 4000, 32, 700);
   test_random(seed + 3, 3000, 200, 20);
-  test_damage_is_refused();
+  test_corruption_is_refused();
   dsm_stripe_drop(&self.call, STRIPE, &route);
   fixture_check_clean(&self);
   fixture_close(&self, true);

@@ -303,7 +303,7 @@ static void test_borrowed_record_is_reused(void) {
 }
 
 /* Every word of a queue, one flipped bit at a time: told as damage or without effect. */
-static void test_damage(void) {
+static void test_corruption(void) {
   begin(10);
   dsm_sim_process_run(world.owner_pid);
   fixture *by = &world.owner;
@@ -431,7 +431,7 @@ int main(void) {
   test_naming();
   test_releasing();
   test_borrowed_record_is_reused();
-  test_damage();
+  test_corruption();
   test_slots_taken_anew();
   test_stopped_inside();
   test_counter();

@@ -74,7 +74,7 @@ static void test_tombstones_are_swept(void) {
 
 /* A table word that does not verify: the reader or writer who meets it makes the table anew from
  * the objects, which are still there. */
-static void test_a_damaged_table_word(void) {
+static void test_a_corrupt_table_word(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 1, 16), DSM_OK);
   dsm_route route;
   CHECK_EQUAL(dsm_stripe_take(&self.call, 0, &route), DSM_OK);
@@ -101,7 +101,7 @@ int main(void) {
   self = fixture_create(&shape);
   test_it_grows_and_goes();
   test_tombstones_are_swept();
-  test_a_damaged_table_word();
+  test_a_corrupt_table_word();
   fixture_close(&self, true);
   dsm_sim_stop();
   return check_result("sim_table");

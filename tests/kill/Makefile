@@ -15,12 +15,12 @@ SANITIZE := $(WARN) -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined 
 STEP := step_main.c step_change.c step_kill.c stage.c trace.c survivor.c world.c picture.c
 CORE_RELEASE := $(patsubst ../../csrc/%.c,$(BUILD)/release/%.o,$(CORE))
 
-DAMAGE := damage_main.c damage_cases.c damage_trial.c damage_mutate.c damage_map.c damage_world.c picture.c guard.c
+CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption_mutate.c corruption_map.c corruption_world.c picture.c guard.c
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
 .PHONY: all put cache corruption quick crash clean
-all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/damage
+all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/corruption
 
 put: $(BUILD)/step
 	$(BUILD)/step --quick
@@ -28,15 +28,15 @@ put: $(BUILD)/step
 cache: $(BUILD)/step_cache
 	$(BUILD)/step_cache --quick
 
-corruption: $(BUILD)/damage
-	$(BUILD)/damage --count 5000
+corruption: $(BUILD)/corruption
+	$(BUILD)/corruption --count 5000
 
 quick: cache corruption
 
 crash: all
 	$(BUILD)/step
 	$(BUILD)/step_cache
-	$(BUILD)/damage --count 100000
+	$(BUILD)/corruption --count 100000
 
 $(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
 	@mkdir -p $(@D)
@@ -52,8 +52,8 @@ $(BUILD)/sanitized/%.o: ../../csrc/%.c $(CORE_HEADERS)
 	@mkdir -p $(@D)
 	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS -c $< -o $@
 
-$(BUILD)/damage: $(DAMAGE) $(wildcard *.h) $(CORE_SANITIZED)
-	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS $(DAMAGE) $(CORE_SANITIZED) $(WRAP) -o $@ -lpthread -lm
+$(BUILD)/corruption: $(CORRUPTION) $(wildcard *.h) $(CORE_SANITIZED)
+	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS $(CORRUPTION) $(CORE_SANITIZED) $(WRAP) -o $@ -lpthread -lm
 
 clean:
 	rm -rf $(BUILD)

@@ -4,7 +4,7 @@
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/object/scan.h"
 #include "../../csrc/stripe/stripe.h"
-#include "damage_cases.h"
+#include "corruption_cases.h"
 
 /* A key's slot and object at its primary. */
 typedef struct place {
@@ -13,8 +13,8 @@ typedef struct place {
   dsm_found found;
 } place;
 
-static place find(const damage_world *world, dsm_call *call, uint32_t index) {
-  dsm_key key = damage_key(world, index);
+static place find(const corruption_world *world, dsm_call *call, uint32_t index) {
+  dsm_key key = corruption_key(world, index);
   place at = {.stripe = dsm_key_stripe(call->space, key.hash)};
   dsm_route route;
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, at.stripe));
@@ -28,27 +28,27 @@ static dsm_object_shm *object_of(const dsm_call *call, const place *at) {
   return dsm_object_at(call->space, at->node, at->found.offset);
 }
 
-static dsm_status remove_key(const damage_world *world, dsm_call *call, uint32_t index) {
+static dsm_status remove_key(const corruption_world *world, dsm_call *call, uint32_t index) {
   uint64_t version;
-  dsm_key key = damage_key(world, index);
+  dsm_key key = corruption_key(world, index);
   return dsm_delete(call, &key, (dsm_condition){2, DSM_ANY_VERSION}, &version);
 }
 
-static dsm_status look_up(const damage_world *world, dsm_call *call, uint32_t index) {
+static dsm_status look_up(const corruption_world *world, dsm_call *call, uint32_t index) {
   dsm_read read;
-  dsm_key key = damage_key(world, index);
+  dsm_key key = corruption_key(world, index);
   return dsm_read_begin(call, &key, &read);
 }
 
 /* True if all keys but one hold what the image says. */
-static bool others_hold(damage_world *world, dsm_call *call, uint32_t but) {
-  static uint8_t found[DAMAGE_VALUE_BYTES_MAX], wanted[DAMAGE_VALUE_BYTES_MAX];
-  for (uint32_t index = 0; index < DAMAGE_KEYS; index++) {
-    const damage_item *item = &world->images[0].items[index];
+static bool others_hold(corruption_world *world, dsm_call *call, uint32_t but) {
+  static uint8_t found[CORRUPTION_VALUE_BYTES_MAX], wanted[CORRUPTION_VALUE_BYTES_MAX];
+  for (uint32_t index = 0; index < CORRUPTION_KEYS; index++) {
+    const corruption_item *item = &world->images[0].items[index];
     dsm_read read;
-    dsm_key key = damage_key(world, index);
+    dsm_key key = corruption_key(world, index);
     if (index == but) continue;
-    damage_value(index, item, wanted);
+    corruption_value(index, item, wanted);
     if (dsm_read_begin(call, &key, &read) != DSM_OK || read.header.value_bytes != item->length ||
         dsm_read_copy(call, &read, found) != DSM_OK || memcmp(found, wanted, item->length) != 0)
       return false;
@@ -56,22 +56,22 @@ static bool others_hold(damage_world *world, dsm_call *call, uint32_t but) {
   return true;
 }
 
-static bool all_hold(damage_world *world, dsm_call *call) {
+static bool all_hold(corruption_world *world, dsm_call *call) {
   return others_hold(world, call, UINT32_MAX);
 }
 
 /* A zeroed slot in front of a key: put and delete of the key must not bring its old value back. */
-static const char *zeroed_slot(damage_world *world, dsm_call *call) {
-  for (uint32_t key = 0; key < DAMAGE_KEYS; key++) {
-    dsm_key name = damage_key(world, key);
+static const char *zeroed_slot(corruption_world *world, dsm_call *call) {
+  for (uint32_t key = 0; key < CORRUPTION_KEYS; key++) {
+    dsm_key name = corruption_key(world, key);
     dsm_table table;
     place at = find(world, call, key);
     if (dsm_table_read(call, at.node, at.stripe, &table) != DSM_OK) return "no table";
     dsm_atomic_u64 *home = &table.slots[dsm_slot_home(name.hash, table.capacity)];
     if (home == at.found.slot) continue; /* nothing lies before it */
     dsm_store_relaxed_u64(home, 0);
-    damage_item item = {true, 7, 64, 1};
-    if (damage_put(world, call, key, &item, DSM_ANY_VERSION) != DSM_OK) return "put refused";
+    corruption_item item = {true, 7, 64, 1};
+    if (corruption_put(world, call, key, &item, DSM_ANY_VERSION) != DSM_OK) return "put refused";
     if (remove_key(world, call, key) != DSM_OK) return "delete refused";
     return look_up(world, call, key) == DSM_NOT_FOUND ? NULL : "a deleted key came back";
   }
@@ -79,13 +79,13 @@ static const char *zeroed_slot(damage_world *world, dsm_call *call) {
 }
 
 /* A flipped bit in the flags of a small object: its slab, full of others, is not given away. */
-static const char *flag_of_a_neighbour(damage_world *world, dsm_call *call) {
+static const char *flag_of_a_neighbour(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
   dsm_store_relaxed_u64(&object->shape,
                         dsm_load_relaxed_u64(&object->shape) ^ (uint64_t)DSM_OBJECT_ALIGNED << 48);
-  damage_item item = {true, 7, 64, 1};
-  if (damage_put(world, call, 0, &item, DSM_ANY_VERSION) != DSM_OK)
+  corruption_item item = {true, 7, 64, 1};
+  if (corruption_put(world, call, 0, &item, DSM_ANY_VERSION) != DSM_OK)
     return "a put over the damaged object was refused";
   dsm_run run;
   if (dsm_run_read(call, at.node, at.found.offset / DSM_ARENA_PAGE_BYTES, &run) != DSM_OK ||
@@ -95,7 +95,7 @@ static const char *flag_of_a_neighbour(damage_world *world, dsm_call *call) {
 }
 
 /* A length of gigabytes is not believed. */
-static const char *long_length(damage_world *world, dsm_call *call) {
+static const char *long_length(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
   dsm_store_relaxed_u64(&object->shape, dsm_load_relaxed_u64(&object->shape) ^ 1ull << 17);
@@ -103,12 +103,12 @@ static const char *long_length(damage_world *world, dsm_call *call) {
 }
 
 /* A flipped bit in the length: a put over the object must not free its neighbours' memory. */
-static const char *length_over_neighbours(damage_world *world, dsm_call *call) {
+static const char *length_over_neighbours(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
   dsm_store_relaxed_u64(&object->shape, dsm_load_relaxed_u64(&object->shape) ^ 128);
-  damage_item item = {true, 7, 64, 1};
-  if (damage_put(world, call, 0, &item, DSM_ANY_VERSION) != DSM_OK) return "a put was refused";
+  corruption_item item = {true, 7, 64, 1};
+  if (corruption_put(world, call, 0, &item, DSM_ANY_VERSION) != DSM_OK) return "a put was refused";
   if (!others_hold(world, call, 0)) return "a put believed a damaged length";
   at = find(world, call, 0);
   object = object_of(call, &at);
@@ -118,15 +118,15 @@ static const char *length_over_neighbours(damage_world *world, dsm_call *call) {
 }
 
 /* A slot that names the run of an older value of its key, pinned and in limbo. */
-static const char *slot_to_limbo(damage_world *world, dsm_call *call) {
+static const char *slot_to_limbo(corruption_world *world, dsm_call *call) {
   place at = find(world, call, world->view_key);
-  dsm_key key = damage_key(world, world->view_key);
+  dsm_key key = corruption_key(world, world->view_key);
   dsm_store_relaxed_u64(at.found.slot, dsm_slot_make(world->view.offset, key.hash));
   return all_hold(world, call) ? NULL : "an older value was found";
 }
 
 /* A flipped bit in the region of an object must not hide the key from scans of its own region. */
-static const char *region_of_a_key(damage_world *world, dsm_call *call) {
+static const char *region_of_a_key(corruption_world *world, dsm_call *call) {
   static uint8_t buffer[16384];
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
@@ -142,12 +142,12 @@ static const char *region_of_a_key(damage_world *world, dsm_call *call) {
 
 /* add to an object whose codec was flipped, and a conditional put: both damage, not the caller's
  * mistake. */
-static const char *codec_of_a_counter(damage_world *world, dsm_call *call) {
+static const char *codec_of_a_counter(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 1);
   dsm_object_shm *object = object_of(call, &at);
   uint64_t version;
   int64_t result;
-  dsm_key key = damage_key(world, 1);
+  dsm_key key = corruption_key(world, 1);
   dsm_store_relaxed_u64(&object->shape, dsm_load_relaxed_u64(&object->shape) ^ 2ull << 40);
   if (dsm_add(call, &key, 1, 2, &result, &version) != DSM_OK)
     return "add blames the type of a damaged counter";
@@ -155,14 +155,14 @@ static const char *codec_of_a_counter(damage_world *world, dsm_call *call) {
   at = find(world, call, 1);
   object = object_of(call, &at);
   dsm_store_relaxed_u64(&object->version, dsm_load_relaxed_u64(&object->version) ^ 4);
-  damage_item item = {true, 7, 64, 1};
-  return damage_put(world, call, 1, &item, version) == DSM_OK
+  corruption_item item = {true, 7, 64, 1};
+  return corruption_put(world, call, 1, &item, version) == DSM_OK
              ? NULL
              : "a conditional put believes a damaged header";
 }
 
 /* A control segment's header that reads as one nobody has filled yet: the cluster is there. */
-static const char *zeroed_control(damage_world *world, dsm_call *call) {
+static const char *zeroed_control(corruption_world *world, dsm_call *call) {
   static const uint64_t lengths[] = {sizeof(uint64_t), offsetof(dsm_control_shm, registry)};
   const char *wrong = NULL;
   for (unsigned i = 0; i < sizeof lengths / sizeof *lengths && !wrong; i++) {
@@ -178,7 +178,7 @@ static const char *zeroed_control(damage_world *world, dsm_call *call) {
   return wrong;
 }
 
-const damage_case damage_cases[] = {
+const corruption_case corruption_cases[] = {
     {"a zeroed slot", zeroed_slot},
     {"the flags of an object", flag_of_a_neighbour},
     {"the length of an object", long_length},
@@ -188,4 +188,4 @@ const damage_case damage_cases[] = {
     {"the codec of a counter", codec_of_a_counter},
     {"a control header that is zero", zeroed_control},
 };
-const unsigned damage_case_count = sizeof damage_cases / sizeof *damage_cases;
+const unsigned corruption_case_count = sizeof corruption_cases / sizeof *corruption_cases;

@@ -13,7 +13,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "damage_cases.h"
+#include "corruption_cases.h"
 
 #define WORKERS_MAX 8u
 #define TRIAL_SECONDS_MAX 20u
@@ -32,8 +32,8 @@ typedef struct tally {
 } tally;
 
 /* Of this worker, for the report of a crash. */
-static damage_world world;
-static damage_trial trial;
+static corruption_world world;
+static corruption_trial trial;
 
 static void on_death(void) {
   char line[320];
@@ -60,11 +60,12 @@ static void restore_size(void) {
 static uint64_t run_cases(void) {
   uint64_t failed = 0;
   dsm_call call = dsm_call_make(&world.owner->space, 1000);
-  for (unsigned i = 0; i < damage_case_count; i++) {
+  for (unsigned i = 0; i < corruption_case_count; i++) {
     picture_lay(&world.images[0].bytes, &world.segments);
-    snprintf(trial.what, sizeof trial.what, "planned: %s", damage_cases[i].name);
-    const char *wrong = damage_cases[i].run(&world, &call);
-    if (wrong) fprintf(stderr, "WRONG: planned damage of %s: %s\n", damage_cases[i].name, wrong);
+    snprintf(trial.what, sizeof trial.what, "planned: %s", corruption_cases[i].name);
+    const char *wrong = corruption_cases[i].run(&world, &call);
+    if (wrong)
+      fprintf(stderr, "WRONG: planned damage of %s: %s\n", corruption_cases[i].name, wrong);
     failed += wrong != NULL;
   }
   return failed;
@@ -78,22 +79,22 @@ static void run_worker(unsigned worker, unsigned workers, uint64_t seed, uint64_
   __sanitizer_set_death_callback(on_death);
   snprintf(name, sizeof name, "damage-%d", (int)getpid());
   trial.seed = seed;
-  damage_world_open(&world, name, seed);
+  corruption_world_open(&world, name, seed);
   if (worker == 0 && only < 0) result->cases_failed = run_cases();
   for (uint64_t number = worker; number < count; number += workers) {
     if (only >= 0) number = (uint64_t)only;
     trial.number = number;
     trial.verbose = only >= 0;
     alarm(TRIAL_SECONDS_MAX);
-    damage_mutate(&world, &trial);
-    damage_outcome outcome = damage_run(&world, &trial);
+    corruption_mutate(&world, &trial);
+    corruption_outcome outcome = corruption_run(&world, &trial);
     if (trial.area == AREA_TRUNCATION) restore_size();
     result->outcomes[trial.area][outcome]++;
     result->done++;
     if (only >= 0) break;
   }
   alarm(0);
-  damage_world_close(&world);
+  corruption_world_close(&world);
 }
 
 static uint64_t print_tally(const tally *results, unsigned workers) {
@@ -107,7 +108,7 @@ static uint64_t print_tally(const tally *results, unsigned workers) {
     for (unsigned i = 0; i < OUTCOME_COUNT; i++) all[i] += row[i];
     const uint64_t *shown = area < AREA_COUNT ? row : all;
     printf("%-26s %10llu %10llu %10llu %10llu\n",
-           area < AREA_COUNT ? damage_area_names[area] : "all", (unsigned long long)shown[0],
+           area < AREA_COUNT ? corruption_area_names[area] : "all", (unsigned long long)shown[0],
            (unsigned long long)shown[1], (unsigned long long)shown[2],
            (unsigned long long)shown[3]);
   }
@@ -144,7 +145,7 @@ int main(int argc, char **argv) {
   }
   for (unsigned i = 0; i < workers; i++) done += results[i].done;
   uint64_t wrong = print_tally(results, workers) + results[0].cases_failed;
-  printf("%u planned cases, %llu failed\n", damage_case_count,
+  printf("%u planned cases, %llu failed\n", corruption_case_count,
          (unsigned long long)results[0].cases_failed);
   printf("%llu mutations, seed %llu, %llu workers ended early, %.1f s\n", (unsigned long long)done,
          (unsigned long long)seed, (unsigned long long)crashed,

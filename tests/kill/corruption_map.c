@@ -3,29 +3,29 @@
 
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/stripe/table.h"
-#include "damage.h"
+#include "corruption.h"
 
-const char *const damage_area_names[AREA_COUNT] = {
-#define DAMAGE_AREA_NAME(name, text) text,
-    DAMAGE_AREA_LIST(DAMAGE_AREA_NAME)
-#undef DAMAGE_AREA_NAME
+const char *const corruption_area_names[AREA_COUNT] = {
+#define CORRUPTION_AREA_NAME(name, text) text,
+    CORRUPTION_AREA_LIST(CORRUPTION_AREA_NAME)
+#undef CORRUPTION_AREA_NAME
 };
 
-static void append(damage_image *image, damage_area area, uint32_t segment, uint64_t offset,
+static void append(corruption_image *image, corruption_area area, uint32_t segment, uint64_t offset,
                    uint64_t bytes) {
   uint64_t at = image->areas[area].count++;
   if (at >= image->areas[area].capacity) {
     image->areas[area].capacity =
         image->areas[area].capacity ? image->areas[area].capacity * 2 : 16;
     image->areas[area].ranges =
-        realloc(image->areas[area].ranges, image->areas[area].capacity * sizeof(damage_range));
+        realloc(image->areas[area].ranges, image->areas[area].capacity * sizeof(corruption_range));
     if (!image->areas[area].ranges) give_up("out of memory");
   }
-  image->areas[area].ranges[at] = (damage_range){segment, offset, bytes};
+  image->areas[area].ranges[at] = (corruption_range){segment, offset, bytes};
 }
 
 /* The part of a record that is filled. Of an image with a dead writer the armed records only. */
-static void map_intent(const damage_world *self, damage_image *image, damage_area area,
+static void map_intent(const corruption_world *self, corruption_image *image, corruption_area area,
                        uint64_t offset) {
   const dsm_intent_shm *intent =
       (const dsm_intent_shm *)(const void *)(self->segments.segment[0].base + offset);
@@ -35,12 +35,13 @@ static void map_intent(const damage_world *self, damage_image *image, damage_are
     append(image, area, 0, offset, bytes);
 }
 
-static void map_control(const damage_world *self, damage_image *image) {
+static void map_control(const corruption_world *self, corruption_image *image) {
   const dsm_space *space = &self->owner->space;
   const dsm_layout *layout = &space->layout;
   append(image, AREA_CONTROL, 0, 0, offsetof(dsm_control_shm, registry) + sizeof(dsm_lock_shm));
   append(image, AREA_PARTICIPANTS, 0, layout->participants, 6 * sizeof(dsm_participant_shm));
-  append(image, AREA_REGIONS, 0, layout->regions, (DAMAGE_REGIONS + 1) * sizeof(dsm_region_shm));
+  append(image, AREA_REGIONS, 0, layout->regions,
+         (CORRUPTION_REGIONS + 1) * sizeof(dsm_region_shm));
   append(image, AREA_ROUTES, 0, layout->routes, space->stripe_count * 8);
   for (uint32_t i = 0; i < space->stripe_count; i++)
     append(image, AREA_LOCKS, 0, layout->locks + i * sizeof(dsm_lock_shm) + DSM_OS_MUTEX_BYTES,
@@ -52,12 +53,13 @@ static void map_control(const damage_world *self, damage_image *image) {
     map_intent(self, image, AREA_INTENTS, layout->intents + i * sizeof(dsm_intent_shm));
   for (uint32_t i = 0; i < space->node_count; i++)
     map_intent(self, image, AREA_ARENA_INTENTS, layout->arena_intents + i * sizeof(dsm_intent_shm));
-  append(image, AREA_COUNTS, 0, layout->region_counts, DAMAGE_REGIONS * space->stripe_count * 8);
+  append(image, AREA_COUNTS, 0, layout->region_counts,
+         CORRUPTION_REGIONS * space->stripe_count * 8);
   append(image, AREA_PINS, 0, layout->pins, 64);
 }
 
 typedef struct page_context {
-  damage_image *image;
+  corruption_image *image;
   uint32_t segment;
 } page_context;
 
@@ -76,7 +78,7 @@ static void map_run(void *context, uint64_t page, const dsm_run *run) {
   if (run->kind == DSM_RUN_LIMBO) append(self->image, AREA_LIMBO, self->segment, offset, bytes);
 }
 
-static void map_node(damage_world *self, damage_image *image, unsigned node) {
+static void map_node(corruption_world *self, corruption_image *image, unsigned node) {
   dsm_call call = dsm_call_make(&self->owner->space, 1000);
   const dsm_layout *layout = &self->owner->space.layout;
   page_context context = {image, node + 1};
@@ -93,7 +95,8 @@ static void map_node(damage_world *self, damage_image *image, unsigned node) {
 }
 
 /* The table of a copy, its objects, and the free extents between them. */
-static void map_sub(damage_world *self, damage_image *image, unsigned node, uint32_t stripe) {
+static void map_sub(corruption_world *self, corruption_image *image, unsigned node,
+                    uint32_t stripe) {
   dsm_space *space = &self->owner->space;
   dsm_call call = dsm_call_make(space, 1000);
   dsm_table table;
@@ -118,17 +121,17 @@ static void map_sub(damage_world *self, damage_image *image, unsigned node, uint
 
 /* What lies in the slabs and runs, from the calm image. Not the free pages if the dead writer's
  * value may lie there, not yet filled in: until then nobody notices damage to it. */
-static void copy_calm_areas(const damage_world *self, damage_image *image) {
+static void copy_calm_areas(const corruption_world *self, corruption_image *image) {
   for (unsigned area = AREA_SLAB; area < AREA_COUNT; area++) {
     if (area == AREA_FREE_PAGE && image->doubt.length >= DSM_LAZY_BYTES_MIN) continue;
     for (uint64_t i = 0; i < self->images[0].areas[area].count; i++) {
-      const damage_range *range = &self->images[0].areas[area].ranges[i];
-      append(image, (damage_area)area, range->segment, range->offset, range->bytes);
+      const corruption_range *range = &self->images[0].areas[area].ranges[i];
+      append(image, (corruption_area)area, range->segment, range->offset, range->bytes);
     }
   }
 }
 
-void damage_map(damage_world *self, damage_image *image) {
+void corruption_map(corruption_world *self, corruption_image *image) {
   map_control(self, image);
   for (unsigned node = 0; node < self->owner->space.node_count; node++) map_node(self, image, node);
   if (image->in_doubt >= 0) {

@@ -5,8 +5,8 @@
  * with a naive model: the right value, DSM_CORRUPT, or, for a damaged slot, a miss that check
  * finds. A trial is a function of (seed, number), so one can be repeated alone.
  */
-#ifndef DSM_TESTS_KILL_DAMAGE_H
-#define DSM_TESTS_KILL_DAMAGE_H
+#ifndef DSM_TESTS_KILL_CORRUPTION_H
+#define DSM_TESTS_KILL_CORRUPTION_H
 
 #include "../../csrc/node/cluster.h"
 #include "../../csrc/node/registry.h"
@@ -14,14 +14,14 @@
 #include "../../csrc/object/write.h"
 #include "picture.h"
 
-#define DAMAGE_KEYS 60u
-#define DAMAGE_ABSENT 12u /* further keys, absent at first */
-#define DAMAGE_KEYS_ALL (DAMAGE_KEYS + DAMAGE_ABSENT)
-#define DAMAGE_REGIONS 2u
-#define DAMAGE_IMAGES 6u
-#define DAMAGE_VALUE_BYTES_MAX 12000u
+#define CORRUPTION_KEYS 60u
+#define CORRUPTION_ABSENT 12u /* further keys, absent at first */
+#define CORRUPTION_KEYS_ALL (CORRUPTION_KEYS + CORRUPTION_ABSENT)
+#define CORRUPTION_REGIONS 2u
+#define CORRUPTION_IMAGES 6u
+#define CORRUPTION_VALUE_BYTES_MAX 12000u
 
-#define DAMAGE_AREA_LIST(X)                                                                        \
+#define CORRUPTION_AREA_LIST(X)                                                                    \
   X(CONTROL, "control header")                                                                     \
   X(PARTICIPANTS, "participants")                                                                  \
   X(REGIONS, "regions")                                                                            \
@@ -45,80 +45,80 @@
   X(LIMBO, "runs in limbo")                                                                        \
   X(TRUNCATION, "truncation before attach")
 
-typedef enum damage_area {
-#define DAMAGE_AREA_ENUM(name, text) AREA_##name,
-  DAMAGE_AREA_LIST(DAMAGE_AREA_ENUM)
-#undef DAMAGE_AREA_ENUM
+typedef enum corruption_area {
+#define CORRUPTION_AREA_ENUM(name, text) AREA_##name,
+  CORRUPTION_AREA_LIST(CORRUPTION_AREA_ENUM)
+#undef CORRUPTION_AREA_ENUM
       AREA_COUNT
-} damage_area;
+} corruption_area;
 
-typedef struct damage_item {
+typedef struct corruption_item {
   bool present;
   uint8_t codec;
   uint32_t length;
   int64_t tag; /* or the number that a counter holds */
-} damage_item;
+} corruption_item;
 
-typedef struct damage_range {
+typedef struct corruption_range {
   uint32_t segment;
   uint64_t offset, bytes;
-} damage_range;
+} corruption_range;
 
-typedef struct damage_image {
+typedef struct corruption_image {
   const char *name;
   picture bytes;
-  damage_item items[DAMAGE_KEYS_ALL];
+  corruption_item items[CORRUPTION_KEYS_ALL];
   int in_doubt; /* key whose writer was killed, or -1 */
-  damage_item doubt;
+  corruption_item doubt;
   struct {
-    damage_range *ranges;
+    corruption_range *ranges;
     uint64_t count, capacity;
   } areas[AREA_COUNT];
-} damage_image;
+} corruption_image;
 
 /* The cluster of one worker, attached before anything is damaged. */
-typedef struct damage_world {
+typedef struct corruption_world {
   dsm_cluster *owner;
   outside segments;
-  uint32_t regions[DAMAGE_REGIONS];
-  char keys[DAMAGE_KEYS_ALL][24];
+  uint32_t regions[CORRUPTION_REGIONS];
+  char keys[CORRUPTION_KEYS_ALL][24];
   dsm_read view; /* a pinned value that was overwritten since */
-  damage_item view_item;
+  corruption_item view_item;
   uint32_t view_key;
-  damage_image images[DAMAGE_IMAGES];
-} damage_world;
+  corruption_image images[CORRUPTION_IMAGES];
+} corruption_world;
 
-typedef enum damage_outcome {
+typedef enum corruption_outcome {
   OUTCOME_UNNOTICED, /* every operation gave the right value */
   OUTCOME_CORRUPT,   /* at least one was refused */
   OUTCOME_MISSED,    /* a key was missed, and check found it */
   OUTCOME_WRONG,     /* the rule is broken */
   OUTCOME_COUNT
-} damage_outcome;
+} corruption_outcome;
 
-typedef struct damage_trial {
+typedef struct corruption_trial {
   uint64_t seed, number, random;
   bool verbose;
-  damage_area area;
-  const damage_image *image;
+  corruption_area area;
+  const corruption_image *image;
   char what[160]; /* the mutation in words */
-} damage_trial;
+} corruption_trial;
 
-void damage_world_open(damage_world *self, const char *name, uint64_t seed);
-void damage_world_close(damage_world *self);
-dsm_key damage_key(const damage_world *self, uint32_t index);
-void damage_value(uint32_t index, const damage_item *item, uint8_t *out);
-dsm_status damage_put(const damage_world *self, dsm_call *call, uint32_t index,
-                      const damage_item *item, uint64_t if_version);
+void corruption_world_open(corruption_world *self, const char *name, uint64_t seed);
+void corruption_world_close(corruption_world *self);
+dsm_key corruption_key(const corruption_world *self, uint32_t index);
+void corruption_value(uint32_t index, const corruption_item *item, uint8_t *out);
+dsm_status corruption_put(const corruption_world *self, dsm_call *call, uint32_t index,
+                          const corruption_item *item, uint64_t if_version);
 
 /* Finds the byte ranges of each area in an image that has just been laid. */
-void damage_map(damage_world *self, damage_image *image);
+void corruption_map(corruption_world *self, corruption_image *image);
 
-uint64_t damage_random(damage_trial *trial);
+uint64_t corruption_random(corruption_trial *trial);
 /* Chooses image, area and change from the trial's number, lays the image and mutates it. */
-void damage_mutate(damage_world *self, damage_trial *trial);
-damage_outcome damage_run(damage_world *self, damage_trial *trial);
+void corruption_mutate(corruption_world *self, corruption_trial *trial);
+corruption_outcome corruption_run(corruption_world *self, corruption_trial *trial);
 
-extern const char *const damage_area_names[AREA_COUNT];
+extern const char *const corruption_area_names[AREA_COUNT];
 
 #endif

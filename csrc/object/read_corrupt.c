@@ -75,7 +75,7 @@ static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out
   return believed_absent(call, out);
 }
 
-static dsm_status damaged(dsm_call *call, const dsm_key *key, dsm_read *out) {
+static dsm_status handle_corruption(dsm_call *call, const dsm_key *key, dsm_read *out) {
   if (!(out->tried & DSM_READ_REPAIRED)) {
     dsm_call own = dsm_call_make(call->space, 0);
     out->tried |= DSM_READ_REPAIRED;
@@ -114,7 +114,7 @@ static bool way_is_odd(dsm_call *call, const dsm_key *key, const dsm_read *read)
 
 static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) {
   uint32_t pending = dsm_load_acquire_u32(&dsm_space_lock(call->space, out->stripe)->pending);
-  if (DSM_UNLIKELY(pending & DSM_PENDING_DAMAGE) && !(out->tried & DSM_READ_REPAIRED)) {
+  if (DSM_UNLIKELY(pending & DSM_PENDING_CORRUPTION) && !(out->tried & DSM_READ_REPAIRED)) {
     /* The next who takes the stripe repairs it; who repairs it just now is waited for. */
     bool sure, alone = copies_of(call->space, key, call->space->replicas, &sure) == 1;
     dsm_call own = dsm_call_make(call->space, alone ? TIMEOUT_MS : DSM_LOCK_SLICE_MS);
@@ -124,7 +124,7 @@ static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) 
   }
   bool odd = backup_has(call, key, out) || way_is_odd(call, key, out);
   if (!dsm_read_valid(call->space, out)) return DSM_RETRY;
-  if (DSM_UNLIKELY(odd)) return damaged(call, key, out);
+  if (DSM_UNLIKELY(odd)) return handle_corruption(call, key, out);
   return believed_absent(call, out);
 }
 
@@ -133,7 +133,7 @@ dsm_status dsm_read_doubted(dsm_call *call, const dsm_key *key, dsm_status statu
   status = status == DSM_OK ? read_absent(call, out) : DSM_CORRUPT;
   if (status == DSM_NOT_FOUND && out->header.codec != DSM_CODEC_ABSENT)
     return lost(call, out, "the object was lost with its last replica");
-  return status == DSM_CORRUPT ? damaged(call, key, out) : status;
+  return status == DSM_CORRUPT ? handle_corruption(call, key, out) : status;
 }
 
 dsm_status dsm_read_elsewhere(dsm_call *call, const dsm_key *key, dsm_read *read) {

@@ -14,15 +14,15 @@
 #include "../../csrc/object/check.h"
 #include "../../csrc/object/scan.h"
 #include "../../csrc/stripe/fill_checksum.h"
-#include "damage.h"
+#include "corruption.h"
 
 typedef struct run {
-  damage_world *world;
-  damage_trial *trial;
+  corruption_world *world;
+  corruption_trial *trial;
   dsm_call call;
-  damage_item items[DAMAGE_KEYS_ALL];
+  corruption_item items[CORRUPTION_KEYS_ALL];
   int in_doubt; /* key with two allowed items, or -1 */
-  damage_item doubt;
+  corruption_item doubt;
   uint64_t refused, missed;
   bool wrong;
 } run;
@@ -49,12 +49,12 @@ static void missed(run *self, uint32_t key) {
   if (self->trial->verbose) printf("  key %u missed\n", key);
 }
 
-static bool matches(uint32_t key, const damage_item *item, const dsm_header *header,
+static bool matches(uint32_t key, const corruption_item *item, const dsm_header *header,
                     const uint8_t *bytes) {
-  uint8_t wanted[DAMAGE_VALUE_BYTES_MAX];
+  uint8_t wanted[CORRUPTION_VALUE_BYTES_MAX];
   if (!item->present || header->value_bytes != item->length || header->codec != item->codec)
     return false;
-  damage_value(key, item, wanted);
+  corruption_value(key, item, wanted);
   return item->length == 0 || memcmp(bytes, wanted, item->length) == 0;
 }
 
@@ -71,12 +71,12 @@ static bool may_be_absent(const run *self, uint32_t key) {
 }
 
 static void get(run *self, dsm_call *call, uint32_t key) {
-  dsm_key name = damage_key(self->world, key);
+  dsm_key name = corruption_key(self->world, key);
   dsm_read read;
   dsm_status status = dsm_read_begin(call, &name, &read);
   for (int attempts = 0; status == DSM_OK; attempts++) {
     if (attempts > 4) wrong(self, "a read is offered damaged bytes again and again", key, status);
-    if (read.header.value_bytes > DAMAGE_VALUE_BYTES_MAX) {
+    if (read.header.value_bytes > CORRUPTION_VALUE_BYTES_MAX) {
       wrong(self, "get promises more bytes than any value has", key, status);
       return;
     }
@@ -95,22 +95,22 @@ static void get(run *self, dsm_call *call, uint32_t key) {
 }
 
 static void get_all(run *self, dsm_call *call) {
-  for (uint32_t key = 0; key < DAMAGE_KEYS_ALL; key++) get(self, call, key);
+  for (uint32_t key = 0; key < CORRUPTION_KEYS_ALL; key++) get(self, call, key);
 }
 
-static void changed(run *self, uint32_t key, const damage_item *now) {
+static void changed(run *self, uint32_t key, const corruption_item *now) {
   self->items[key] = *now;
   if (self->in_doubt == (int)key) self->in_doubt = -1;
 }
 
 static void put(run *self) {
   static const uint16_t lengths[] = {64, 8, 0, 300, 1500, 2300, 5000, 9000};
-  uint32_t key = (uint32_t)(damage_random(self->trial) % DAMAGE_KEYS_ALL);
-  damage_item now = {true, 7, lengths[damage_random(self->trial) % 8],
-                     (int64_t)(damage_random(self->trial) >> 20)};
-  bool absent_only = damage_random(self->trial) % 8 == 0;
+  uint32_t key = (uint32_t)(corruption_random(self->trial) % CORRUPTION_KEYS_ALL);
+  corruption_item now = {true, 7, lengths[corruption_random(self->trial) % 8],
+                         (int64_t)(corruption_random(self->trial) >> 20)};
+  bool absent_only = corruption_random(self->trial) % 8 == 0;
   dsm_status status =
-      damage_put(self->world, &self->call, key, &now, absent_only ? 0 : DSM_ANY_VERSION);
+      corruption_put(self->world, &self->call, key, &now, absent_only ? 0 : DSM_ANY_VERSION);
   if (status == DSM_OK && absent_only && !may_be_absent(self, key)) missed(self, key);
   if (status == DSM_OK) changed(self, key, &now);
   if (status == DSM_OK || refused(self, status)) return;
@@ -120,10 +120,10 @@ static void put(run *self) {
 }
 
 static void delete (run *self) {
-  uint32_t key = (uint32_t)(damage_random(self->trial) % DAMAGE_KEYS_ALL);
-  damage_item now = {.present = false};
+  uint32_t key = (uint32_t)(corruption_random(self->trial) % CORRUPTION_KEYS_ALL);
+  corruption_item now = {.present = false};
   uint64_t version;
-  dsm_key name = damage_key(self->world, key);
+  dsm_key name = corruption_key(self->world, key);
   dsm_status status = dsm_delete(&self->call, &name, (dsm_condition){2, DSM_ANY_VERSION}, &version);
   if (status == DSM_OK && !self->items[key].present && self->in_doubt != (int)key)
     wrong(self, "delete finds a key that is absent", key, status);
@@ -136,15 +136,15 @@ static void delete (run *self) {
 }
 
 static void add(run *self) {
-  uint32_t key = (uint32_t)(damage_random(self->trial) % DAMAGE_KEYS_ALL);
-  const damage_item *old = &self->items[key];
+  uint32_t key = (uint32_t)(corruption_random(self->trial) % CORRUPTION_KEYS_ALL);
+  const corruption_item *old = &self->items[key];
   bool counter = old->codec == DSM_CODEC_INT64 && old->length == 8;
   uint64_t version;
   int64_t result;
-  dsm_key name = damage_key(self->world, key);
+  dsm_key name = corruption_key(self->world, key);
   if (self->in_doubt == (int)key) return;
   dsm_status status = dsm_add(&self->call, &name, 7, 2, &result, &version);
-  damage_item now = {true, DSM_CODEC_INT64, 8, (old->present ? old->tag : 0) + 7};
+  corruption_item now = {true, DSM_CODEC_INT64, 8, (old->present ? old->tag : 0) + 7};
   if (status == DSM_OK && old->present && result == 7) {
     missed(self, key); /* a damaged slot: the counter begins anew */
     now.tag = 7;
@@ -157,7 +157,7 @@ static void add(run *self) {
 }
 
 static int key_named(const run *self, const uint8_t *bytes, uint64_t length) {
-  for (uint32_t key = 0; key < DAMAGE_KEYS_ALL; key++)
+  for (uint32_t key = 0; key < CORRUPTION_KEYS_ALL; key++)
     if (strlen(self->world->keys[key]) == length &&
         memcmp(self->world->keys[key], bytes, length) == 0)
       return (int)key;
@@ -166,8 +166,8 @@ static int key_named(const run *self, const uint8_t *bytes, uint64_t length) {
 
 static void scan(run *self) {
   static uint8_t buffer[16384];
-  bool seen[DAMAGE_KEYS_ALL] = {false}, complete = true;
-  uint32_t region = (uint32_t)(damage_random(self->trial) % DAMAGE_REGIONS);
+  bool seen[CORRUPTION_KEYS_ALL] = {false}, complete = true;
+  uint32_t region = (uint32_t)(corruption_random(self->trial) % CORRUPTION_REGIONS);
   for (uint32_t stripe = 0; stripe < self->call.space->stripe_count; stripe++) {
     uint64_t used;
     dsm_status status = dsm_scan_stripe(&self->call, (uint16_t)self->world->regions[region], stripe,
@@ -180,20 +180,20 @@ static void scan(run *self) {
       int key = key_named(self, buffer + at + 8, (uint32_t)word);
       at += 8 + (((uint32_t)word + 7ull) & ~7ull);
       if (key < 0 || seen[key] || (!self->items[key].present && self->in_doubt != key) ||
-          (uint32_t)key % DAMAGE_REGIONS != region)
+          (uint32_t)key % CORRUPTION_REGIONS != region)
         wrong(self, "scan gives a key that is not there, or twice", (uint32_t)key, status);
       else
         seen[key] = true;
     }
   }
-  for (uint32_t key = region; key < DAMAGE_KEYS_ALL && complete; key += DAMAGE_REGIONS)
+  for (uint32_t key = region; key < CORRUPTION_KEYS_ALL && complete; key += CORRUPTION_REGIONS)
     if (!seen[key] && !may_be_absent(self, key)) missed(self, key);
 }
 
 static void length(run *self) {
   uint64_t found, expected = 0;
-  uint32_t region = (uint32_t)(damage_random(self->trial) % DAMAGE_REGIONS);
-  for (uint32_t key = region; key < DAMAGE_KEYS_ALL; key += DAMAGE_REGIONS)
+  uint32_t region = (uint32_t)(corruption_random(self->trial) % CORRUPTION_REGIONS);
+  for (uint32_t key = region; key < CORRUPTION_KEYS_ALL; key += CORRUPTION_REGIONS)
     expected += self->items[key].present;
   dsm_status status = dsm_region_length(&self->call, self->world->regions[region], &found);
   if (status != DSM_OK && !refused(self, status)) wrong(self, "length", region, status);
@@ -206,7 +206,7 @@ static void length(run *self) {
 
 static void open_region(run *self) {
   char name[8];
-  uint32_t which = (uint32_t)(damage_random(self->trial) % (DAMAGE_REGIONS + 1)), found;
+  uint32_t which = (uint32_t)(corruption_random(self->trial) % (CORRUPTION_REGIONS + 1)), found;
   dsm_region_settings settings = {.replicas = 2, .allow_pickle = which}, actual;
   snprintf(name, sizeof name, "r%u", which);
   dsm_status status = dsm_region_open(&self->call, name, 2, &settings, true, &found, &actual);
@@ -216,8 +216,8 @@ static void open_region(run *self) {
 }
 
 static void pin(run *self) {
-  uint32_t key = 9 + 12 * (uint32_t)(damage_random(self->trial) % 5);
-  dsm_key name = damage_key(self->world, key);
+  uint32_t key = 9 + 12 * (uint32_t)(corruption_random(self->trial) % 5);
+  dsm_key name = corruption_key(self->world, key);
   dsm_read read;
   dsm_status status = dsm_read_begin(&self->call, &name, &read);
   bool found = status == DSM_OK;
@@ -285,18 +285,18 @@ static void attach(run *self) {
 
 /* What was pinned before the damage stays what it was, unless its own bytes or pins were hit. */
 static void check_view(run *self) {
-  uint8_t wanted[DAMAGE_VALUE_BYTES_MAX];
-  damage_area area = self->trial->area;
+  uint8_t wanted[CORRUPTION_VALUE_BYTES_MAX];
+  corruption_area area = self->trial->area;
   if (area == AREA_LIMBO || area == AREA_PINS || area == AREA_PARTICIPANTS || area == AREA_CONTROL)
     return;
-  damage_value(self->world->view_key, &self->world->view_item, wanted);
+  corruption_value(self->world->view_key, &self->world->view_item, wanted);
   if (memcmp(dsm_read_value(self->call.space, &self->world->view), wanted,
              self->world->view_item.length) != 0)
     wrong(self, "a pinned value was overwritten", self->world->view_key, DSM_OK);
 }
 
 static void one_operation(run *self) {
-  switch (damage_random(self->trial) % 16) {
+  switch (corruption_random(self->trial) % 16) {
   case 0:
   case 1:
   case 2:
@@ -336,11 +336,11 @@ static void one_operation(run *self) {
   }
 }
 
-static bool may_be_refused(const damage_trial *trial) {
+static bool may_be_refused(const corruption_trial *trial) {
   return trial->area == AREA_CONTROL || trial->area == AREA_PAGES || trial->area == AREA_TRUNCATION;
 }
 
-damage_outcome damage_run(damage_world *world, damage_trial *trial) {
+corruption_outcome corruption_run(corruption_world *world, corruption_trial *trial) {
   run self = {.world = world,
               .trial = trial,
               .in_doubt = trial->image->in_doubt,
@@ -352,7 +352,7 @@ damage_outcome damage_run(damage_world *world, damage_trial *trial) {
     attach(&self);
     return self.wrong ? OUTCOME_WRONG : self.refused ? OUTCOME_CORRUPT : OUTCOME_UNNOTICED;
   }
-  if (damage_random(trial) % 4 == 0) attach(&self);
+  if (corruption_random(trial) % 4 == 0) attach(&self);
   for (int i = 0; i < 10; i++) one_operation(&self);
   get_all(&self, &self.call);
   scan(&self);
