@@ -96,7 +96,7 @@ static dsm_status check_primary(repair *self) {
   return DSM_OK;
 }
 
-static dsm_status judge(repair *self) {
+static dsm_status assess_copies(repair *self) {
   dsm_array *array = &self->old;
   DSM_TRY(check_primary(self));
   self->fresh = array->lost | array->unnamed;
@@ -303,7 +303,7 @@ dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
     self.new = (dsm_array){.geometry = self.old.geometry, .number = next, .entry = entry};
     for (uint32_t i = 0; i < DSM_ARRAY_COPIES_MAX; i++) self.new.segments[i].handle = -1;
     dsm_array_lay_out(&self.new, &self.bytes);
-    status = judge(&self);
+    status = assess_copies(&self);
     if (status == DSM_OK) status = replace(&self);
   }
   if (status == DSM_NO_REPLICAS) dsm_array_note_lost(call->space, entry, number);

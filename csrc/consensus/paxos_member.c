@@ -89,7 +89,7 @@ static void remind(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_paxos_message chosen = {.kind = DSM_PAXOS_CHOSEN,
                               .from = member->replica,
-                              .to = dsm_everybody(member) & ~dsm_replica_bit(member->replica)};
+                              .to = dsm_all_members(member) & ~dsm_replica_bit(member->replica)};
   dsm_paxos_value_set(&chosen.value, &self->steps.latest, sizeof self->steps.latest);
   if (self->steps.latest.number) say(member, &chosen, 1);
   self->remind_us = now_us + REMIND_US;
@@ -131,7 +131,7 @@ static void step_down(dsm_member *member) {
   paxos_state *self = member->state;
   dsm_paxos_options options = self->latest.options;
   if (!self->latest.busy && !self->latest.stable) return;
-  dsm_register_init(&self->latest, dsm_everybody(member), &options);
+  dsm_register_init(&self->latest, dsm_all_members(member), &options);
   dsm_steps_yield(member, &self->steps);
 }
 
@@ -216,7 +216,7 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
   member->state = self;
   self->leader = DSM_GROUP_SIZE_MAX;
   dsm_status status = load(member, self);
-  dsm_register_init(&self->latest, dsm_everybody(member), &options);
+  dsm_register_init(&self->latest, dsm_all_members(member), &options);
   if (status != DSM_OK) {
     paxos_close(member);
     return status;

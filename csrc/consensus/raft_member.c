@@ -151,11 +151,11 @@ static void process_state(dsm_member *member, raft_state *self, uint64_t now_us)
   }
   dsm_member_show(member, state.term, leader);
   /* Not put off by what happens meanwhile, and at the same time in all groups. */
-  uint64_t beat_us = (now_us / (HEARTBEAT_US / 2) + 1) * (HEARTBEAT_US / 2);
+  uint64_t heartbeat_at_us = (now_us / (HEARTBEAT_US / 2) + 1) * (HEARTBEAT_US / 2);
   if (state.role != DSM_RAFT_LEADER)
     member->wake_us = state.election_at;
-  else if (member->wake_us <= now_us || member->wake_us > beat_us)
-    member->wake_us = beat_us;
+  else if (member->wake_us <= now_us || member->wake_us > heartbeat_at_us)
+    member->wake_us = heartbeat_at_us;
   if (self->fresh && member->replica == 0) member->wake_us = now_us + FRESH_US;
   if (self->lead_us && self->lead_us < member->wake_us) member->wake_us = self->lead_us;
 }

@@ -39,7 +39,7 @@ static inline uint64_t dsm_replica_bit(unsigned replica) {
   return UINT64_C(1) << replica;
 }
 
-static inline uint64_t dsm_everybody(const dsm_member *member) {
+static inline uint64_t dsm_all_members(const dsm_member *member) {
   return dsm_replica_bit(member->group.replica_count) - 1;
 }
 

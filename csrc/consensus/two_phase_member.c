@@ -172,7 +172,7 @@ static void begin(dsm_member *member, uint64_t now_us) {
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
     if (dsm_member_is_driven(member, replica)) replicas |= dsm_replica_bit(replica);
   replicas &= ~self->missed | dsm_replica_bit(member->replica);
-  if (!dsm_is_majority(member, replicas)) replicas = dsm_everybody(member);
+  if (!dsm_is_majority(member, replicas)) replicas = dsm_all_members(member);
   self->steps.lead = false;
   self->proposed = dsm_steps_next(member, &self->steps);
   uint64_t transaction =

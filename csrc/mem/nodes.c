@@ -285,9 +285,9 @@ static dsm_status follow(dsm_call *call) {
 
 dsm_status dsm_nodes_follow(dsm_call *call) {
   dsm_space *space = call->space;
-  uint32_t nobody = 0;
-  while (!dsm_cas_acq_rel_u32(&space->following, &nobody, 1)) {
-    nobody = 0;
+  uint32_t unclaimed = 0;
+  while (!dsm_cas_acq_rel_u32(&space->following, &unclaimed, 1)) {
+    unclaimed = 0;
     dsm_os_yield();
   }
   dsm_status status = follow(call);
@@ -307,8 +307,8 @@ static const dsm_os_segment *segment_with(const dsm_space *space, const uint8_t 
 
 dsm_status dsm_nodes_private(dsm_space *space, const uint8_t *bytes, uint64_t count,
                              uint8_t **out) {
-  uint32_t nobody = 0;
-  if (!dsm_cas_acq_rel_u32(&space->following, &nobody, 1)) return DSM_RETRY;
+  uint32_t unclaimed = 0;
+  if (!dsm_cas_acq_rel_u32(&space->following, &unclaimed, 1)) return DSM_RETRY;
   const dsm_os_segment *segment = segment_with(space, bytes);
   dsm_status status =
       segment ? dsm_os_private_open(segment, (uint64_t)(bytes - segment->base), count, out)

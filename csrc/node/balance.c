@@ -31,7 +31,7 @@ static dsm_status read_weights(dsm_call *call, uint32_t *weights) {
 
 static uint32_t list_length(const dsm_placement_list *list) {
   uint32_t count = 0;
-  while (count < DSM_REPLICAS_MAX && list->nodes[count] != DSM_PLACEMENT_NOBODY) count++;
+  while (count < DSM_REPLICAS_MAX && list->nodes[count] != DSM_PLACEMENT_NO_NODE) count++;
   return count;
 }
 
@@ -56,7 +56,7 @@ static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, 
   dsm_status status = lists && scratch ? DSM_OK : DSM_OS;
   *copies = 0;
   if (status == DSM_OK) {
-    memset(lists, DSM_PLACEMENT_NOBODY, space->stripe_count * sizeof *lists);
+    memset(lists, DSM_PLACEMENT_NO_NODE, space->stripe_count * sizeof *lists);
     if (!fresh) read_lists(space, lists);
     status = dsm_placement_plan(&placement, scratch, lists);
   }

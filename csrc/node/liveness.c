@@ -27,7 +27,7 @@ struct dsm_liveness {
   peer peers[PEERS];
 };
 
-static uint32_t beats_of(uint32_t silence_ms, uint32_t heartbeat_ms) {
+static uint32_t heartbeats_of(uint32_t silence_ms, uint32_t heartbeat_ms) {
   return (silence_ms + heartbeat_ms - 1) / heartbeat_ms;
 }
 
@@ -40,8 +40,8 @@ dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns) {
   dsm_observer_init(&self->observer, observer_us, HEALTH_MAX, now_ns / 1000u);
   self->options = (dsm_detector_options){
       .interval_us = period_us,
-      .missed_suspected = beats_of(chosen->suspect_ms, chosen->heartbeat_ms),
-      .missed_dead = beats_of(chosen->timeout_ms, chosen->heartbeat_ms),
+      .missed_suspected = heartbeats_of(chosen->suspect_ms, chosen->heartbeat_ms),
+      .missed_dead = heartbeats_of(chosen->timeout_ms, chosen->heartbeat_ms),
       .phi_suspected = chosen->phi_suspect_milli / 1000.0,
       .phi_dead = chosen->phi_dead_milli / 1000.0,
       .deviation_min_us = period_us / 2,
@@ -92,10 +92,10 @@ static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint
          now_ns < dsm_load_relaxed_u64(&slot->heartbeat_ns) + self->timeout_ns;
 }
 
-/* beat_us: the time of a new heartbeat, or 0 if there was none. */
-static void update(dsm_detector *detector, const dsm_local_health *health, uint64_t beat_us,
+/* heartbeat_at_us: the time of a new heartbeat, or 0 if there was none. */
+static void update(dsm_detector *detector, const dsm_local_health *health, uint64_t heartbeat_at_us,
                    uint64_t stall_us, uint64_t now_us) {
-  if (beat_us) dsm_detector_heartbeat(detector, detector->incarnation, beat_us);
+  if (heartbeat_at_us) dsm_detector_heartbeat(detector, detector->incarnation, heartbeat_at_us);
   if (stall_us) dsm_detector_forgive(detector, stall_us, now_us);
   dsm_detector_check(detector, health, now_us);
 }
@@ -114,10 +114,10 @@ void dsm_liveness_evaluate(dsm_liveness *liveness, const dsm_space *space, uint6
     /* A beat that is stored just now is seen at the next look: nobody is that close to dying. */
     uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns);
     dsm_detector *detector = &found->detector;
-    uint64_t beat_us = heartbeat_ns != found->heartbeat_ns ? heartbeat_ns / 1000u : 0;
+    uint64_t heartbeat_at_us = heartbeat_ns != found->heartbeat_ns ? heartbeat_ns / 1000u : 0;
     found->heartbeat_ns = heartbeat_ns;
-    update(detector, health, beat_us, stall_us, now_us);
-    if (liveness->accrues) update(&found->accrual, health, beat_us, stall_us, now_us);
+    update(detector, health, heartbeat_at_us, stall_us, now_us);
+    if (liveness->accrues) update(&found->accrual, health, heartbeat_at_us, stall_us, now_us);
     if (detector->state == DSM_PEER_ALIVE) liveness->calm[i] = (uint32_t)detector->incarnation;
   }
 }

@@ -49,7 +49,7 @@ static void handle_death(void *context, uint32_t participant, uint32_t incarnati
   if (ending == DSM_ENDING_OVER) dsm_background_worker_reap(self->worker, participant);
 }
 
-static void beat(struct dsm_service *self, uint64_t now_ns) {
+static void send_heartbeat(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   dsm_store_relaxed_u64(&slot->heartbeat_ns, now_ns);
@@ -125,7 +125,7 @@ static void run(void *argument) {
   dsm_registry_wake(space);
   do {
     uint64_t now_ns = dsm_os_monotonic_ns();
-    beat(self, now_ns);
+    send_heartbeat(self, now_ns);
     dsm_watch_refresh(&self->watch, space, handle_death, self);
     if (now_ns >= self->check_at_ns) check_peers(self, now_ns);
     replace(self, now_ns);
@@ -173,7 +173,7 @@ dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) {
       (node >= 0 && !self->follower))
     status = DSM_OS;
   /* From here on our silence means something, be it that the thread never comes to run. */
-  if (status == DSM_OK) beat(self, dsm_os_monotonic_ns());
+  if (status == DSM_OK) send_heartbeat(self, dsm_os_monotonic_ns());
   if (status == DSM_OK) status = dsm_os_thread_start(run, self, &self->thread);
   if (status != DSM_OK) {
     dispose(self);

@@ -107,9 +107,9 @@ static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns
   if (!dsm_os_process_reap(&next->process, &status)) return;
   if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
   next->process.pid = 0;
-  uint32_t vain = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
-  if (vain > BACK_OFF_DOUBLINGS) vain = BACK_OFF_DOUBLINGS;
-  next->start_at_ns = now_ns + (next->tries < PROMPT_TRIES ? 0 : BACK_OFF_NS << vain);
+  uint32_t failed_starts = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
+  if (failed_starts > BACK_OFF_DOUBLINGS) failed_starts = BACK_OFF_DOUBLINGS;
+  next->start_at_ns = now_ns + (next->tries < PROMPT_TRIES ? 0 : BACK_OFF_NS << failed_starts);
 }
 
 /* `texts` must live as long as the command is used. */

@@ -86,7 +86,7 @@ dsm_status dsm_detector_init(dsm_detector *detector, uint64_t incarnation,
   memset(detector, 0, sizeof *detector);
   detector->options = *options;
   detector->incarnation = incarnation;
-  detector->last_beat_us = now_us;
+  detector->last_heartbeat_us = now_us;
   if (!options->accrual) return DSM_OK;
   if (!(options->phi_suspected > 0) || !(options->phi_dead > options->phi_suspected) ||
       options->deviation_min_us == 0)
@@ -108,15 +108,15 @@ bool dsm_detector_heartbeat(dsm_detector *detector, uint64_t incarnation, uint64
   }
   if (detector->state == DSM_PEER_DEAD) return false;
   /* The silence that raised a suspicion is an outlier, not a sample. */
-  if (detector->options.accrual && was_alive && now_us > detector->last_beat_us)
-    dsm_phi_window_add(&detector->window, now_us - detector->last_beat_us);
-  if (now_us > detector->last_beat_us) detector->last_beat_us = now_us;
+  if (detector->options.accrual && was_alive && now_us > detector->last_heartbeat_us)
+    dsm_phi_window_add(&detector->window, now_us - detector->last_heartbeat_us);
+  if (now_us > detector->last_heartbeat_us) detector->last_heartbeat_us = now_us;
   detector->state = DSM_PEER_ALIVE;
   return !was_alive;
 }
 
 static uint64_t silence_us(const dsm_detector *detector, uint64_t now_us) {
-  return now_us > detector->last_beat_us ? now_us - detector->last_beat_us : 0;
+  return now_us > detector->last_heartbeat_us ? now_us - detector->last_heartbeat_us : 0;
 }
 
 double dsm_detector_phi(const dsm_detector *detector, const dsm_local_health *health,
@@ -150,5 +150,5 @@ bool dsm_detector_check(dsm_detector *detector, const dsm_local_health *health, 
 
 void dsm_detector_forgive(dsm_detector *detector, uint64_t stall_us, uint64_t now_us) {
   uint64_t quiet_us = silence_us(detector, now_us);
-  detector->last_beat_us += stall_us < quiet_us ? stall_us : quiet_us;
+  detector->last_heartbeat_us += stall_us < quiet_us ? stall_us : quiet_us;
 }

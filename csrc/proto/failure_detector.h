@@ -79,7 +79,7 @@ typedef struct dsm_detector {
   dsm_detector_options options;
   dsm_phi_window window;
   uint64_t incarnation;
-  uint64_t last_beat_us;
+  uint64_t last_heartbeat_us;
   dsm_peer_state state;
 } dsm_detector;
 

@@ -113,7 +113,7 @@ static void keep(plan *self) {
       for (uint32_t before = 0; before < place && good; before++)
         good = nodes[before] != nodes[place];
       if (!good)
-        nodes[place] = DSM_PLACEMENT_NOBODY;
+        nodes[place] = DSM_PLACEMENT_NO_NODE;
       else
         self->load[place][nodes[place]]++;
     }
@@ -123,7 +123,7 @@ static void keep(plan *self) {
 /* Returns the first node clockwise that is below its share, or else the least overloaded node. */
 static uint32_t choose(const plan *self, uint32_t stripe, uint32_t place) {
   const uint8_t *order = order_of(self, stripe);
-  uint32_t least = DSM_PLACEMENT_NOBODY;
+  uint32_t least = DSM_PLACEMENT_NO_NODE;
   uint64_t least_load = UINT64_MAX;
   for (uint32_t i = 0; i < self->usable; i++)
     if (self->load[place][order[i]] < self->high[order[i]] &&
@@ -143,7 +143,7 @@ static void fill(plan *self) {
   for (uint32_t place = 0; place < self->copies; place++)
     for (uint32_t stripe = 0; stripe < self->of->stripe_count; stripe++) {
       uint8_t *nodes = self->lists[stripe].nodes;
-      if (nodes[place] != DSM_PLACEMENT_NOBODY) continue;
+      if (nodes[place] != DSM_PLACEMENT_NO_NODE) continue;
       uint32_t node = choose(self, stripe, place);
       nodes[place] = (uint8_t)node;
       self->load[place][node]++;

@@ -30,7 +30,7 @@ enum {
   DSM_PLACEMENT_NODES_MAX = 63,
   DSM_PLACEMENT_COPIES_MAX = 5,
   DSM_PLACEMENT_VIRTUAL_NODES_MAX = 4096,
-  DSM_PLACEMENT_NOBODY = 0xFF,
+  DSM_PLACEMENT_NO_NODE = 0xFF,
 };
 
 /* The nodes of a stripe, primary first; NOBODY where there is none. */

@@ -67,7 +67,7 @@ static bool add_in_order(const dsm_op *record, const dsm_present *old, dsm_merge
   return say(out, DSM_OK, (uint64_t)out->total);
 }
 
-static bool judge(dsm_op *record, const dsm_present *old, dsm_merged *out) {
+static bool evaluate_conditions(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   uint64_t before = dsm_present_stamp(old), version = is_there(old) ? before : 0;
   if (before >= record->stamp) { /* it was applied already, and others perhaps after it */
     say(out, before == record->stamp ? DSM_OK : DSM_RETRY, before);
@@ -291,7 +291,7 @@ bool dsm_merge_record(const dsm_group *group, dsm_op *record, const dsm_present 
   dsm_sums_shm sums;
   out->siblings = NULL;
   out->outcome = DSM_OK;
-  if (dsm_group_ordered(group)) return judge(record, old, out);
+  if (dsm_group_ordered(group)) return evaluate_conditions(record, old, out);
   if (group->conflict == DSM_CONFLICT_SIBLINGS) return add_sibling(record, old, out);
   if (record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED ||
       dsm_present_sums(old, &sums))

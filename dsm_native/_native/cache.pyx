@@ -405,7 +405,7 @@ cdef class CacheCore:
         handle_ready(self.handle)
         return entry
 
-    cdef inline Verdict judge(self, const dsm_trailer_shm *trailer) noexcept:
+    cdef inline Verdict classify(self, const dsm_trailer_shm *trailer) noexcept:
         if trailer.holder_count:
             return UNDECIDED
         if dsm_entry_state(trailer) != DSM_ENTRY_UNKNOWN and self.is_fresh(trailer):
@@ -434,7 +434,7 @@ cdef class CacheCore:
             if (dsm_fast_read_valid(self.handle.space, &encoded, &found, buffer)
                     and dsm_entry_parse(dsm_fast_read_codec(&found), buffer, found.value_bytes,
                                         &parsed)):
-                verdict[0] = self.judge(&parsed.trailer)
+                verdict[0] = self.classify(&parsed.trailer)
                 if verdict[0] != HIT:
                     return MISSING
                 if parsed.trailer.codec == CODEC_BYTES:
@@ -444,7 +444,7 @@ cdef class CacheCore:
 
     cdef object look_up_slowly(self, const dsm_key *encoded, object key, Verdict *verdict):
         cdef Entry entry = self.read_entry(encoded, key)
-        verdict[0] = VACANT if entry is None else self.judge(&entry.parsed.trailer)
+        verdict[0] = VACANT if entry is None else self.classify(&entry.parsed.trailer)
         if verdict[0] != HIT:
             return MISSING
         value = entry.decode()
@@ -559,7 +559,7 @@ cdef class CacheCore:
                 or not has_view(parsed.trailer.codec)
                 or (parsed.trailer.codec == CODEC_PICKLE_BUFFERS
                     and not pickle_holds(parsed.value, parsed.value_bytes))
-                or self.judge(&parsed.trailer) != HIT):
+                or self.classify(&parsed.trailer) != HIT):
             return MISSING
         window = memoryview(pinned)[:parsed.value_bytes]
         if parsed.trailer.codec == CODEC_BYTES:

@@ -153,7 +153,7 @@ static void on_fault(void *context, const dsm_fault *problem) {
   ++*(unsigned *)context;
 }
 
-uint32_t array_story_judge(array_story *self, fixture *by, bool rescued) {
+uint32_t array_story_verify(array_story *self, fixture *by, bool rescued) {
   dsm_array array;
   unsigned problems = 0;
   uint64_t value = shown(self, by);

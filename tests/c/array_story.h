@@ -35,7 +35,7 @@ void array_story_act(array_story *self, fixture *by);
 void array_story_recover(array_story *self, fixture *by);
 /* Ends the test unless all is as before or as after (or as a survivor left it, if `rescued`), and a
  * survivor can go on. The number of segments that the array has. */
-uint32_t array_story_judge(array_story *self, fixture *by, bool rescued);
+uint32_t array_story_verify(array_story *self, fixture *by, bool rescued);
 /* Removes the array. */
 void array_story_end(fixture *by);
 /* For messages. */

@@ -69,7 +69,7 @@ static void require_shares(fixture *by, uint32_t replicas) {
                     "shares are even");
 }
 
-void balance_story_judge(fixture *by) {
+void balance_story_verify(fixture *by) {
   fixture_retire_dead(by);
   balance_story_complete(by, false);
   for (uint64_t key = 0; key < KEYS; key++) {

@@ -16,6 +16,6 @@ void balance_story_act(fixture *by);
 /* Goes on until everything is in its place. */
 void balance_story_complete(fixture *by, bool writes);
 /* The same, with the dead retired first; then ends the test unless all is as it must be. */
-void balance_story_judge(fixture *by);
+void balance_story_verify(fixture *by);
 
 #endif

@@ -82,7 +82,7 @@ void checkpoint_story_require_nothing_saved(fixture *by) {
   fixture_require(dsm_load_relaxed_u64(&snapshot->pin_count) == 0, "nothing is pinned");
 }
 
-void checkpoint_story_judge(fixture *by, bool retire) {
+void checkpoint_story_verify(fixture *by, bool retire) {
   item now[CUT_KEYS];
   if (retire) fixture_retire_dead(by);
   fixture_require(fixture_put(by, 8, 5555, 70000) == DSM_OK, "writes go on");

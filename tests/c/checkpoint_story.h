@@ -22,6 +22,6 @@ void checkpoint_story_inspect(fixture *by, item *items);
 void checkpoint_story_require_same(const item *found, const item *expected, const char *what);
 void checkpoint_story_require_nothing_saved(fixture *by);
 /* Takes the next checkpoint; then all keys are deleted, and nothing may be left. */
-void checkpoint_story_judge(fixture *by, bool retire);
+void checkpoint_story_verify(fixture *by, bool retire);
 
 #endif

@@ -40,7 +40,7 @@ static bool try_second_death(void *context, unsigned at) {
            at, crash_point_name());
   if (left) dsm_sim_process_kill(self->first_pid);
   dsm_sim_process_run(self->second_pid);
-  self->judge(self, &self->second, true);
+  self->verify_outcome(self, &self->second, true);
   fixture_story[story_length] = 0;
   return left;
 }
@@ -60,7 +60,7 @@ static bool try_death(void *context, unsigned at) {
     crash_second_deaths +=
         crash_each(1 + at % self->second_stride, self->second_stride, try_second_death, self);
   dsm_sim_process_run(self->first_pid);
-  self->judge(self, &self->first, false);
+  self->verify_outcome(self, &self->first, false);
   return left;
 }
 

@@ -31,7 +31,7 @@ struct crash_story {
   void (*act)(crash_story *self, fixture *victim);
   void (*recover)(crash_story *self, fixture *survivor);
   /* Ends the test unless all is as it must be; `rescued`: somebody has recovered before. */
-  void (*judge)(crash_story *self, fixture *survivor, bool rescued);
+  void (*verify_outcome)(crash_story *self, fixture *survivor, bool rescued);
 
   /* The skeleton's own: who takes part, which point the victim of now died at, and as whom. */
   fixture owner, victim, first, second;

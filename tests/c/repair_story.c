@@ -135,7 +135,7 @@ static uint32_t nodes_up(fixture *by) {
   return up;
 }
 
-void repair_story_judge(const repair_story *self, fixture *by) {
+void repair_story_verify(const repair_story *self, fixture *by) {
   require_keys(by, "reads are right at once");
   /* Reaping the dead raises an epoch that was about to be raised, as service threads do at once. */
   fixture_retire_dead(by);

@@ -34,6 +34,6 @@ fixture repair_story_begin(const repair_story *self, const char *cluster, uint32
 void repair_story_repair(const repair_story *self, fixture *by);
 /* Ends the test unless a survivor, who knows nothing, reads everything at once, and makes
  * everything good. */
-void repair_story_judge(const repair_story *self, fixture *by);
+void repair_story_verify(const repair_story *self, fixture *by);
 
 #endif

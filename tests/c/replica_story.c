@@ -70,7 +70,7 @@ void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *
   collect(&feed);
 }
 
-void replica_story_judge(const replica_kind *kind, const replica_tally *self, fixture *by) {
+void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by) {
   fixture_retire_dead(by);
   replica_fixture feed = replica_story_open(by, kind);
   replica_require_equal(&feed, KEYS);

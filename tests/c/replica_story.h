@@ -30,6 +30,6 @@ replica_fixture replica_story_open(fixture *by, const replica_kind *kind);
 /* Works at every seat, beginning with `from`. */
 void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from);
 /* Ends the test unless all is as it must be. */
-void replica_story_judge(const replica_kind *kind, const replica_tally *self, fixture *by);
+void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by);
 
 #endif

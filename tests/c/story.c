@@ -129,7 +129,7 @@ static item present_item(const story *self, fixture *by, const item *also) {
   return present;
 }
 
-void story_judge(const story *self, fixture *by, const item *also) {
+void story_verify(const story *self, fixture *by, const item *also) {
   /* A read takes no lock and repairs nothing; the next look is after the stripe was taken. */
   item unlocked = present_item(self, by, also);
   fixture_check_replicas(by, 0);
@@ -151,7 +151,7 @@ void story_judge(const story *self, fixture *by, const item *also) {
   fixture_require(item_equal(fixture_get(by, 0), fresh), "what is written afterwards is read");
 }
 
-void story_judge_empty(const story *self, fixture *by) {
+void story_verify_empty(const story *self, fixture *by) {
   dsm_status status = fixture_delete(by, 0);
   if (status != DSM_NOT_FOUND) must_be(status, DSM_OK, "delete the target");
   for (uint64_t key = 1; key <= self->others; key++)

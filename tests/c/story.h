@@ -33,8 +33,8 @@ void story_act(const story *self, fixture *by);
 dsm_status story_try(const story *self, fixture *by);
 /* Ends the test unless key 0 is before, after or (if not absent) `also`, whole and equal at all
  * replicas, the others are untouched, and the stripe can be written. */
-void story_judge(const story *self, fixture *by, const item *also);
+void story_verify(const story *self, fixture *by, const item *also);
 /* Everything is deleted: no page may be in use or in limbo, and check is clean. */
-void story_judge_empty(const story *self, fixture *by);
+void story_verify_empty(const story *self, fixture *by);
 
 #endif

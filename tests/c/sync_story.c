@@ -40,7 +40,7 @@ static void act_take_and_release(sync_world *world) {
   must(dsm_sync_lock_release(&world->victim.call, &world->sync, 7) == DSM_OK, "released");
 }
 
-static void judge_taken(sync_world *world, fixture *by, const char *last) {
+static void verify_taken(sync_world *world, fixture *by, const char *last) {
   bool died;
   must(take(world, by, &died) == DSM_OK, "the lock of the dead is taken");
   must(died == !is(last, "sync.lock.released"), "and its death is told");
@@ -48,7 +48,7 @@ static void judge_taken(sync_world *world, fixture *by, const char *last) {
   must(take(world, by, &died) == DSM_OK && !died, "the next owner is told nothing");
 }
 
-static void judge_released(sync_world *world, fixture *by, const char *last) {
+static void verify_released(sync_world *world, fixture *by, const char *last) {
   bool died;
   must(take(world, by, &died) == DSM_OK, "the lock is taken");
   must(died == is(last, "sync.lock.taken"), "a death is told if it was in between");
@@ -71,12 +71,12 @@ static uint32_t drain(sync_world *world, fixture *by) {
   return taken;
 }
 
-static void judge_two_permits(sync_world *world, fixture *by, const char *last) {
+static void verify_two_permits(sync_world *world, fixture *by, const char *last) {
   (void)last;
   must(drain(world, by) == 2, "the permits of the dead are back");
 }
 
-static void judge_released_more(sync_world *world, fixture *by, const char *last) {
+static void verify_released_more(sync_world *world, fixture *by, const char *last) {
   uint32_t permits = drain(world, by);
   bool before = is(last, "lock.taken");
   must(permits == (before ? 2 : 4), "the addition happened as a whole or not at all");
@@ -116,19 +116,19 @@ static void act_begin_and_pass(sync_world *world) {
   must(dsm_sync_barrier_pass(&world->victim.call, &world->sync, generation) == DSM_OK, "passed");
 }
 
-static void judge_ended(sync_world *world, fixture *by, const char *last) {
+static void verify_ended(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_barrier_poll(&by->call, &world->sync, world->number);
   must(status != DSM_RETRY || is(last, "lock.taken") || is(last, "sync.barrier.acting"),
        "nobody waits for the dead, unless they had not arrived");
 }
 
-static void judge_not_passed(sync_world *world, fixture *by, const char *last) {
+static void verify_not_passed(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_barrier_poll(&by->call, &world->sync, world->number);
   must(status != DSM_OK, "nobody goes on before the action is done");
-  judge_ended(world, by, last);
+  verify_ended(world, by, last);
 }
 
-static void judge_passed(sync_world *world, fixture *by, const char *last) {
+static void verify_passed(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_barrier_poll(&by->call, &world->sync, world->number);
   if (is(last, "lock.taken"))
     must(status == DSM_RETRY, "who never arrived is no party");
@@ -136,7 +136,7 @@ static void judge_passed(sync_world *world, fixture *by, const char *last) {
     must(status != DSM_RETRY, "nobody waits for the dead");
 }
 
-static void judge_broken(sync_world *world, fixture *by, const char *last) {
+static void verify_broken(sync_world *world, fixture *by, const char *last) {
   uint32_t index;
   dsm_status status =
       dsm_sync_barrier_arrive(&by->call, &world->sync, false, &index, &world->number);
@@ -166,7 +166,7 @@ static void act_leave(sync_world *world) {
   must(dsm_sync_condition_leave(&world->victim.call, &world->sync, 0) == DSM_OK, "left, notified");
 }
 
-static void judge_passed_on(sync_world *world, fixture *by, const char *last) {
+static void verify_passed_on(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_condition_poll(&by->call, &world->sync, world->number);
   must(status == (is(last, "lock.taken") ? DSM_OK : DSM_RETRY),
        "a notification that nobody took goes to the next");
@@ -182,7 +182,7 @@ static void prepare_enlisted(sync_world *world) {
        "enlisted");
 }
 
-static void judge_notified(sync_world *world, fixture *by, const char *last) {
+static void verify_notified(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_condition_poll(&by->call, &world->sync, world->number);
   must(status == (is(last, "lock.taken") ? DSM_RETRY : DSM_OK), "notified or not");
   sync_story_run_as(world->owner_pid);
@@ -196,7 +196,7 @@ static void act_set(sync_world *world) {
   must(dsm_sync_event_change(&world->victim.call, &world->sync, true) == DSM_OK, "set");
 }
 
-static void judge_set(sync_world *world, fixture *by, const char *last) {
+static void verify_set(sync_world *world, fixture *by, const char *last) {
   uint64_t word;
   (void)last;
   must(dsm_sync_event_read(&by->call, &world->sync, &word) == DSM_OK && word & 1, "it is set");
@@ -367,27 +367,27 @@ static bool is_committed(const char *last) {
          is(last, "lock.drop");
 }
 
-static void judge_long_put(sync_world *world, fixture *by, const char *last) {
+static void verify_long_put(sync_world *world, fixture *by, const char *last) {
   expect_long(world, by, 0, STORY_ITEMS + is_committed(last));
 }
 
-static void judge_long_got(sync_world *world, fixture *by, const char *last) {
+static void verify_long_got(sync_world *world, fixture *by, const char *last) {
   expect_long(world, by, is_committed(last), STORY_ITEMS);
 }
 
-static void judge_put(sync_world *world, fixture *by, const char *last) {
+static void verify_put(sync_world *world, fixture *by, const char *last) {
   uint32_t times, end = take_all(world, by, 0, &times);
   bool before = last && !is(last, "lock.drop");
   must(end == STORY_ITEMS + !before, "the item was put, or it was not");
 }
 
-static void judge_got(sync_world *world, fixture *by, const char *last) {
+static void verify_got(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   bool before = last && !is(last, "lock.drop");
   must(take_all(world, by, !before, &times) == STORY_ITEMS, "one item at most went with the dead");
 }
 
-static void judge_delivered_again(sync_world *world, fixture *by, const char *last) {
+static void verify_delivered_again(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   bool before = last && !is(last, "sync.queue.taken") && !is(last, "lock.drop");
   must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
@@ -395,7 +395,7 @@ static void judge_delivered_again(sync_world *world, fixture *by, const char *la
 }
 
 /* "lock.taken" is met twice: before the get and before the acknowledgement; both lose nothing. */
-static void judge_acknowledged(sync_world *world, fixture *by, const char *last) {
+static void verify_acknowledged(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   dsm_sync_queue_counts counts;
   must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
@@ -405,50 +405,52 @@ static void judge_acknowledged(sync_world *world, fixture *by, const char *last)
   must(take_all(world, by, gone, &times) == STORY_ITEMS, "no other item is lost");
 }
 
-static void judge_all_there(sync_world *world, fixture *by, const char *last) {
+static void verify_all_there(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   (void)last;
   must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
 }
 
-static void judge_open_places(sync_world *world, fixture *by, const char *last) {
+static void verify_open_places(sync_world *world, fixture *by, const char *last) {
   for (uint32_t i = 0; i < 110; i++) acknowledge(world, by, &world->open_items[i]); /* or it was */
-  judge_all_there(world, by, last);
+  verify_all_there(world, by, last);
 }
 
-#define STORY(name, kind, a, b, prepare, act, judge)                                               \
-  { name, DSM_SYNC_##kind, {a, b}, prepare, act, judge }
+#define STORY(name, kind, a, b, prepare, act, verify_outcome)                                      \
+  { name, DSM_SYNC_##kind, {a, b}, prepare, act, verify_outcome }
 
 const sync_story sync_stories[] = {
-    STORY("lock is taken", LOCK, 0, 0, NULL, act_take, judge_taken),
-    STORY("lock is given back", LOCK, 0, 0, NULL, act_take_and_release, judge_released),
-    STORY("permit is taken", SEMAPHORE, 2, 0, NULL, act_acquire, judge_two_permits),
-    STORY("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more, judge_released_more),
-    STORY("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, judge_passed),
-    STORY("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, judge_not_passed),
+    STORY("lock is taken", LOCK, 0, 0, NULL, act_take, verify_taken),
+    STORY("lock is given back", LOCK, 0, 0, NULL, act_take_and_release, verify_released),
+    STORY("permit is taken", SEMAPHORE, 2, 0, NULL, act_acquire, verify_two_permits),
+    STORY("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more,
+          verify_released_more),
+    STORY("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
+    STORY("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
     STORY("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,
-          judge_ended),
-    STORY("first party arrives", BARRIER, 2, 0, NULL, act_arrive, judge_broken),
-    STORY("notified one leaves", CONDITION, 0, 0, prepare_notified, act_leave, judge_passed_on),
-    STORY("one is notified", CONDITION, 0, 0, prepare_enlisted, act_notify, judge_notified),
-    STORY("event is set", EVENT, 0, 0, NULL, act_set, judge_set),
-    STORY("item is put", QUEUE, 4, 0, prepare_items, act_put, judge_put),
-    STORY("item is got", QUEUE, 4, 0, prepare_items, act_get, judge_got),
-    STORY("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, judge_put),
-    STORY("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, judge_put),
-    STORY("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get, judge_got),
-    STORY("long item is put", QUEUE, 4, 0, prepare_long_put, act_put_long, judge_long_put),
-    STORY("long item is got", QUEUE, 4, 0, prepare_long_get, act_get, judge_long_got),
+          verify_ended),
+    STORY("first party arrives", BARRIER, 2, 0, NULL, act_arrive, verify_broken),
+    STORY("notified one leaves", CONDITION, 0, 0, prepare_notified, act_leave, verify_passed_on),
+    STORY("one is notified", CONDITION, 0, 0, prepare_enlisted, act_notify, verify_notified),
+    STORY("event is set", EVENT, 0, 0, NULL, act_set, verify_set),
+    STORY("item is put", QUEUE, 4, 0, prepare_items, act_put, verify_put),
+    STORY("item is got", QUEUE, 4, 0, prepare_items, act_get, verify_got),
+    STORY("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, verify_put),
+    STORY("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, verify_put),
+    STORY("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get, verify_got),
+    STORY("long item is put", QUEUE, 4, 0, prepare_long_put, act_put_long, verify_long_put),
+    STORY("long item is got", QUEUE, 4, 0, prepare_long_get, act_get, verify_long_got),
     STORY("item is taken from the next block", QUEUE, 4, 1, prepare_next_block, act_get,
-          judge_delivered_again),
-    STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, judge_delivered_again),
+          verify_delivered_again),
+    STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, verify_delivered_again),
     STORY("item is acknowledged", QUEUE, 4, 1, prepare_items, act_get_and_acknowledge,
-          judge_acknowledged),
+          verify_acknowledged),
     STORY("item is taken, all places in use", QUEUE, 4, 1, prepare_full_places, act_get,
-          judge_open_places),
+          verify_open_places),
     STORY("last place is freed", QUEUE, 4, 1, prepare_last_place, act_close_last,
-          judge_open_places),
-    STORY("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back, judge_all_there),
+          verify_open_places),
+    STORY("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back,
+          verify_all_there),
 };
 const unsigned sync_story_count = sizeof sync_stories / sizeof *sync_stories;
 

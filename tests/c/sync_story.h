@@ -28,7 +28,7 @@ typedef struct sync_story {
   void (*act)(sync_world *);     /* the victim */
   /* By a survivor, once the victim is reaped. `last` is the name of the point it died at, or NULL
    * if it lived to the end of its act and died then. */
-  void (*judge)(sync_world *, fixture *by, const char *last);
+  void (*verify_outcome)(sync_world *, fixture *by, const char *last);
 } sync_story;
 
 /* How a story lets another process act: by the simulated kernel, or not at all. */

@@ -76,7 +76,7 @@ void tale_begin(const tale *self, fixture *by, workspace *work) {
   fixture_require(tale_bring(by, work, self->before) == DSM_OK, "what is before");
 }
 
-void tale_judge(const tale *self, fixture *by, workspace *work) {
+void tale_verify(const tale *self, fixture *by, workspace *work) {
   uint64_t length, expected = self->others;
   /* Locks first: readers may see a commit half-way until its stripes are repaired. */
   for (uint32_t at = 0; at < TALE_KEYS; at++) fixture_check_replicas(by, at);
@@ -94,7 +94,7 @@ void tale_judge(const tale *self, fixture *by, workspace *work) {
                     "the other keys are untouched");
 }
 
-void tale_judge_empty(const tale *self, fixture *by) {
+void tale_verify_empty(const tale *self, fixture *by) {
   for (uint64_t key = 0; key < TALE_KEYS + self->others; key++) fixture_delete(by, key);
   fixture_require(fixture_limbo_pages(by) == 0, "nothing stays in limbo");
   fixture_require(fixture_used_pages(by) == 0, "no page is lost");

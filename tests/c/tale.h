@@ -40,8 +40,8 @@ bool tale_holds(fixture *by, const item *wanted);
 void tale_begin(const tale *self, fixture *by, workspace *work);
 /* Ends the test unless all keys are as before or all as after, equal at all replicas, nothing else
  * is touched, and the stripes can be committed to. */
-void tale_judge(const tale *self, fixture *by, workspace *work);
+void tale_verify(const tale *self, fixture *by, workspace *work);
 /* Everything is deleted: no page may be in use or in limbo, and check is clean. */
-void tale_judge_empty(const tale *self, fixture *by);
+void tale_verify_empty(const tale *self, fixture *by);
 
 #endif

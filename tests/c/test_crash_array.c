@@ -30,7 +30,7 @@ static void try_story(array_story *story) {
     killed = crash_child_killed(crash_child_start(at, cluster_name, act, story));
     deaths += killed;
     if (at % 2) fixture_retire_dead(&owner);
-    array_story_judge(story, &owner, false);
+    array_story_verify(story, &owner, false);
     array_story_end(&owner);
     fixture_retire_dead(&owner);
   }

@@ -36,7 +36,7 @@ static bool try_death(uint32_t replicas, unsigned at) {
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, go_on, NULL));
     crash_child_describe(second);
   }
-  balance_story_judge(&owner);
+  balance_story_verify(&owner);
   fixture_close(&owner, true);
   crash_child_require_nothing_left(cluster_name);
   return killed;

@@ -43,7 +43,7 @@ static bool try_taker(fixture *by, unsigned at) {
     crash_child_describe(second);
   }
   checkpoint_story_change(by, at % STEPS);
-  checkpoint_story_judge(by, at % 3 == 0);
+  checkpoint_story_verify(by, at % 3 == 0);
   return killed;
 }
 
@@ -65,7 +65,7 @@ static bool try_writer(fixture *by, unsigned at) {
   cut_close(&taken, by);
   checkpoint_story_require_same(taken.sink.items, expected,
                                 "the checkpoint is the instant of its cut");
-  checkpoint_story_judge(by, at % 3 == 0);
+  checkpoint_story_verify(by, at % 3 == 0);
   return killed;
 }
 

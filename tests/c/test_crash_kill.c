@@ -54,7 +54,7 @@ static bool try_death(const story *story, fixture *by, unsigned at) {
   if (killed_ns) survive(story, by, killed_ns);
   bool killed = crash_child_killed(child);
   if (at % 3 == 0) fixture_retire_dead(by);
-  story_judge(story, by, &rescue);
+  story_verify(story, by, &rescue);
   fixture_retire_dead(by);
   story_rewind(story, by);
   return killed;
@@ -68,7 +68,7 @@ static void try_story(const story *story, uint32_t replicas) {
              story->name, replicas, at);
     killed = try_death(story, &owner, at);
   }
-  story_judge_empty(story, &owner);
+  story_verify_empty(story, &owner);
   fixture_close(&owner, true);
 }
 

@@ -39,7 +39,7 @@ static bool try_death(const repair_story *story, uint32_t replicas, unsigned at)
     second_deaths += crash_child_killed(crash_child_fork(second, &owner, go_on, (void *)story));
     crash_child_describe(second);
   }
-  repair_story_judge(story, &owner);
+  repair_story_verify(story, &owner);
   fixture_close(&owner, true);
   crash_child_require_nothing_left(cluster_name);
   return killed;

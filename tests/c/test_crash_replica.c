@@ -29,7 +29,7 @@ static bool try_death(const replica_kind *kind, unsigned at) {
   /* The fixture's requests to an agreed region wait for no lock, not for a dying one's either. */
   if (at % 2 && !kind->uses_consensus) replica_story_work(kind, tally, &owner, 1);
   bool killed = crash_child_killed(child);
-  replica_story_judge(kind, tally, &owner);
+  replica_story_verify(kind, tally, &owner);
   fixture_close(&owner, true);
   return killed;
 }

@@ -72,7 +72,7 @@ static bool try_death(const sync_story *story, unsigned at, bool by_registry) {
     fixture_retire_dead(&owner);
   else
     fixture_require(dsm_sync_watch(&owner.call, &world->sync) == DSM_OK, "a waiter reaps");
-  story->judge(world, &owner, last);
+  story->verify_outcome(world, &owner, last);
   fixture_close(&owner, true);
   deaths++;
   return last != NULL;

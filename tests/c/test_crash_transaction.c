@@ -22,7 +22,7 @@ static bool try_death(const tale *tale, fixture *by, unsigned at) {
   pid_t child = crash_child_start(at, cluster_name, act, (void *)tale);
   crash_child_dies(child);
   if (at % 2) fixture_retire_dead(by);
-  tale_judge(tale, by, &work);
+  tale_verify(tale, by, &work);
   bool killed = crash_child_killed(child);
   fixture_retire_dead(by);
   fixture_require(tale_bring(by, &work, tale->before) == DSM_OK, "go back");
@@ -43,7 +43,7 @@ int main(void) {
                  tales[i].name, replicas, at);
         killed = try_death(&tales[i], &owner, at);
       }
-      tale_judge_empty(&tales[i], &owner);
+      tale_verify_empty(&tales[i], &owner);
       fixture_close(&owner, true);
     }
   CHECK(deaths > 100);

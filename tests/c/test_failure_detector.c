@@ -82,7 +82,7 @@ static void states_take_allowed_steps_only(const dsm_detector_options *options) 
       break;
     case 2:
       dsm_detector_forgive(&detector, dsm_observer_tick(&observer, now_us), now_us);
-      DSM_ASSERT(detector.last_beat_us <= now_us);
+      DSM_ASSERT(detector.last_heartbeat_us <= now_us);
       break;
     default:
       if (dice(40) == 0) now_us += 20000; /* a silence */

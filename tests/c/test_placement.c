@@ -57,7 +57,7 @@ static void check_lists(uint32_t stripes, uint32_t copies) {
     for (uint32_t place = 0; place < DSM_PLACEMENT_COPIES_MAX; place++) {
       uint8_t node = lists[stripe].nodes[place];
       if (place >= wanted) {
-        CHECK_EQUAL(node, DSM_PLACEMENT_NOBODY);
+        CHECK_EQUAL(node, DSM_PLACEMENT_NO_NODE);
         continue;
       }
       CHECK(node < NODES && weights[node] > 0);
@@ -139,7 +139,7 @@ static void holes_are_filled(void) {
   plan(512, 2, 160);
   lists[7].nodes[0] = lists[7].nodes[1];
   lists[8].nodes[1] = 200;
-  lists[9].nodes[0] = DSM_PLACEMENT_NOBODY;
+  lists[9].nodes[0] = DSM_PLACEMENT_NO_NODE;
   plan(512, 2, 160);
   check_lists(512, 2);
   CHECK_EQUAL(copies_created(512, 2) <= 4, 1);

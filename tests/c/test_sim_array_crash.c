@@ -19,8 +19,8 @@ static void recover(crash_story *self, fixture *survivor) {
   array_story_recover(self->context, survivor);
 }
 
-static void judge(crash_story *self, fixture *survivor, bool rescued) {
-  uint32_t segments = array_story_judge(self->context, survivor, rescued);
+static void verify_outcome(crash_story *self, fixture *survivor, bool rescued) {
+  uint32_t segments = array_story_verify(self->context, survivor, rescued);
   CHECK_EQUAL(dsm_sim_named_segments(), 1 + NODES + segments);
 }
 
@@ -36,7 +36,7 @@ static void try_story(array_story *story) {
       .second_every = 1,
       .act = act,
       .recover = recover,
-      .judge = judge,
+      .verify_outcome = verify_outcome,
   };
   dsm_sim_start(story->replicas);
   fixture owner = fixture_create(&shape);

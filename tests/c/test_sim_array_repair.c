@@ -66,7 +66,7 @@ static bool repairable(const trial *self) {
          (self->how == HURT_HEADER && self->undo);
 }
 
-static void judge(trial *self, fixture *by, uint64_t expected, bool other, bool torn) {
+static void verify_outcome(trial *self, fixture *by, uint64_t expected, bool other, bool torn) {
   uint32_t entry;
   uint64_t number;
   dsm_array array;
@@ -119,7 +119,7 @@ static void try_repairers(trial *self, const dsm_sim_picture *picture) {
     deaths += left;
     dsm_sim_process_run(self->survivor_pid);
     if (at % 2) fixture_retire_dead(&self->survivor);
-    judge(self, &self->survivor, STORY_BEFORE, false, false);
+    verify_outcome(self, &self->survivor, STORY_BEFORE, false, false);
     fixture_story[story_length] = 0;
   }
 }
@@ -142,8 +142,8 @@ static void try_writers(trial *self, const dsm_sim_picture *picture) {
     hurt_file(self);
     dsm_sim_process_run(self->survivor_pid);
     bool image_lost = self->copy == 1 && self->replicas < 3;
-    judge(self, &self->survivor, left ? STORY_BEFORE : AFTER, true,
-          !self->undo || image_lost || (half && self->copy == 0 && self->replicas == 2));
+    verify_outcome(self, &self->survivor, left ? STORY_BEFORE : AFTER, true,
+                   !self->undo || image_lost || (half && self->copy == 0 && self->replicas == 2));
     writers_deaths += left;
     fixture_story[story_length] = 0;
   }

@@ -38,7 +38,7 @@ static bool killed_at(uint32_t replicas, unsigned at, unsigned second) {
   dsm_sim_process_run(owner_pid);
   fixture_abandon(&first);
   deaths += left + again;
-  balance_story_judge(&owner);
+  balance_story_verify(&owner);
   fixture_close(&owner, true);
   CHECK_EQUAL(dsm_sim_named_segments(), 0);
   dsm_sim_stop();

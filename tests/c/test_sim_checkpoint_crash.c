@@ -52,9 +52,9 @@ static void go_on(void *context) {
   cut_close(&taken, &self->taker);
 }
 
-static void judge(trial *self, bool retire) {
+static void verify_outcome(trial *self, bool retire) {
   dsm_sim_process_run(self->owner_pid);
-  checkpoint_story_judge(&self->owner, retire);
+  checkpoint_story_verify(&self->owner, retire);
 }
 
 static void after_death(trial *self, unsigned at) {
@@ -73,7 +73,7 @@ static void after_death(trial *self, unsigned at) {
     dsm_sim_process_run(self->writer_pid);
     checkpoint_story_change(&self->writer, at % STEPS);
   }
-  judge(self, at % 3 == 0);
+  verify_outcome(self, at % 3 == 0);
 }
 
 /* Who takes a checkpoint and who writes beside it, one of them to its n-th point. */
@@ -92,7 +92,7 @@ static bool try_death(void *context, unsigned at) {
     checkpoint_story_require_same(taken.sink.items, self->expected,
                                   "the checkpoint is the instant of its cut");
     checkpoint_story_require_nothing_saved(&self->taker);
-    judge(self, true);
+    verify_outcome(self, true);
   }
   if (self->dead != self->writer_pid) dsm_sim_process_kill(self->writer_pid);
   if (self->dead != self->taker_pid) dsm_sim_process_kill(self->taker_pid);

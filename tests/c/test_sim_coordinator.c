@@ -14,7 +14,7 @@
 #include "fixture.h"
 #include "leaks_ignored.h"
 
-enum { NODES = 3, BEAT_MS = 100, SUSPECT_MS = 300, TIMEOUT_MS = 1000 };
+enum { NODES = 3, HEARTBEAT_MS = 100, SUSPECT_MS = 300, TIMEOUT_MS = 1000 };
 
 /* A node's process as its service thread sees the world. */
 typedef struct member {
@@ -31,7 +31,7 @@ typedef struct scene {
   member nodes[NODES];
 } scene;
 
-static void beat(const member *self) {
+static void send_heartbeat(const member *self) {
   dsm_space *space = &self->cluster->space;
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   dsm_store_relaxed_u64(&slot->heartbeat_ns, dsm_os_monotonic_ns());
@@ -52,7 +52,7 @@ static bool enter(member *self, uint32_t pid, int node) {
   self->call = dsm_call_make(&self->cluster->space, 1);
   self->peers = dsm_liveness_open(&self->cluster->space, dsm_os_monotonic_ns());
   CHECK_EQUAL(dsm_watch_open(&self->watch, &self->cluster->space), DSM_OK);
-  beat(self);
+  send_heartbeat(self);
   dsm_registry_lives(&self->cluster->space, 0);
   return true;
 }
@@ -65,7 +65,7 @@ static void begin(scene *self, uint64_t seed) {
                          .replicas = 1,
                          .stripe_count = 4,
                          .node_segment_bytes = 1u << 20,
-                         .detection = {.heartbeat_ms = BEAT_MS,
+                         .detection = {.heartbeat_ms = HEARTBEAT_MS,
                                        .suspect_ms = SUSPECT_MS,
                                        .timeout_ms = TIMEOUT_MS,
                                        .recovery = DSM_ON_DEATH_TAKEOVER}};
@@ -94,9 +94,9 @@ static void inspect(member *self) {
 
 /* One heartbeat of time: the nodes named by the mask beat, those of the other one look. */
 static void round_of(scene *self, unsigned beating, unsigned looking) {
-  dsm_sim_clock_advance(BEAT_MS * 1000000ull);
+  dsm_sim_clock_advance(HEARTBEAT_MS * 1000000ull);
   for (int node = 0; node < NODES; node++)
-    if (beating >> node & 1) beat(&self->nodes[node]);
+    if (beating >> node & 1) send_heartbeat(&self->nodes[node]);
   for (int node = 0; node < NODES; node++)
     if (looking >> node & 1) inspect(&self->nodes[node]);
 }
@@ -117,7 +117,7 @@ static unsigned count_of(const member *self, dsm_event_kind kind, uint32_t parti
   return found;
 }
 
-static void test_silence_is_judged_in_steps(void) {
+static void test_silence_is_evaluated_in_steps(void) {
   scene self;
   begin(&self, 1);
   for (int i = 0; i < 20; i++) round_of(&self, 7, 7);
@@ -129,12 +129,12 @@ static void test_silence_is_judged_in_steps(void) {
     rounds++;
   }
   CHECK_EQUAL(verdict(&self, 0, 3), DSM_PEER_SUSPECTED);
-  CHECK(rounds >= SUSPECT_MS / BEAT_MS && rounds <= SUSPECT_MS / BEAT_MS + 1);
+  CHECK(rounds >= SUSPECT_MS / HEARTBEAT_MS && rounds <= SUSPECT_MS / HEARTBEAT_MS + 1);
   round_of(&self, 7, 3);
   CHECK_EQUAL(verdict(&self, 0, 3), DSM_PEER_ALIVE);
   for (rounds = 0; verdict(&self, 1, 3) != DSM_PEER_DEAD && rounds < 100; rounds++)
     round_of(&self, 3, 3);
-  CHECK(rounds >= TIMEOUT_MS / BEAT_MS && rounds <= TIMEOUT_MS / BEAT_MS + 1);
+  CHECK(rounds >= TIMEOUT_MS / HEARTBEAT_MS && rounds <= TIMEOUT_MS / HEARTBEAT_MS + 1);
   round_of(&self, 7, 3); /* too late: that incarnation was given up */
   CHECK_EQUAL(verdict(&self, 1, 3), DSM_PEER_DEAD);
   CHECK_EQUAL(verdict(&self, 0, 2), DSM_PEER_ALIVE);
@@ -189,7 +189,7 @@ static void test_who_is_coordinator(void) {
   dsm_sim_stop();
 }
 
-static void judge_action(void *context) {
+static void verify_action(void *context) {
   member *self = context;
   dsm_node_coordinator_evaluate(&self->call, self->peers, &self->watch);
 }
@@ -204,17 +204,17 @@ static void test_a_coordinator_is_killed_while_it_fences(void) {
     orphan(&self);
     for (int i = 0; i < 3; i++) round_of(&self, 7, 7);
     dsm_sim_process_freeze(self.nodes[2].pid, true);
-    for (int i = 0; i < 2 + TIMEOUT_MS / BEAT_MS; i++) round_of(&self, 3, 3);
+    for (int i = 0; i < 2 + TIMEOUT_MS / HEARTBEAT_MS; i++) round_of(&self, 3, 3);
     CHECK_EQUAL(verdict(&self, 0, 3), DSM_PEER_DEAD);
     dsm_sim_process_run(self.nodes[0].pid);
-    left = crash_jump(at, judge_action, &self.nodes[0]);
+    left = crash_jump(at, verify_action, &self.nodes[0]);
     snprintf(fixture_story, sizeof fixture_story, "coordinator killed at %u %s", at,
              crash_point_name());
     dsm_sim_process_kill(self.nodes[0].pid);
     for (int i = 0; i < 3; i++) {
       round_of(&self, 2, 2);
       CHECK(dsm_node_coordinator_evaluates(&self.nodes[1].cluster->space, self.nodes[1].peers));
-      judge_action(&self.nodes[1]);
+      verify_action(&self.nodes[1]);
     }
     const member *successor = &self.nodes[1];
     dsm_os_process hung = {.pid = self.nodes[2].pid, .start_ticks = self.nodes[2].pid * 100ull};
@@ -303,7 +303,7 @@ static void test_a_coordinator_is_killed_while_it_starts(void) {
 }
 
 int main(void) {
-  test_silence_is_judged_in_steps();
+  test_silence_is_evaluated_in_steps();
   test_own_absence_is_forgiven();
   test_when_heartbeats_become_due();
   test_who_is_coordinator();

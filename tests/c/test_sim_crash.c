@@ -31,10 +31,10 @@ static void recover(crash_story *self, fixture *survivor) {
   fixture_retire_dead(survivor);
 }
 
-static void judge(crash_story *self, fixture *survivor, bool rescued) {
-  story_judge(self->context, survivor, rescued ? &rescue : NULL);
+static void verify_outcome(crash_story *self, fixture *survivor, bool rescued) {
+  story_verify(self->context, survivor, rescued ? &rescue : NULL);
   fixture_retire_dead(survivor);
-  story_judge_empty(self->context, survivor);
+  story_verify_empty(self->context, survivor);
 }
 
 static void try_story(const story *story, uint32_t replicas) {
@@ -49,7 +49,7 @@ static void try_story(const story *story, uint32_t replicas) {
       .second_every = 1,
       .act = act,
       .recover = recover,
-      .judge = judge,
+      .verify_outcome = verify_outcome,
   };
   dsm_sim_start(replicas);
   crash_story_describe(&self, story_begin(story, replicas, CLUSTER));

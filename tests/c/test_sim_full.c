@@ -61,13 +61,13 @@ static void refuse_at_every_call(const story *story, uint32_t replicas, bool loa
     dsm_sim_refuse_after(UINT64_MAX);
     if (status != DSM_OK) CHECK_EQUAL(story_try(story, &owner), DSM_OK);
     CHECK(item_equal(fixture_get(&owner, 0), story->after));
-    story_judge(story, &owner, NULL);
+    story_verify(story, &owner, NULL);
     ballast.call = owner.call;
     for (uint64_t key = 0; key < ballast_keys; key++) {
       CHECK_EQUAL(fixture_get(&ballast, key).seed, key);
       CHECK_EQUAL(fixture_delete(&ballast, key), DSM_OK);
     }
-    story_judge_empty(story, &owner);
+    story_verify_empty(story, &owner);
   }
   dsm_sim_picture_free(picture);
   fixture_close(&owner, true);

@@ -110,7 +110,7 @@ static void act(crash_story *story, fixture *victim) {
   move_to(victim, self->target, self->replicas, true);
 }
 
-static void judge_keys(fixture *by) {
+static void verify_keys(fixture *by) {
   fixture single = single_of(by);
   uint64_t length;
   for (uint64_t key = 0; key < KEYS; key++) {
@@ -128,7 +128,7 @@ static void judge_keys(fixture *by) {
 /* What a survivor does: it reads, writes, and brings the stripe to where it is to be, or back. */
 static void recover(crash_story *story, fixture *by) {
   const trial *self = story->context;
-  judge_keys(by);
+  verify_keys(by);
   fixture_require(put_key(by, 3) == DSM_OK, "the survivor writes");
   if (story->at % 4 < 2)
     move_to(by, self->before.nodes, self->before.count, false);
@@ -136,15 +136,15 @@ static void recover(crash_story *story, fixture *by) {
     move_to(by, self->target, self->replicas, false);
 }
 
-static void judge(crash_story *story, fixture *by, bool rescued) {
+static void verify_outcome(crash_story *story, fixture *by, bool rescued) {
   const trial *self = story->context;
   (void)rescued;
-  judge_keys(by);
+  verify_keys(by);
   fixture_retire_dead(by);
   fixture_require(put_key(by, 5) == DSM_OK, "writes go on");
   fixture_check_clean(by);
   move_to(by, self->target, self->replicas, false);
-  judge_keys(by);
+  verify_keys(by);
   fixture_check_clean(by);
   fixture_require(dsm_leftovers_read(by->call.space, 0) == 0, "nothing is left behind");
   for (uint32_t node = 0; node < NODES; node++) {
@@ -178,7 +178,7 @@ static void try_kind(const kind *kind, uint32_t replicas) {
       .second_every = rounds_all() ? 1 : 3,
       .act = act,
       .recover = recover,
-      .judge = judge,
+      .verify_outcome = verify_outcome,
   };
   fixture_shape shape = {CLUSTER, NODES, replicas, 1, 4u << 20};
   dsm_sim_start(replicas);

@@ -138,7 +138,7 @@ static const deed deeds[] = {
     {"repairs an array", open_array, lose_copy, 0},
 };
 
-static void judge(scene *self, uint32_t segments) {
+static void verify_outcome(scene *self, uint32_t segments) {
   dsm_sim_fail_after(UINT64_MAX, 0);
   dsm_sim_process_run(self->witness_pid);
   dsm_nodes_catch_up(&self->witness.call);
@@ -192,7 +192,7 @@ int main(void) {
         if (at > 0) dsm_sim_fail_after(at - 1, always ? UINT64_MAX : 1);
         deeds[i].act(&self);
         if (at == 0) calls = dsm_sim_calls() - first;
-        judge(&self, segments + deeds[i].created);
+        verify_outcome(&self, segments + deeds[i].created);
       }
     printf("who %s makes %u calls\n", deeds[i].what, (unsigned)calls);
   }

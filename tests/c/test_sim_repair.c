@@ -55,7 +55,7 @@ static bool try_death(void *context, unsigned at) {
   dsm_sim_process_kill(victim_pid);
   fixture_abandon(&victim);
   dsm_sim_process_run(next_pid);
-  repair_story_judge(self->story, &next);
+  repair_story_verify(self->story, &next);
   dsm_sim_process_kill(next_pid);
   fixture_abandon(&next);
   return left;

@@ -87,7 +87,7 @@ static void changes_arrive(dsm_level level) {
   end(&owner);
 }
 
-static void conditions_are_judged_in_order(void) {
+static void conditions_are_evaluated_in_order(void) {
   dsm_sim_start(2);
   fixture owner = world();
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_SEQUENTIAL, 0);
@@ -327,7 +327,7 @@ int main(void) {
     a_payload_is_lost(level, false);
   }
   partitions_heal(DSM_LEVEL_EVENTUAL, 1);
-  conditions_are_judged_in_order();
+  conditions_are_evaluated_in_order();
   sums_survive_puts();
   tombstones_go();
   answers_wait(DSM_LEVEL_CAUSAL, true);

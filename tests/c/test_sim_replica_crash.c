@@ -38,10 +38,10 @@ static void recover(crash_story *story, fixture *by) {
   replica_story_work(self->kind, &self->now, by, 1);
 }
 
-static void judge(crash_story *story, fixture *by, bool rescued) {
+static void verify_outcome(crash_story *story, fixture *by, bool rescued) {
   trial *trial = story->context;
   if (!rescued) go_back(trial);
-  replica_story_judge(trial->kind, &trial->now, by);
+  replica_story_verify(trial->kind, &trial->now, by);
 }
 
 static void try_kind(const replica_kind *kind) {
@@ -56,7 +56,7 @@ static void try_kind(const replica_kind *kind) {
       .second_every = rounds_all() ? 3 : 7,
       .act = act,
       .recover = recover,
-      .judge = judge,
+      .verify_outcome = verify_outcome,
   };
   fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
   self = (trial){.kind = kind};
@@ -90,7 +90,7 @@ static void try_overtaking(void) {
                        .replicas = 2,
                        .stride = 1,
                        .act = request_large,
-                       .judge = overtake};
+                       .verify_outcome = overtake};
   fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);

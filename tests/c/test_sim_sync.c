@@ -83,7 +83,7 @@ static bool try_second_death(void *context, unsigned at) {
   if (left) dsm_sim_process_kill(world.first_pid);
   dsm_sim_process_run(world.second_pid);
   if (left) reap(&world.second);
-  current_story->judge(&world, &world.second, self->last);
+  current_story->verify_outcome(&world, &world.second, self->last);
   fixture_story[length] = 0;
   return left;
 }
@@ -337,7 +337,7 @@ static void test_corruption(void) {
 
 /* A later process in the slot of a dead one inherits nothing, and loses nothing when the dead one
  * is reaped late. */
-static void test_slots_taken_anew(void) {
+static void test_slots_reused(void) {
   begin(11);
   current_story = &sync_stories[0];
   dsm_sim_process_run(world.owner_pid);
@@ -432,7 +432,7 @@ int main(void) {
   test_releasing();
   test_borrowed_record_is_reused();
   test_corruption();
-  test_slots_taken_anew();
+  test_slots_reused();
   test_stopped_inside();
   test_counter();
   test_naming_after_a_death();

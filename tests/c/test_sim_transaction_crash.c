@@ -31,11 +31,11 @@ static void recover(crash_story *self, fixture *survivor) {
   fixture_retire_dead(survivor);
 }
 
-static void judge(crash_story *self, fixture *survivor, bool rescued) {
+static void verify_outcome(crash_story *self, fixture *survivor, bool rescued) {
   (void)rescued;
-  tale_judge(self->context, survivor, &space_of[2]);
+  tale_verify(self->context, survivor, &space_of[2]);
   fixture_retire_dead(survivor);
-  tale_judge_empty(self->context, survivor);
+  tale_verify_empty(self->context, survivor);
 }
 
 /* Commits one key beside, twice, through the record that the dead one had. */
@@ -61,10 +61,10 @@ static void commit_through(fixture *by, uint32_t record, uint64_t number) {
 }
 
 /* Nobody has met the dead one's stripes when its record is used again. */
-static void judge_reuse(crash_story *self, fixture *survivor, bool rescued) {
+static void verify_reuse(crash_story *self, fixture *survivor, bool rescued) {
   const tale *tale = self->context;
   commit_through(survivor, self->victim_slot, TALE_KEYS + self->at % tale->others);
-  judge(self, survivor, rescued);
+  verify_outcome(self, survivor, rescued);
 }
 
 static void try_tale(const tale *tale, uint32_t replicas, bool reuse) {
@@ -77,7 +77,7 @@ static void try_tale(const tale *tale, uint32_t replicas, bool reuse) {
       .second_every = reuse ? 0 : 1,
       .act = act,
       .recover = recover,
-      .judge = reuse ? judge_reuse : judge,
+      .verify_outcome = reuse ? verify_reuse : verify_outcome,
   };
   self.second_stride = rounds_all() ? 7 : SECOND_STRIDE * self.stride;
   fixture_shape shape = {CLUSTER, 3, replicas, 2, 4ull << 20};
