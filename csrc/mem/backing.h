@@ -10,8 +10,8 @@
  *      Some kernel pages are reserved for this (os/os_linux.c), because a page fault without memory
  *      would kill the reader
  *
- * dsm_backing_acquire and dsm_backing_reclaim skip arenas that are locked instead of waiting for them. Both may
- * be killed anywhere.
+ * dsm_backing_acquire and dsm_backing_reclaim skip arenas that are locked instead of waiting for
+ * them. Both may be killed anywhere.
  */
 #ifndef DSM_MEM_BACKING_H
 #define DSM_MEM_BACKING_H

@@ -61,12 +61,13 @@ dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done);
 
 /* Copies of an object of that region, at most `count`. */
 uint32_t dsm__move_copies(const dsm_space *space, uint16_t region, uint32_t count);
-/* A pass, or a piece of one, with the lock held. *complete: it has come to the end of the source. */
+/* A pass, or a piece of one, with the lock held. *complete: it has come to the end of the
+ * source. */
 dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route, bool *complete);
 /* Before anything is erased for not being at the source: that it is whole. DSM_CORRUPT. */
 dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self);
-/* Erases at place p of the new route what the source does not have, if there is anything. *complete:
- * nothing of that kind is left. */
+/* Erases at place p of the new route what the source does not have, if there is anything.
+ * *complete: nothing of that kind is left. */
 dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *complete);
 /* Erases what a node holds beyond its place, or everything if it has none. */
 dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,

@@ -235,7 +235,8 @@ bool dsm_os_pipe_open(int *reader, int *writer);
 /* The writing end of another's pipe, by the number that it has there; -1: it cannot be had. */
 int dsm_os_pipe_reach(const dsm_os_process *process, int writer);
 bool dsm_os_pipe_write(int writer, const void *message, size_t bytes);
-/* As many bytes as there are, at most `capacity`: messages end to end, the last one perhaps in part. */
+/* As many bytes as there are, at most `capacity`: messages end to end, the last one perhaps in
+ * part. */
 size_t dsm_os_pipe_read(int reader, void *bytes, size_t capacity);
 
 uint64_t dsm_os_monotonic_ns(void);

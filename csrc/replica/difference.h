@@ -57,8 +57,8 @@ typedef struct dsm_fetched {
 
 /* Copies the key's object, unless it is a forgotten tombstone. Takes the stripe's lock. */
 dsm_status dsm_fetch_object(dsm_call *call, unsigned replica, dsm_key *key, dsm_fetched *out);
-/* Whether another replica has a value that the tombstone, fetched from `replica`, would change. Takes
- * the locks of stripes, and leaves the key pointing at any replica. */
+/* Whether another replica has a value that the tombstone, fetched from `replica`, would change.
+ * Takes the locks of stripes, and leaves the key pointing at any replica. */
 dsm_status dsm_tombstone_is_needed(dsm_call *call, unsigned replica, dsm_key *key,
                                    const dsm_fetched *tombstone, bool *needed);
 

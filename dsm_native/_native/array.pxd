@@ -39,7 +39,7 @@ cdef extern from "array/array.h" nogil:
     dsm_status dsm_array_open(dsm_call *call, uint32_t entry, uint64_t segment_number,
                               dsm_array *out) noexcept
     dsm_status dsm_array_inspect(dsm_call *call, uint32_t entry, uint64_t number,
-                              dsm_array *out) noexcept
+                                 dsm_array *out) noexcept
     void dsm_array_segment_name(char *out, const dsm_space *space, uint64_t number,
                                 uint32_t copy) noexcept
     void dsm_array_close(dsm_array *array) noexcept

@@ -133,8 +133,8 @@ def frame_holds(data):
     PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
     if buffer.len >= <Py_ssize_t>sizeof(dsm_frame):
         memcpy(&head, buffer.buf, sizeof(head))
-        if head.bytes <= DSM_FRAME_BYTES_MAX and <uint64_t>buffer.len == dsm_frame_bytes_padded(
-            head.bytes):
+        if (head.bytes <= DSM_FRAME_BYTES_MAX
+                and <uint64_t>buffer.len == dsm_frame_bytes_padded(head.bytes)):
             # Some microseconds: to hand the GIL over would take longer beside a busy thread.
             good = dsm_frame_valid(buffer.buf, &head)
     PyBuffer_Release(&buffer)

@@ -139,7 +139,7 @@ cdef extern from "replica/prepared.h" nogil:
 cdef extern from "replica/apply.h" nogil:
     uint64_t dsm_replica_started(const dsm_replica *replica, unsigned log) noexcept
     dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
-                                 unsigned log, uint64_t *position) noexcept
+                                    unsigned log, uint64_t *position) noexcept
 
 cdef extern from "replica/join.h" nogil:
     dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) noexcept

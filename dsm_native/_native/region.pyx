@@ -113,7 +113,7 @@ cdef class RegionCore(RegionReader):
     cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
         # Waits for the stripe without the GIL, in slices that re-check signals and the time-out.
         cdef TimedCall timed_call = TimedCall(self.handle,
-                                          None if timeout is None else seconds_of(timeout))
+                                              None if timeout is None else seconds_of(timeout))
         cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
         while True:

@@ -431,7 +431,7 @@ cdef class TransactionView:
         access = Access.__new__(Access)
         if not encode_ascii_key(key, self.core.handle.space, self.index, &access.raw.key):
             access.stored_key = encode_sought_key(key, access.scratch, self.core.handle, self.index,
-                                                &access.raw.key)
+                                                  &access.raw.key)
         access.key = key
         access.region = self.region_handle
         access.raw.expected = DSM_ANY_VERSION

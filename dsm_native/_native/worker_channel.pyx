@@ -624,7 +624,7 @@ cdef class Wakeup:
             while (slices and not has_input and not self.over and calls == self.answered
                     and dsm_cluster_running(cluster)):
                 has_input = dsm_mailbox_wait(&end, DSM_LISTENER_SECOND, &unused,
-                                        DSM_LOCK_SLICE_MS * 1000)
+                                             DSM_LOCK_SLICE_MS * 1000)
                 slices -= 1
                 calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
             self.answered = calls

@@ -406,6 +406,5 @@ cdef tuple packed(TaskMessage *message, value):
 
 cdef object unpacked(TaskMessage *message, entry):
     (message.record.depth, message.sender, message.session, message.record.codec,
-     message.record.slot,
-     message.record.function, message.record.serial, value) = entry
+     message.record.slot, message.record.function, message.record.serial, value) = entry
     return value

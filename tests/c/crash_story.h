@@ -1,10 +1,10 @@
 /* A process killed at every planned crash point, in the simulated system: what such tests share.
  *
- * crash_each tries one death after another, each in the same world. crash_story_describe is what most
- * of them do with it: a victim attaches, acts and dies at its n-th point; a survivor that knows
- * nothing recovers, and dies at points of its own; whoever is left then judges. Each test keeps its
- * story (act and recover) and its judge. Every other survivor retires the dead before anything
- * else, as the service thread would; the rest meet by themselves what the dead one held.
+ * crash_each tries one death after another, each in the same world. crash_story_describe is what
+ * most of them do with it: a victim attaches, acts and dies at its n-th point; a survivor that
+ * knows nothing recovers, and dies at points of its own; whoever is left then judges. Each test
+ * keeps its story (act and recover) and its judge. Every other survivor retires the dead before
+ * anything else, as the service thread would; the rest meet by themselves what the dead one held.
  *
  * Private memory is not in the picture of a world: what a death jumps out of must leave handles as
  * they were, so these stories change no node table.
