@@ -52,9 +52,9 @@ cdef enum:
 
 
 def run_round(ReplicaReader region not None, bint recompute, double limit):
-    """Run one round, and return the number of pairs of replicas that a cut link kept apart.
+    """Run one round, and return the number of replica pairs that a cut link separated.
 
-    `limit` is how many seconds the round may go without progress.
+    `limit` is how many seconds the round may run without progress.
     """
     cdef dsm_repair_run run
     cdef dsm_status status
@@ -113,7 +113,7 @@ def set_interval(ReplicaReader region not None, interval_us):
 
 
 def drop_updates(ReplicaReader region not None, unsigned replica, uint64_t count):
-    """Make the seat drop its next `count` remote updates."""
+    """Make a replica drop its next `count` remote updates."""
     cdef TimedCall timed_call = TimedCall(region.handle)
     cdef dsm_status status
     if replica >= region.group.replica_count:

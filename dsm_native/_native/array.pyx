@@ -26,12 +26,12 @@ from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, Usa
 cdef enum:
     SNAPSHOT_TRIES = 32
 
-# Which thread has a block open on which build: a second one would wait for the first.
+# The open blocks, by thread and segments. A thread's second block would wait for its first.
 cdef dict opened = {}
 
 
 cdef class ArrayMap:
-    """An array under one segment number, mapped. A buffer of all its bytes, writable."""
+    """The mapping of an array's segments under one segment number, as a writable buffer."""
 
     def __dealloc__(self):
         if self.mapped:
@@ -58,13 +58,13 @@ cdef class ArrayMap:
 
     @property
     def current(self):
-        """Whether the array's name still means this build."""
+        """Whether the array's name still refers to these segments."""
         handle_ready(self.handle)
         return dsm_array_current(&self.cluster.space, self.array.entry) == self.array.number
 
     @property
     def segment_number(self):
-        """Number by which the name means it: another one after each resize and each repair."""
+        """The number of these segments. Each resize and each repair assigns a new one."""
         return self.array.number
 
     @property
@@ -114,17 +114,18 @@ cdef class ArrayMap:
         return self.array.geometry.tile_count
 
     def mark_raw(self):
-        """Says in shared memory that somebody may write in place from now on."""
+        """Record in shared memory that a process may write outside blocks from now on."""
         dsm_array_raw(&self.array)
 
     def version(self, uint64_t tile):
-        """Grows with every block that wrote to the tile."""
+        """Return the tile's version, which grows with every block that writes to it."""
         if tile >= self.array.geometry.tile_count:
-            raise UsageError(f"array {self.name!r} has no tile {tile}")
+            raise UsageError(
+                f"cannot read the version of tile {tile}: array {self.name!r} has no such tile")
         return dsm_array_tile_version(&self.array, tile)
 
     def versions(self):
-        """Versions of all tiles, as bytes of 64-bit words."""
+        """Return the versions of all tiles, packed as 64-bit words."""
         cdef uint64_t tile, count = self.array.geometry.tile_count
         cdef bytes out = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(8 * count))
         cdef uint64_t *words = <uint64_t *>PyBytes_AS_STRING(out)
@@ -135,11 +136,11 @@ cdef class ArrayMap:
 
     @property
     def raw(self):
-        """Whether somebody may write in place, beside the blocks."""
+        """Whether a process may write in place, outside blocks."""
         return bool(dsm_array_is_raw(&self.array))
 
     def torn(self):
-        """[(tile, pid of the killed writer)]"""
+        """Return (tile, pid of the killed writer) for each torn tile."""
         cdef uint64_t tile
         return [(tile, dsm_array_tile_torn(&self.array, tile))
                 for tile in range(self.array.geometry.tile_count)
@@ -155,14 +156,14 @@ cdef class ArrayMap:
             f"no image; call accept() to keep the bytes, or restore() to use a backup", tiles)
 
     def usage(self):
-        """Open blocks and torn tiles, as of about now."""
+        """Return approximate counts of the open blocks and the torn tiles."""
         cdef dsm_array_usage found
         dsm_array_usage_read(&self.array, &found)
         return {"writers": found.writers, "readers": found.readers, "torn_tiles": found.torn}
 
     def begin(self, uint64_t low, uint64_t high, bint writes, timeout=None,
               bint accepts_torn=False, bint holds=False):
-        """An open block over bytes [low, high), or None if the name means other segments now."""
+        """Open a block over bytes [low, high). Return None if the mapping is outdated."""
         cdef TimedCall timed_call = TimedCall(self.handle, timeout)
         cdef ArrayBlock self_block = ArrayBlock.__new__(ArrayBlock)
         cdef dsm_call *call = &timed_call.raw
@@ -190,18 +191,22 @@ cdef class ArrayMap:
                 raise
 
     def snapshot(self, uint64_t low, uint64_t high, target, timeout=None):
-        """Copies bytes [low, high), as of one instant, into a writable buffer of that size."""
+        """Copy a consistent snapshot of bytes [low, high) into a writable buffer of that size."""
         cdef Py_buffer buffer
         cdef dsm_status status = DSM_RETRY
         cdef dsm_call call
         cdef int _attempt
         handle_ready(self.handle)
         if low > high or high > self.array.geometry.data_bytes:
-            raise UsageError(f"bytes {low} to {high} of {self.array.geometry.data_bytes}")
+            raise UsageError(
+                f"cannot copy bytes {low} to {high} of array {self.name!r}: it has "
+                f"{self.array.geometry.data_bytes} bytes")
         PyObject_GetBuffer(target, &buffer, PyBUF_SIMPLE | PyBUF_WRITABLE)
         try:
             if <uint64_t>buffer.len != high - low:
-                raise UsageError(f"a buffer of {high - low} bytes is needed, not {buffer.len}")
+                raise UsageError(
+                    f"cannot copy from array {self.name!r}: the target must have {high - low} "
+                    f"bytes, not {buffer.len}")
             for _attempt in range(SNAPSHOT_TRIES):
                 call = dsm_call_make(&self.cluster.space, 0)
                 with nogil:
@@ -215,7 +220,7 @@ cdef class ArrayMap:
         return self.copied(status, &call.fault)
 
     cdef bint copied(self, dsm_status status, const dsm_fault *fault) except -1:
-        # Whether a snapshot is there; False if it is to be made again.
+        # Returns True if the snapshot is complete, or False if the caller must retry.
         if status == DSM_TORN:
             raise self.torn_error()
         if status not in (DSM_OK, DSM_RETRY) and not self.repaired(status, fault):
@@ -223,7 +228,7 @@ cdef class ArrayMap:
         return status == DSM_OK
 
     cdef bint repaired(self, dsm_status status, const dsm_fault *fault) except -1:
-        # Whether what a call has met is repaired by now, so that the call is to be made again.
+        # Returns True if the fault that a call met has been repaired, so that the call can retry.
         cdef dsm_call call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
         cdef dsm_array_repaired done
         if status != DSM_CORRUPT or self.array.entry >= DSM_ARRAYS_MAX:
@@ -237,7 +242,7 @@ cdef class ArrayMap:
         return status == DSM_RETRY or (status == DSM_OK and done.copies > 0)
 
     def snapshot_held(self, uint64_t low, uint64_t high, size_t target, timeout):
-        # Writers follow each other too fast, or there is no image: hold them off for one copy.
+        # Writes are too frequent, or there is no image. Block the writers during one copy.
         cdef dsm_call call = dsm_call_make(&self.cluster.space, 0)
         cdef dsm_status status
         cdef ArrayBlock block = self.begin(low, high, False, timeout)
@@ -250,18 +255,18 @@ cdef class ArrayMap:
 
     @property
     def sound(self):
-        """Whether every copy has its file, under its name, with its header."""
+        """Whether each replica's file exists under its name and has a valid header."""
         return self.array.lost == 0 and self.array.unnamed == 0
 
     def replicate(self):
-        """Copies the primary to the backups, in segments that are not yet published."""
+        """Copy the primary to the backups. The segments must not be published yet."""
         with nogil:
             dsm_array_replicate(&self.array)
 
 
 @cython.no_gc_clear
 cdef class ArrayBlock:
-    """Tiles that are held. It ends by publish(), restore() or cancel(), in the same process."""
+    """A set of held tiles. The same process ends it with publish(), restore() or cancel()."""
 
     cdef ArrayMap map
     cdef dsm_array_block block
@@ -303,7 +308,7 @@ cdef class ArrayBlock:
 
     def __dealloc__(self):
         cdef dsm_call call
-        # Nobody ended it, so its writer was interrupted: as if it had been killed.
+        # The block was never ended, so its writer was interrupted. Treat that as a kill.
         if self.map is not None and self.open and os.getpid() == self.pid:
             opened.pop(self.key, None)
             call = dsm_call_make(&self.map.cluster.space, 0)
@@ -313,7 +318,7 @@ cdef class ArrayBlock:
                 dsm_array_cancel(&self.map.array, &self.block)
 
     def publish(self):
-        """Replicates what changed and releases; the number of pages that were copied."""
+        """Replicate the changes, release the tiles, and return the number of pages copied."""
         cdef dsm_call call
         cdef uint64_t pages = 0
         cdef dsm_status status
@@ -327,7 +332,7 @@ cdef class ArrayBlock:
         return pages
 
     def restore(self):
-        """Brings the bytes back as they were when the block began, and releases."""
+        """Restore the bytes to their state at the start of the block, and release the tiles."""
         cdef dsm_call call
         cdef dsm_status status
         self.refuse()
@@ -347,11 +352,11 @@ cdef class ArrayBlock:
 
     def undermined(self):
         return CorruptError(
-            f"cannot commit the block: the primary of array {self.map.name!r} was damaged while "
+            f"cannot commit the block: the primary of array {self.map.name!r} was corrupted while "
             f"the block was open; nothing of the block was published, so write it again")
 
     def cancel(self):
-        """Releases without a change: for reading, and for holding others off."""
+        """Release the tiles unchanged. This ends a block that only reads or excludes others."""
         self.refuse()
         with nogil:
             dsm_array_cancel(&self.map.array, &self.block)

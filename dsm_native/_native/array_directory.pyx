@@ -24,12 +24,15 @@ from dsm_native.exceptions import (
     CorruptError, LockTimeoutError, NoReplicasAvailableError, StoreFullError, UsageError,
 )
 
-cdef double PAUSE_S = 0.001  # while another process is making the array
+cdef double PAUSE_S = 0.001  # between polls while another process creates the array
 
 
 def find_array(Handle handle, str name, timeout=None):
-    """The mapping of the array of that name, or None. Copies that are lost are made anew; one whose
-    file is open elsewhere is used as it is while that cannot be done."""
+    """Return the mapping of the named array, or None.
+
+    Lost replicas are recreated. If that is not possible now, a replica whose file is still open in
+    another process is used as it is.
+    """
     cdef ArrayMap found
     cdef TimedCall timed_call = TimedCall(handle, timeout)
     cdef dsm_call *call = &timed_call.raw
@@ -69,7 +72,7 @@ cdef dsm_status repair(dsm_call *call, uint32_t entry, uint64_t segment_number) 
 
 cdef dsm_status look_up(str name, dsm_call *call, uint32_t *entry,
                         uint64_t *segment_number) except *:
-    # What the name means now.
+    # Looks up the segments that the name currently refers to.
     encoded = name.encode()
     cdef const char *text = encoded
     cdef uint32_t length = <uint32_t>len(encoded)
@@ -78,18 +81,18 @@ cdef dsm_status look_up(str name, dsm_call *call, uint32_t *entry,
 
 
 def array_is_lost(Handle handle, str name):
-    """Whether no copy is left of it. What can be repaired is repaired."""
+    """Repair the array if possible, and return whether all its replicas are lost."""
     try:
         find_array(handle, name)
     except NoReplicasAvailableError:
         return True
     except (CorruptError, LockTimeoutError, StoreFullError):
-        pass  # damaged, held or without room: not lost
+        pass  # corrupt, held or out of space, but not lost
     return False
 
 
 def give_up_array(Handle handle, str name):
-    """Removes an array if nothing is left of it, as of now; whether it did."""
+    """Remove an array if all its replicas are lost. Return whether it was removed."""
     cdef ArrayMap seen = ArrayMap.make(handle, name)
     cdef dsm_call call = dsm_call_make(&seen.cluster.space, DSM_LOCK_SLICE_MS)
     cdef uint32_t entry = 0
@@ -114,7 +117,9 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
     memset(out, 0, sizeof(dsm_array_geometry_shm))
     shape = asked["shape"]
     if len(shape) > DSM_ARRAY_DIMENSIONS_MAX:
-        raise UsageError(f"an array has at most {DSM_ARRAY_DIMENSIONS_MAX} dimensions")
+        raise UsageError(
+            f"cannot create the array: its shape has more than {DSM_ARRAY_DIMENSIONS_MAX} "
+            "dimensions; use fewer")
     if len(asked["description"].encode()) > DSM_ARRAY_DESCRIPTION_MAX:
         raise UsageError(
             "cannot create the array: the description of its dtype exceeds "
@@ -150,7 +155,7 @@ cdef object create_segments(ArrayMap created, uint32_t entry, uint64_t segment_n
 
 
 cdef int complete_entry(ArrayMap map, uint32_t entry) except -1:
-    # Patient in any case: what is incomplete would lie about until this process ends.
+    # Waits without a timeout, because an incomplete entry would remain until this process exits.
     cdef dsm_call call
     cdef dsm_status status = DSM_LOCK_TIMEOUT
     while status == DSM_LOCK_TIMEOUT:
@@ -175,7 +180,7 @@ cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) ex
 
 
 def create_array(Handle handle, str name, asked, timeout=None):
-    """The mapping of a new array, zeroed; None if the name exists by now."""
+    """Create a zero-filled array and return its mapping, or None if the name exists."""
     cdef ArrayMap created = ArrayMap.make(handle, name)
     cdef TimedCall timed_call = TimedCall(handle, timeout)
     cdef dsm_status status
@@ -201,9 +206,14 @@ def create_array(Handle handle, str name, asked, timeout=None):
 
 
 def replace_array(ArrayMap old, asked, fill, timeout=None):
-    """Puts new segments in the place of `old`, filled by fill(new mapping); without `asked`,
-    nothing. The new mapping; False if the name no longer means `old`. Writers and readers of `old`
-    are waited for and kept away until it is done."""
+    """Replace the segments of `old` with new ones, which `fill(new mapping)` initializes.
+
+    If `asked` is None, the array is removed instead. The call waits for the writers and readers of
+    `old`, and excludes them until it is done.
+
+    Returns:
+        The new mapping, or False if the name no longer refers to `old`.
+    """
     cdef ArrayMap created = ArrayMap.make(old.handle, old.name)
     cdef TimedCall timed_call = TimedCall(old.handle, timeout)
     cdef dsm_status status
@@ -235,7 +245,7 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
 
 
 def array_names(Handle handle):
-    """Names of the arrays."""
+    """Return the names of all arrays."""
     cdef char text[64]
     cdef uint32_t length = 0, i
     handle_ready(handle)

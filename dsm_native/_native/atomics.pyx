@@ -64,21 +64,32 @@ cdef enum:
 
 
 cdef class CounterCore(SyncCore):
-    """A signed 64-bit number."""
+    """The native part of `dsm_native.Counter`: a signed 64-bit integer."""
 
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_COUNTER, name, (), 0)
 
     def add(self, difference=1, *, delta=None):
-        """Adds, atomically; returns the new value. Never blocks.
+        """Add to the counter atomically. This never blocks.
 
-        CounterOverflowError beyond 64 signed bits: the counter was left unchanged.
+        Args:
+            difference: The former name of `delta`, and its positional form.
+            delta: The amount to add. Defaults to 1.
+
+        Returns:
+            The new value.
+
+        Raises:
+            CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
+            UsageError: If the amount is not a signed 64-bit int.
         """
         if delta is not None:
             difference = delta
         cdef int64_t result = 0
         if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"{difference!r} is not an int that fits a signed 64-bit counter")
+            raise UsageError(
+                f"cannot add {difference!r} to counter {self.name!r}: the amount must be a signed "
+                "64-bit int")
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, difference, &result)
@@ -87,14 +98,26 @@ cdef class CounterCore(SyncCore):
         return result
 
     def get(self):
-        """Its value."""
+        """Return the counter's value."""
         handle_ready(self.handle)
         return dsm_sync_counter_read(&self.sync)
 
     def reset(self, value=0):
-        """Sets it, atomically; returns what it was."""
+        """Set the counter atomically.
+
+        Args:
+            value: The new value.
+
+        Returns:
+            The previous value.
+
+        Raises:
+            UsageError: If `value` is not a signed 64-bit int.
+        """
         if not isinstance(value, int) or not -(1 << 63) <= value < 1 << 63:
-            raise UsageError(f"{value!r} is not an int that fits a signed 64-bit counter")
+            raise UsageError(
+                f"cannot reset counter {self.name!r} to {value!r}: the value must be a signed "
+                "64-bit int")
         handle_ready(self.handle)
         return dsm_sync_counter_exchange(&self.sync, value)
 
@@ -123,12 +146,13 @@ cdef uint64_t change(void *at, bint wide, int kind, uint64_t value, dsm_order or
 
 
 cdef class AtomicCore(SyncCore):
-    """An array of atomic numbers, all zero at first.
+    """An array of atomic numbers, which are initially zero.
 
-    Each operation is C11's of that name, on one element, under the memory order given: "relaxed",
-    "acquire", "release", "acq_rel" or "seq_cst" (the default); an order that the operation does not
-    admit raises UsageError, a ValueError. No operation blocks, and a killed process has done its
-    operation or not. Integers wrap around, as in C. `index` is an int or a tuple of ints.
+    Each method applies the C11 operation of the same name to one element. The memory order is
+    "relaxed", "acquire", "release", "acq_rel" or "seq_cst" (the default). An order that the
+    operation does not support raises `UsageError`, which is a `ValueError`. No operation blocks,
+    and a kill never leaves one half done. Integers wrap around, as in C. `index` is an int or a
+    tuple of ints.
     """
 
     cdef int dtype_number
@@ -146,7 +170,7 @@ cdef class AtomicCore(SyncCore):
 
     @property
     def dtype(self):
-        """Name of the numbers' type."""
+        """The name of the element type."""
         return DTYPES[self.dtype_number]
 
     cdef void *at(self, object index) except NULL:
@@ -161,7 +185,8 @@ cdef class AtomicCore(SyncCore):
             )
         for number, length in zip(index, self.shape):
             if not -length <= number < length:
-                raise IndexError(f"index {index} is outside shape {self.shape}")
+                raise IndexError(
+                    f"index {index} is outside shape {self.shape} of atomic {self.name!r}")
             flat = flat * <uint64_t>length + <uint64_t>(number % length)
         return self.sync.heap + flat * (8 if self.wide else 4)
 
@@ -183,7 +208,9 @@ cdef class AtomicCore(SyncCore):
         signed = self.dtype_number < 2
         low, high = (-(1 << (width - 1)), 1 << (width - 1)) if signed else (0, 1 << width)
         if not low <= number < high:
-            raise UsageError(f"{number} is outside the range of {self.dtype}")
+            raise UsageError(
+                f"cannot use {number} with atomic {self.name!r}: it is outside the range of "
+                f"{self.dtype}")
         return number & 0xFFFFFFFFFFFFFFFF
 
     cdef object value_of(self, uint64_t bits):
@@ -216,7 +243,15 @@ cdef class AtomicCore(SyncCore):
         return order
 
     def load(self, index=(), order="seq_cst"):
-        """The element. Orders: relaxed, acquire, seq_cst."""
+        """Read an element atomically.
+
+        Args:
+            index: The element's position.
+            order: "relaxed", "acquire" or "seq_cst".
+
+        Returns:
+            The element's value.
+        """
         cdef dsm_order chosen = self.order_of(order, "load", True, False)
         cdef void *word = self.at(index)
         if self.wide:
@@ -224,7 +259,13 @@ cdef class AtomicCore(SyncCore):
         return self.value_of(dsm_load_u32(<dsm_atomic_u32 *>word, chosen))
 
     def store(self, value, index=(), order="seq_cst"):
-        """Sets the element. Orders: relaxed, release, seq_cst."""
+        """Write an element atomically.
+
+        Args:
+            value: The new value.
+            index: The element's position.
+            order: "relaxed", "release" or "seq_cst".
+        """
         cdef dsm_order chosen = self.order_of(order, "store", False, True)
         cdef uint64_t bits = self.bits_of(value)
         cdef void *word = self.at(index)
@@ -236,39 +277,105 @@ cdef class AtomicCore(SyncCore):
     cdef object changed(self, int kind, object value, object index, object order, str what):
         cdef dsm_order chosen = self.order_of(order, what, False, False)
         if kind != EXCHANGE and self.dtype_number >= FLOATS:
-            raise UsageError(f"{what} is for integers; atomic {self.name!r} holds {self.dtype}")
+            raise UsageError(
+                f"{what} needs an integer dtype, but atomic {self.name!r} holds {self.dtype}; use "
+                "compare_exchange()")
         cdef uint64_t bits = self.bits_of(value)
         return self.value_of(change(self.at(index), self.wide, kind, bits, chosen))
 
     def exchange(self, value, index=(), order="seq_cst"):
-        """Sets the element; returns what it was. All orders."""
+        """Replace an element atomically.
+
+        Args:
+            value: The new value.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(EXCHANGE, value, index, order, "exchange")
 
     def fetch_add(self, value, index=(), order="seq_cst"):
-        """Adds; returns what the element was. Integers, all orders."""
+        """Add to an integer element atomically.
+
+        Args:
+            value: The amount to add.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(ADD, value, index, order, "fetch_add")
 
     def fetch_sub(self, value, index=(), order="seq_cst"):
-        """Subtracts; returns what the element was. Integers, all orders."""
+        """Subtract from an integer element atomically.
+
+        Args:
+            value: The amount to subtract.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(SUB, value, index, order, "fetch_sub")
 
     def fetch_and(self, value, index=(), order="seq_cst"):
-        """Bitwise and; returns what the element was. Integers, all orders."""
+        """Apply a bitwise AND to an integer element atomically.
+
+        Args:
+            value: The other operand.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(AND, value, index, order, "fetch_and")
 
     def fetch_or(self, value, index=(), order="seq_cst"):
-        """Bitwise or; returns what the element was. Integers, all orders."""
+        """Apply a bitwise OR to an integer element atomically.
+
+        Args:
+            value: The other operand.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(OR, value, index, order, "fetch_or")
 
     def fetch_xor(self, value, index=(), order="seq_cst"):
-        """Bitwise exclusive or; returns what the element was. Integers, all orders."""
+        """Apply a bitwise XOR to an integer element atomically.
+
+        Args:
+            value: The other operand.
+            index: The element's position.
+            order: Any memory order.
+
+        Returns:
+            The previous value.
+        """
         return self.changed(XOR, value, index, order, "fetch_xor")
 
     def compare_exchange(self, expected, desired, index=(), success="seq_cst", failure=None):
-        """Sets the element to `desired` if it is `expected`: (whether it was, what it was).
+        """Replace an element atomically if it has the expected value.
 
-        `failure`: the order of the load if it was not; relaxed, acquire or seq_cst; by default what
-        `success` has of a load. Floats are compared by their bits: 0.0 is not -0.0, nan is itself.
+        Floats are compared by their bits, so 0.0 differs from -0.0 and a NaN equals itself.
+
+        Args:
+            expected: The value that the element must have.
+            desired: The new value.
+            index: The element's position.
+            success: The memory order if the element is replaced.
+            failure: The memory order otherwise: "relaxed", "acquire" or "seq_cst". Defaults to the
+                load part of `success`.
+
+        Returns:
+            Whether the element was replaced, and its previous value.
         """
         cdef dsm_order good = self.order_of(success, "compare_exchange", False, False)
         if failure is None:

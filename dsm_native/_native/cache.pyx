@@ -780,7 +780,7 @@ cdef class CacheCore:
 
     def _warn_full(self):
         warnings.warn(f"cache {self.name!r} did not store a value: shared memory is full and "
-                      f"eviction cannot make room; free other data or enlarge the store",
+                      f"eviction cannot free enough; free other data or enlarge the store",
                       RuntimeWarning)
 
     def put(self, key, value, *, ttl=None, if_version=None, timeout=None, consistency=None):
@@ -801,7 +801,7 @@ cdef class CacheCore:
         Raises:
             VersionConflictError: If `if_version` does not match.
             LockTimeoutError: If a lock was not available in time.
-            StoreFullError: If a conditional or write-back put finds no room even after eviction.
+            StoreFullError: If a conditional or write-back put finds no space even after eviction.
         """
         if timeout is not None:
             timeout = check_timeout(timeout)

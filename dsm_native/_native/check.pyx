@@ -48,8 +48,8 @@ cdef extern from "mem/repair_counts.h" nogil:
     void dsm_scrubbed_read(const dsm_space *space, unsigned node, dsm_scrubbed *out) noexcept
 
 
-# What a check tells is kept as faults while locks are held (I-4: no Python object is made then),
-# and told afterwards; beyond this many they are only counted.
+# Findings are stored as C structs while locks are held, because no Python object may be created
+# then (I-4). They are formatted afterwards. Findings beyond this number are only counted.
 cdef enum:
     FAULTS_MAX = 256
 
@@ -73,8 +73,12 @@ cdef void keep_fault(void *context, const dsm_fault *finding) noexcept nogil:
 
 
 def check_segments(Handle handle, bint repair):
-    """Checks all: (stripes, objects, value bytes, problems, repaired, texts, texts of repairs,
-    broken arenas)."""
+    """Verify all segments, and optionally repair them.
+
+    Returns:
+        (stripes, objects, value bytes, problems, repaired, messages, repair messages, broken
+        arenas)
+    """
     cdef Call call = Call(handle)
     cdef dsm_check_report report
     cdef dsm_status status
@@ -91,7 +95,7 @@ def check_segments(Handle handle, bint repair):
 
 
 def check_mapping(ArrayMap seen, bint repair):
-    """(problems, repaired, texts, texts of repairs) of what is mapped, whatever is lost of it."""
+    """Verify an array's mapped replicas. Return (problems, repaired, messages, repair messages)."""
     cdef dsm_call call = dsm_call_make(&seen.cluster.space, 0)
     cdef dsm_check_report report
     cdef dsm_status status
@@ -109,8 +113,11 @@ def check_mapping(ArrayMap seen, bint repair):
 
 
 def inspect_array(Handle handle, str name):
-    """The mapping of an array for its check, whatever is lost of it; None if there is none by now.
-    NoReplicasAvailableError if nothing is left."""
+    """Map an array for verification, even if some replicas are lost. Return None if it is absent.
+
+    Raises:
+        NoReplicasAvailableError: If all replicas are lost.
+    """
     cdef ArrayMap found = ArrayMap.make(handle, name)
     cdef dsm_call call = dsm_call_make(&found.cluster.space, DSM_LOCK_SLICE_MS)
     cdef uint32_t entry = 0
@@ -128,8 +135,13 @@ def inspect_array(Handle handle, str name):
 
 
 def repair_array(Handle handle, str name):
-    """Makes anew what the array has lost; how many copies, or words of tiles. It waits for open
-    blocks: LockTimeoutError. NoReplicasAvailableError, StoreFullError."""
+    """Recreate the lost parts of an array. Return the number of replicas or tile words repaired.
+
+    Raises:
+        LockTimeoutError: If open blocks do not end in time.
+        NoReplicasAvailableError: If all replicas are lost.
+        StoreFullError: If there is no memory for a new replica.
+    """
     cdef TimedCall timed_call = TimedCall(handle)
     cdef dsm_array_repaired done
     cdef dsm_status status
@@ -150,7 +162,7 @@ def repair_array(Handle handle, str name):
 
 
 def counters(Handle handle):
-    """What was repaired, copied, found again and lost since the cluster began, as a dict."""
+    """Return a dict of the cluster's total repairs, copies, recoveries and losses."""
     cdef dsm_repair_counts counts
     handle_ready(handle)
     dsm_repair_counts_read(handle.space, &counts)
@@ -158,7 +170,7 @@ def counters(Handle handle):
 
 
 def scrubbed(Handle handle, unsigned node):
-    """What the node's scrubber has looked at, and how often its segment was replaced, as a dict."""
+    """Return a dict of a node's scrubbing counters, and how often its segment was replaced."""
     cdef dsm_scrubbed counts
     handle_ready(handle)
     dsm_scrubbed_read(handle.space, node if node < DSM_NODES_MAX else 0, &counts)
@@ -170,7 +182,7 @@ def scrubbed(Handle handle, unsigned node):
 
 
 def unknown_losses(Handle handle):
-    """{stripe: number of objects that were lost with their keys}."""
+    """Return {stripe: number of objects that were lost together with their keys}."""
     cdef uint32_t stripe
     cdef uint64_t count
     handle_ready(handle)
@@ -183,8 +195,10 @@ def unknown_losses(Handle handle):
 
 
 def lost_stripes(Handle handle):
-    """The stripes of which objects are lost and not accepted as lost; also one that is in use by a
-    stopped process, as far as can be known. Takes each stripe in turn, if anything was ever lost.
+    """Return the stripes that have lost objects whose loss was not accepted.
+
+    A stripe that a stopped process holds is included if its loss is known. If any object was ever
+    lost, this locks each stripe in turn.
     """
     cdef uint32_t stripe
     cdef uint64_t named = 0
@@ -204,7 +218,7 @@ def lost_stripes(Handle handle):
 
 
 def accept_losses(Handle handle, uint32_t stripe):
-    """From now on an absent key of the stripe is an absent key. Blocks for its lock."""
+    """Treat missing keys of the stripe as absent from now on. Waits for the stripe's lock."""
     cdef TimedCall timed_call = TimedCall(handle)
     cdef dsm_status status
     while True:

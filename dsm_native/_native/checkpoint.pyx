@@ -48,7 +48,7 @@ BUSY_PAUSE_S = 0.005
 
 
 cdef class Cut:
-    """One checkpoint being taken: `begin`, `open`, `fill` until done, `end`."""
+    """A checkpoint in progress. Call `begin`, `open`, `fill` until it is done, and `end`."""
 
     cdef Handle handle
     cdef dsm_cluster *cluster
@@ -76,7 +76,7 @@ cdef class Cut:
         free(self.gens)
 
     def begin(self, timeout=None):
-        """Becomes the one who takes a checkpoint; waits for another one's end."""
+        """Claim the right to take a checkpoint. Waits while another one is in progress."""
         cdef TimedCall timed_call = TimedCall(self.handle, timeout)
         cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
@@ -92,28 +92,30 @@ cdef class Cut:
                 if call.fault.stripe >= 0:
                     raise
                 raise LockTimeoutError(
-                    f"pid {call.fault.process.pid} is taking a checkpoint of cluster "
-                    f"{self.handle.name!r}, and was not done within {timed_call.limit:.3g} s; a "
-                    f"cluster takes one at a time, so try again later or with a longer "
-                    f"timeout") from None
+                    f"cannot start a checkpoint of cluster {self.handle.name!r}: pid "
+                    f"{call.fault.process.pid} is taking a checkpoint and did not "
+                    f"finish within {timed_call.limit:.3g} s; retry later or with a "
+                    "longer timeout") from None
             time.sleep(BUSY_PAUSE_S)
 
     @property
     def arrays_sum(self):
-        """What `open` compares: it differs when any array was made, resized or deleted."""
+        """Return a value for `open` that changes when any array is created, resized or deleted."""
         return dsm_array_directory_sum(&self.cluster.space)
 
     def open(self, uint64_t arrays_sum, before=None):
-        """The instant; False if arrays were made or deleted since `arrays_sum` was taken.
+        """Set the snapshot point. Return False if the arrays have changed since `arrays_sum`.
 
-        before: generations of the checkpoint before, as bytes, or None.
+        `before` holds the packed generations of the previous checkpoint, or is None.
         """
         cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef uint64_t *gens_before = NULL
         if before is not None:
             if len(before) != 8 * self.cluster.space.stripe_count:
-                raise UsageError(f"{len(before)} bytes of generations")
+                raise UsageError(
+                    "cannot take an incremental checkpoint: the previous generations have "
+                    f"{len(before)} bytes, which does not match the number of stripes")
             self.before = bytes(before)
             gens_before = <uint64_t *>PyBytes_AS_STRING(self.before)
         while True:
@@ -123,13 +125,13 @@ cdef class Cut:
                 return False
             if timed_call.done(status, "checkpoint"):
                 break
-        # Regions of before the snapshot point are all known after it.
+        # Every region that was created before the snapshot point is visible now.
         dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
                                  self.gens)
         return True
 
     def fill(self, FrameBuffer buffer):
-        """Adds frames to the buffer; whether all stripes are done."""
+        """Add frames to the buffer. Return True when all stripes are done."""
         cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         cdef cbool done = False
@@ -145,11 +147,11 @@ cdef class Cut:
 
     @property
     def identity(self):
-        """(number of the cluster, seed of its hashes)"""
+        """Return the cluster's identifying number and its hash seed."""
         return self.cluster.space.config.cluster_id, self.cluster.space.config.hash_seed
 
     def check(self):
-        """StoreFullError if something that was replaced could not be kept."""
+        """Raise StoreFullError if a value that a writer replaced could not be preserved."""
         if dsm_snapshot_invalid(&self.cluster.space, self.number):
             raise StoreFullError(
                 f"checkpoint of cluster {self.handle.name!r} failed: /dev/shm or the reserved "
@@ -159,22 +161,22 @@ cdef class Cut:
 
     @property
     def generations(self):
-        """Of every stripe at the snapshot point, as bytes."""
+        """Return the packed generations of all stripes at the snapshot point."""
         return (<char *>self.gens)[:8 * self.cluster.space.stripe_count]
 
     @property
     def totals(self):
-        """(objects, bytes of values, stripes) that were written."""
+        """Return the numbers of objects, value bytes and stripes that were written."""
         return self.scan.objects, self.scan.value_bytes, self.scan.stripes
 
     def end(self):
-        """Lets go of everything that was kept. Idempotent."""
+        """End the checkpoint and free the preserved values. Calling this again does nothing."""
         cdef dsm_call call
         if not self.taken:
             return
         self.taken = False
         if dsm_cluster_forked(self.cluster):
-            return  # it goes on in the parent
+            return  # the checkpoint continues in the parent process
         call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
         with nogil:
             dsm_checkpoint_scan_drop(&self.cluster.space, self.scan)

@@ -1,3 +1,4 @@
+# The codec tags, and the functions of codec.pyx that encode and decode keys and values.
 from dsm_native._native.core cimport (
     DSM_KEY_TEXT, dsm_key, dsm_key_hash, dsm_part, dsm_space, uint8_t, uint16_t, uint32_t,
     uint64_t,
@@ -31,7 +32,7 @@ cdef extern from "Python.h":
     Py_ssize_t PyUnicode_GET_LENGTH(object text)
     void *PyUnicode_DATA(object text)
 
-# The commonest key, without an object to keep: true if the key was an ASCII str.
+# The fast path for keys, which needs no object to be kept alive. True if the key is an ASCII str.
 cdef inline bint encode_ascii_key(object key, const dsm_space *space, uint16_t region,
                                   dsm_key *out) noexcept:
     if not PyUnicode_CheckExact(key) or not PyUnicode_IS_COMPACT_ASCII(key):
@@ -43,36 +44,36 @@ cdef inline bint encode_ascii_key(object key, const dsm_space *space, uint16_t r
     out.hash = dsm_key_hash(space, out.bytes, out.length, DSM_KEY_TEXT, region)
     return True
 
-# Kind and bytes of the key; what it returns must be kept alive as long as they are used.
+# Sets the key's kind and bytes. Keep the result alive as long as they are used.
 cdef object lay_key(object key, unsigned char *scratch, dsm_key *out)
-# The same with region and hash. A handle that was ready before is so afterwards.
+# Also sets the region and the hash. If the handle was ready before the call, it still is.
 cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
                        dsm_key *out)
-# The same for who only looks: what could not be a key is absent, but what a dict refuses raises.
+# As encode_key, for lookups: an unsupported key is absent, but an unhashable one raises.
 cdef object encode_sought_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
                               dsm_key *out)
-# Something for a dict: equal for keys that are one, as what they are stored as is.
+# A hashable value that is equal for two keys exactly if they are stored as the same key.
 cdef object plain_key(const dsm_key *key)
 cdef object decode_key(uint8_t kind, const unsigned char *text, uint64_t length)
 
-# Encodes values without an own object (numbers, text, bytes); returns what must be kept alive, or
-# NotImplemented if encode_object is needed.
+# Encodes numbers, strings and bytes in place. Returns the object to keep alive, or NotImplemented
+# if the value needs encode_object.
 cdef object encode_plain(object value, Encoded *out)
-# Anything else: the encoded bytes as a list of buffers, and the codec.
+# Encodes any other value. Returns a list of buffers and the codec.
 cdef tuple encode_object(object value, bint allow_pickle)
 
-# Takes off what a copy of a replicated region keeps behind the value: returns the codec of the
-# value proper, with its length, and the stamp as the version.
+# Removes the trailer that a replica appends to a value. Returns the codec of the value itself, sets
+# its length, and sets the version to the write's timestamp.
 cdef uint8_t strip_stamp(uint8_t codec, const unsigned char *text, uint64_t *length,
                          uint64_t *version) except? 0
 
-# Decodes what fits into `scratch`-sized values and text; NotImplemented if decode_object is needed.
+# Decodes scalars and strings. Returns NotImplemented if the value needs decode_object.
 cdef object decode_plain(uint8_t codec, const unsigned char *text, uint64_t length)
-# Decodes from a writable buffer that nobody else refers to.
+# Decodes from a writable buffer that has no other references.
 cdef object decode_object(uint8_t codec, object buffer)
-# Whichever of the two the codec needs.
+# Calls whichever of the two decoders the codec needs.
 cdef object decode_value(uint8_t codec, bytearray copy)
 
-# Values that can be shown where they lie: read-only, on a buffer that stays as it is.
+# Decodes a value as a read-only view of a buffer that never changes.
 cdef inline bint has_view(uint8_t codec) noexcept:
     return codec == CODEC_BYTES or codec == CODEC_ARRAY or codec == CODEC_PICKLE_BUFFERS

@@ -49,10 +49,10 @@ cdef enum:
     TUPLE_STACK_BYTES = 512
     TUPLE_BYTES_MAX = 1 << 24  # bounds the work; each store enforces its own, lower limit
 
-cdef object numpy = None  # imported when the first array is met: it costs a tenth of a second
+cdef object numpy = None  # imported with the first array, because that takes 0.1 s
 cdef dict dtypes = {}     # text -> dtype
 cdef dict texts = {}      # dtype, or its key_of -> text
-cdef dict heads = {}      # first 64 bytes of an array -> what they say
+cdef dict heads = {}      # first 64 bytes of an array -> parsed header
 cdef int64_t ALIGNMENT = 64
 
 
@@ -222,7 +222,7 @@ cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
 cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
                        dsm_key *out):
     keep = lay_key(key, scratch, out)
-    if keep is not None:  # Python may have run, and another thread that closed the handle
+    if keep is not None:  # Python code may have run, so another thread may have closed the handle
         handle_ready(handle)
     out.region = region
     out.hash = dsm_key_hash(handle.space, out.bytes, out.length, out.kind, region)
@@ -450,21 +450,24 @@ cdef uint8_t strip_stamp(uint8_t codec, const unsigned char *text, uint64_t *len
                          uint64_t *version) except? 0:
     cdef dsm_sums_shm sums
     if length[0] < sizeof(uint64_t):
-        raise CorruptError(f"value of {length[0]} bytes cannot end with a stamp")
+        raise CorruptError(
+            f"cannot decode a stored value: its {length[0]} bytes are too few for a timestamp; "
+            "run Cluster.check()")
     length[0] -= sizeof(uint64_t)
     memcpy(version, text + length[0], sizeof(uint64_t))
     if codec != CODEC_COUNTED:
         return codec
     if length[0] < sizeof(sums):
-        raise CorruptError(f"value of {length[0]} bytes cannot end with sums")
+        raise CorruptError(
+            f"cannot decode a stored counter: its {length[0]} bytes are too few for its sums; run "
+            "Cluster.check()")
     length[0] -= sizeof(sums)
     memcpy(&sums, text + length[0], sizeof(sums))
     return <uint8_t>sums.codec
 
 
 def without_stamp(uint8_t codec, bytes data):
-    """(codec, bytes, stamp) of a value as it was put, from a copy of a replicated region; None for
-    a deletion that the copy remembers."""
+    """Split a replica's value into (codec, bytes, timestamp). Return None for a tombstone."""
     cdef uint64_t length = len(data), stamp = 0
     if codec == DSM_CODEC_ABSENT:
         return None
@@ -506,26 +509,28 @@ cdef tuple array_head(const unsigned char *text, uint64_t length):
     cdef uint64_t ndim = text[0], described = text[2] | text[3] << 8
     cdef uint64_t start = 4 + 8 * ndim, end = start + described
     if length < 4 or end > length:
-        raise CorruptError(f"array of {length} bytes cannot hold its head of {end} bytes")
+        raise CorruptError(
+            f"cannot decode a stored array: its header needs {end} bytes, but the value has "
+            f"{length}; run Cluster.check()")
     shape = struct.unpack(f"<{ndim}q", text[4:start])
     dtype = dtype_known(text[start:end])
     return shape, dtype, end + -end % ALIGNMENT, "F" if text[1] else "C"
 
 
 cdef object decode_array(object buffer):
-    window = PyMemoryView_FromObject(buffer)  # a typed one costs a fifth of a view()
+    window = PyMemoryView_FromObject(buffer)  # a typed memoryview would add 20% to view()
     cdef const unsigned char *start = <const unsigned char *>PyMemoryView_GET_BUFFER(window).buf
     cdef uint64_t length = <uint64_t>PyMemoryView_GET_BUFFER(window).len
     cdef bytes key = start[:min(length, <uint64_t>ALIGNMENT)]
     load_numpy()
-    # Most heads fit 64 bytes, and arrays of a kind share them: what they say is kept.
+    # Most headers fit 64 bytes and recur among similar arrays, so parsed headers are cached.
     known = heads.get(key)
     if known is None:
         known = array_head(start, length)
         if known[2] == <uint64_t>ALIGNMENT and len(heads) < 1000:
             heads[key] = known
     dtype = known[1]
-    if dtype.names is not None:  # its own, since fields can be renamed in place
+    if dtype.names is not None:  # copied, because fields can be renamed in place
         dtype = dtype.newbyteorder("|")
     return numpy.ndarray(known[0], dtype, window, known[2], None, known[3])
 
@@ -546,9 +551,11 @@ cdef object decode_object(uint8_t codec, object buffer):
     if codec == CODEC_SIBLINGS:
         return decode_siblings(buffer)
     if codec == DSM_CODEC_LOST:  # among siblings, or before sums
-        raise NoReplicasAvailableError("the value was lost with its last replica")
+        raise NoReplicasAvailableError(
+            "cannot read the value: it was lost with its last replica; write the key again")
     if codec != CODEC_PICKLE_BUFFERS:
-        raise CorruptError(f"value of unknown codec {codec}")
+        raise CorruptError(
+            f"cannot decode a stored value: unknown codec {codec}; run Cluster.check()")
     return unpickled_in_place(buffer)
 
 

@@ -19,7 +19,7 @@ cdef unsigned long main_thread = threading.main_thread().ident
 
 
 class Condition(threading.Condition):
-    """A condition whose `with` no signal can leave half done."""
+    """A condition whose `with` statement is atomic with respect to signals."""
 
     def __enter__(self):
         return self._lock.__enter__()
@@ -29,7 +29,7 @@ class Condition(threading.Condition):
 
 
 def call_holding(lock, call):
-    """Calls, holding the lock, unless somebody else has it; whether it did."""
+    """Run `call` under the lock if the lock is free. Return whether it ran."""
     if not lock.acquire(False):
         return False
     try:
@@ -40,9 +40,9 @@ def call_holding(lock, call):
 
 
 def complete_task(task):
-    """Gives an answered task to who wants it, if anybody does; from then on nobody does.
+    """Deliver a finished task to its consumer, if it has one, and detach the consumer.
 
-    False if that one cannot take it just now.
+    Return False if the consumer cannot accept it now.
     """
     receiver = task.receiver
     if receiver is not None and not receiver._complete(task):
@@ -52,11 +52,11 @@ def complete_task(task):
 
 
 def complete(future, task, notifications, callbacks):
-    """The future is done, and everybody who waits for it is told. Again is harmless.
+    """Mark the future as done and notify its waiters. Calling this again is harmless.
 
-    What is to be unpickled stays so until somebody asks for it. Both queues are of threads that
-    make calls, those of users apart. False if somebody is just looking at the future: who hands out
-    waits for nobody.
+    A pickled result stays pickled until it is requested. Helper threads serve the two queues, so
+    that users' callbacks do not delay notifications. Return False if another thread holds the
+    future's lock, because the thread that delivers results must never wait.
     """
     condition = future._condition
     lock = condition._lock
@@ -75,10 +75,11 @@ def complete(future, task, notifications, callbacks):
             try:
                 waiting.popleft().release()
             except RuntimeError:
-                pass  # it has just given up
+                pass  # the waiter has just timed out
         if future._waiters:
             notification = Telling(future, list(future._waiters), task.kind == RECORD_RESULT)
-            # It is Python code: signals interrupt it, and it may wait for one who was interrupted.
+            # Notifying runs Python code, which a signal can interrupt and which may wait for an
+            # interrupted thread.
             if PyThread_get_thread_ident() == main_thread or notification.blocks():
                 notifications.put(notification.notify)
             else:
@@ -91,7 +92,7 @@ def complete(future, task, notifications, callbacks):
 
 
 def keep(future, task, bint good, value):
-    """The future has been read; of two threads that did so, the first one's reading counts."""
+    """Store a future's decoded outcome. If two threads decode it, the first one wins."""
     if future._unread is task:
         if good:
             future._result = value
@@ -101,7 +102,7 @@ def keep(future, task, bint good, value):
 
 
 cdef class Telling:
-    """Tells those who wait by `concurrent.futures.wait` and its like."""
+    """Notifies the callers of `concurrent.futures.wait` and `as_completed`."""
 
     cdef object future
     cdef list waiters
@@ -113,7 +114,7 @@ cdef class Telling:
         self.good = good
 
     def blocks(self):
-        """Whether one of them is just looking at what he waits for."""
+        """Return whether notifying would block, because a waiter holds its lock."""
         for waiter in self.waiters:
             lock = getattr(waiter, "lock", None)
             condition = getattr(waiter.event, "_cond", None)  # the events of gevent have none
@@ -124,7 +125,7 @@ cdef class Telling:
         return False
 
     def notify(self):
-        """Does so."""
+        """Notify all waiters."""
         with self.future._condition:
             for waiter in self.waiters:
                 if self.good:
@@ -134,9 +135,9 @@ cdef class Telling:
 
 
 cdef class Taken:
-    """`with` over acquire and release that are Python: an interrupt leaves nothing taken.
+    """A `with` statement over Python `acquire` and `release` that no interrupt leaves acquired.
 
-    `_held` says by thread what is taken through this object, so that threads may share it.
+    `_held` records by thread what was acquired through this object, so threads may share it.
     """
 
     def __enter__(self):
@@ -145,7 +146,7 @@ cdef class Taken:
         try:
             self.acquire()
         except BaseException:
-            if self._held.get(thread) is not before:  # the interrupt came when it had been taken
+            if self._held.get(thread) is not before:  # interrupted after the acquisition
                 self.release()
             raise
         return self
@@ -154,7 +155,7 @@ cdef class Taken:
         try:
             self.release()
         except BaseException:
-            if PyThread_get_thread_ident() in self._held:  # it came before it was given back
+            if PyThread_get_thread_ident() in self._held:  # interrupted before the release
                 try:
                     self.release()
                 except Exception:

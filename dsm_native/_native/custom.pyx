@@ -71,14 +71,14 @@ cdef enum:
     SAVED_BYTES = WRITE_BYTES + 16  # with the rank
     TICK_US = 10000
 
-cdef object find_factory = None  # (region's number) -> how its protocol is made
+cdef object find_factory = None  # region number -> factory of its protocol
 cdef object Message = None  # of dsm_native.testing, once a protocol needs it
 cdef int CLIENT = -1
-cdef dict speakers = {}  # what the members' states point to
+cdef dict speakers = {}  # keeps alive the objects that the members' states point to
 
 
 cdef class Speaker:
-    """A member's protocol, and the numbers under which its durable keys are kept."""
+    """A member's protocol instance, and the journal numbers of its durable keys."""
 
     cdef dsm_member *member
     cdef object protocol
@@ -147,7 +147,7 @@ cdef class Speaker:
             own.append(message)
             return 0
         if message.target == CLIENT:
-            return 0  # a client looks at the region
+            return 0  # clients read the region instead
         data = pickle.dumps((message.source, message.kind, message.body))
         start, length, target = data, <uint32_t>len(data), message.target
         if length > DSM_MESSAGE_BYTES:
@@ -190,10 +190,10 @@ cdef class Speaker:
 
 
 cdef void end(dsm_member *member) noexcept:
-    # What a user's code raises concerns its member alone, which is silent from here on.
+    # An exception in user code affects only its member, which halts.
     import sys
     import traceback
-    print(f"the protocol of the member at seat {member.replica} of region {member.group.region} "
+    print(f"the protocol of member {member.replica} of region {member.group.region} "
           f"raised an exception. The member is unresponsive until readmit():", file=sys.stderr)
     traceback.print_exc()
     custom_close(member)
@@ -210,7 +210,7 @@ cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with g
         hold(member, self)
         member.wake_us = now_us
         return DSM_OK
-    except ClosedError:  # the cluster ends
+    except ClosedError:  # the cluster is stopping
         return DSM_USAGE
     except BaseException:
         end(member)
@@ -257,7 +257,7 @@ cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexc
 
 
 cdef void custom_read(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept with gil:
-    # All that was decided before is known here once this is.
+    # Once this proposal is decided, the member knows all earlier decisions.
     cdef Speaker self = <Speaker>member.state
     try:
         self.dispatch("propose", ("read", member.replica, upto), now_us)
@@ -293,8 +293,10 @@ protocol.died = custom_died
 
 
 def drive_custom(Handle handle, find):
-    """From now on this node drives protocols in Python. find(region's number) gives what makes a
-    protocol, as the simulator's `Factory`."""
+    """Make this node run protocols written in Python.
+
+    `find(region number)` returns the protocol's factory, like the simulator's `Factory`.
+    """
     global find_factory
     find_factory = find
     (<dsm_cluster_custom *>handle.cluster).custom = &protocol

@@ -1,4 +1,4 @@
-"""Mirror of csrc/proto/failure_detector.h and membership.h."""
+"""Declarations from csrc/proto/failure_detector.h and membership.h."""
 
 from libc.stdint cimport int32_t, uint32_t, uint64_t
 

@@ -14,7 +14,7 @@ from libc.string cimport memcpy
 from dsm_native.exceptions import UsageError
 
 cdef extern from "Python.h":
-    object PyNumber_Index(object number)  # a float is no integer, whatever it could be cut to
+    object PyNumber_Index(object number)  # rejects floats instead of truncating them
 
 # The shape of testing.protocol.Outputs; this layer imports nothing from the one above.
 Outputs = namedtuple("Outputs", "send_now persist send_after_persist apply")
@@ -31,21 +31,28 @@ cdef _check(dsm_status status):
 
 
 def phi(double elapsed, double mean, double deviation):
-    """-log10 of the chance that a beat still comes after `elapsed`; any unit, one for all three."""
+    """Return -log10 of the probability that a heartbeat still arrives after `elapsed`.
+
+    All three arguments have the same unit of time.
+    """
     if not deviation > 0 or elapsed != elapsed or mean != mean:
-        raise UsageError(f"no phi of a silence of {elapsed} where beats come every {mean} with a"
-                         f" deviation of {deviation}")
+        raise UsageError(
+            f"cannot compute phi: one of elapsed={elapsed}, mean={mean} and deviation={deviation} "
+            "is out of range")
     return dsm_phi(elapsed, mean, deviation)
 
 
 def suspicion_timeout_us(confirmations, expected, min_us, max_us):
-    """How long a suspicion lasts before it becomes a death, given independent confirmations."""
+    """Return how long a member stays suspect before it is declared dead.
+
+    The timeout shrinks as independent confirmations arrive.
+    """
     return dsm_suspicion_timeout_us(PyNumber_Index(confirmations), PyNumber_Index(expected),
                                     PyNumber_Index(min_us), PyNumber_Index(max_us))
 
 
 cdef class LocalHealth:
-    """0 is healthy; every time-out is stretched by score + 1."""
+    """A health score of this process. 0 is healthy, and timeouts are multiplied by score + 1."""
 
     cdef dsm_local_health core
 
@@ -64,7 +71,7 @@ cdef class LocalHealth:
 
 
 cdef class Observer:
-    """Watches its own clock: `tick` returns how long this process itself was away."""
+    """Detects stalls of this process. `tick` returns how long the process did not run."""
 
     cdef dsm_observer core
 
@@ -104,7 +111,7 @@ cdef class PhiWindow:
 
 
 cdef class Detector:
-    """One peer as one observer sees it. `check` and `beat` return whether the state changed."""
+    """One observer's view of one peer. `check` and `beat` return whether the state changed."""
 
     cdef dsm_detector core
 
@@ -142,12 +149,12 @@ cdef class Detector:
         return bool(dsm_detector_check(&self.core, &health.core, PyNumber_Index(now)))
 
     def check_as(self, now, Observer observer not None):
-        """`check` with the health of an observer."""
+        """Run `check` with the health score of an observer."""
         return bool(dsm_detector_check(&self.core, &observer.core.health,
                                        PyNumber_Index(now)))
 
     def forgive(self, stall_us, now):
-        """Take the observer's own absence off the peer's silence."""
+        """Subtract the observer's own stall from the time since the peer's last heartbeat."""
         dsm_detector_forgive(&self.core, PyNumber_Index(stall_us), PyNumber_Index(now))
 
     def phi(self, now, LocalHealth health not None):
@@ -158,7 +165,8 @@ cdef dsm_member_update _raw_update(update) except *:
     cdef dsm_member_update raw
     raw.node = PyNumber_Index(update.node)
     if update.state not in MEMBER_STATES:
-        raise UsageError(f"a member is one of {MEMBER_STATES[1:]}, not {update.state!r}")
+        raise UsageError(
+            f"a member's state must be one of {MEMBER_STATES[1:]}, not {update.state!r}")
     raw.state = MEMBER_STATES.index(update.state)
     raw.incarnation = PyNumber_Index(update.incarnation)
     raw.accuser = PyNumber_Index(update.accuser)
@@ -170,7 +178,7 @@ cdef _update(const dsm_member_update *raw):
 
 
 cdef class MembershipMessage:
-    """One immutable message with its news, which are made into tuples when asked for."""
+    """An immutable message. Its membership updates are converted to tuples on demand."""
 
     cdef readonly int source
     cdef readonly int target
@@ -189,7 +197,9 @@ cdef class MembershipMessage:
         self.about = about
         self.cached_updates = tuple(updates)
         if len(self.cached_updates) > DSM_MEMBERSHIP_UPDATES_MAX:
-            raise UsageError(f"{len(self.cached_updates)} news exceed {DSM_MEMBERSHIP_UPDATES_MAX}")
+            raise UsageError(
+                f"a message holds at most {DSM_MEMBERSHIP_UPDATES_MAX} updates, not "
+                f"{len(self.cached_updates)}")
         self.update_count = len(self.cached_updates)
         for i, item in enumerate(self.cached_updates):
             self.raw[i] = _raw_update(item)
@@ -226,9 +236,9 @@ cdef MembershipMessage _message(const dsm_membership_message *sent):
 
 
 cdef class MembershipNode:
-    """One SWIM node. `durable` keeps its incarnation; `seeds` are the members it first knows.
+    """A SWIM node. `durable` stores its incarnation, and `seeds` are the initially known members.
 
-    A client's message has kind "leave". `apply` holds a `MemberUpdate` for each change of the
+    A client's message has the kind "leave". `apply` holds a `MemberUpdate` for each change of the
     table.
     """
 
@@ -254,11 +264,11 @@ cdef class MembershipNode:
         cdef dsm_membership_options options
         cdef dsm_member_update raw
         if self.members != NULL:
-            raise UsageError("a node is initialised once")
+            raise UsageError("cannot initialize a MembershipNode twice; create a new one")
         if not 0 <= node < capacity:
-            raise UsageError(f"node {node} is not below the capacity {capacity}")
+            raise UsageError(f"node must be below the capacity {capacity}, not {node}")
         if not 0 < capacity <= 1 << 20:
-            raise UsageError(f"capacity {capacity} is not between 1 and {1 << 20}")
+            raise UsageError(f"capacity must be from 1 to {1 << 20}, not {capacity}")
         options.probe_interval_us = PyNumber_Index(probe_interval_us)
         options.probe_timeout_us = PyNumber_Index(probe_timeout_us)
         options.suspicion_min_us = PyNumber_Index(suspicion_min_us)
@@ -286,20 +296,20 @@ cdef class MembershipNode:
                 dsm_membership_outputs_clear(&self.outputs)
 
     def view(self):
-        """{node: (state, incarnation)} of every known member, itself included."""
+        """Return {node: (state, incarnation)} for every known member, including this node."""
         return {node: (MEMBER_STATES[self.members[node].state], self.members[node].incarnation)
                 for node in range(self.capacity) if self.members[node].state != 0}
 
     def confirmations(self, node):
-        """Independent accusers of a suspect beyond the first."""
+        """Return how many members besides the first have independently accused a suspect."""
         node = PyNumber_Index(node)
         if not 0 <= node < self.capacity:
-            raise UsageError(f"node {node} is not below the capacity {self.capacity}")
+            raise UsageError(f"node must be below the capacity {self.capacity}, not {node}")
         return max(0, <int>self.members[node].confirmer_count - 1)
 
     @property
     def counts(self):
-        """(alive, suspect) among the other members."""
+        """Return the numbers of other members that are alive and that are suspect."""
         return (self.core.alive_count, self.core.suspect_count)
 
     @property
@@ -307,9 +317,9 @@ cdef class MembershipNode:
         return self.core.health.score
 
     def know(self, members):
-        """Members known from a list that everybody has: {node: incarnation}, alive, not told on.
+        """Add the members of {node: incarnation} as alive, without gossiping about them.
 
-        For starting many nodes at once; whoever is not in such a list is heard of by gossip.
+        Use this to start many nodes from a common list. Other members are discovered by gossip.
         """
         for node, incarnation in dict(members).items():
             if node != self.node:
@@ -317,7 +327,7 @@ cdef class MembershipNode:
                                            PyNumber_Index(incarnation)))
 
     def hear(self, update, now):
-        """Take one news from outside the gossip."""
+        """Apply one membership update that did not arrive by gossip."""
         now = PyNumber_Index(now)
         cdef dsm_member_update raw = _raw_update(update)
         _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
@@ -332,7 +342,7 @@ cdef class MembershipNode:
             return self._taken()
         received = message
         if received.kind not in KINDS[1:]:
-            raise UsageError(f"a message is one of {KINDS[1:]}, not {received.kind!r}")
+            raise UsageError(f"a message's kind must be one of {KINDS[1:]}, not {received.kind!r}")
         raw.sequence = received.sequence
         raw.kind = KINDS.index(received.kind)
         raw.source = received.source

@@ -1,12 +1,13 @@
+# The functions of faults.pyx that convert the core's statuses to exceptions.
 from dsm_native._native.core cimport DSM_OK, dsm_call, dsm_fault, dsm_status
 
-# The exception that tells a failed status to the user; `subject` is the key or name concerned.
-# changed: the change stands, although there was no room for all that follows from it.
+# Returns the exception for a failed status. `subject` is the key or name of the operation.
+# `changed` means that the change took effect, although there was no space to complete it.
 cdef object fault_error(dsm_status status, const dsm_fault *fault, object subject, double waited,
                         bint changed=*)
-# That of a wait that has lasted too long, with what was waited for if the fault names it.
+# Returns the exception for a timeout. It names the awaited object if the fault does.
 cdef object lock_error(const dsm_fault *fault, object subject, double waited)
-# One line about a fault, for reports.
+# Returns a one-line description of a fault, for reports.
 cdef str fault_text(const dsm_fault *fault)
 cdef object lost_error(str array)
 

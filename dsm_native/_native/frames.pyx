@@ -23,7 +23,7 @@ cdef extern from "stdlib.h" nogil:
     int posix_memalign(void **memory, size_t alignment, size_t size) noexcept
 
 cdef enum:
-    BLOCK_BYTES = 4096  # a multiple of what disks are written by
+    BLOCK_BYTES = 4096  # a multiple of the sector size of disks
 
 DISK_BLOCK_BYTES = BLOCK_BYTES
 FRAME_HEAD_BYTES = sizeof(dsm_frame)
@@ -31,7 +31,7 @@ FRAME_PAYLOAD_MAX = DSM_FRAME_BYTES_MAX
 
 
 def hash64(data, uint64_t seed=0):
-    """The package's hash of bytes."""
+    """Return the package's 64-bit hash of a buffer."""
     cdef Py_buffer buffer
     PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
     cdef uint64_t result = dsm_hash64(buffer.buf, <size_t>buffer.len, seed)
@@ -40,17 +40,17 @@ def hash64(data, uint64_t seed=0):
 
 
 def random_number():
-    """64 random bits, not all zero."""
+    """Return a random nonzero 64-bit number."""
     return dsm_os_random_u64() | 1
 
 
 def frame_bytes_padded(uint64_t payload):
-    """Bytes that a frame with so much payload takes in a file."""
+    """Return the size in a file of a frame with this many payload bytes."""
     return dsm_frame_bytes_padded(payload)
 
 
 cdef class FrameBuffer:
-    """Whole frames, in page-aligned private memory. A buffer of what has been filled."""
+    """Complete frames in page-aligned private memory. It exports the filled part as a buffer."""
 
     def __cinit__(self, uint64_t capacity, uint64_t file):
         cdef void *memory = NULL
@@ -70,13 +70,15 @@ cdef class FrameBuffer:
         return self.frames.used
 
     def reset(self, uint64_t written):
-        """Empties it; its first frame will stand at that offset of the file."""
+        """Empty the buffer. Its first frame will be at file offset `written`."""
         self.frames.used = 0
         self.frames.written = written
 
     def follow(self, FrameBuffer before):
-        """Empties it and goes on where `before` ends, which keeps whole blocks only: what it has
-        beyond them is moved here."""
+        """Empty the buffer, and continue where `before` ends.
+
+        `before` keeps only complete blocks. Its remaining bytes move to this buffer.
+        """
         cdef uint64_t rest = before.frames.used % BLOCK_BYTES
         before.frames.used -= rest
         memcpy(self.frames.bytes, before.frames.bytes + before.frames.used, rest)
@@ -85,11 +87,11 @@ cdef class FrameBuffer:
 
     @property
     def end(self):
-        """Offset in the file behind the last frame."""
+        """The file offset after the last frame."""
         return self.frames.written + self.frames.used
 
     def add(self, uint32_t kind, payload, uint64_t subject=0, uint64_t first=0, uint64_t second=0):
-        """Appends a frame; False if there is no room."""
+        """Append a frame. Return False if it does not fit."""
         cdef Py_buffer buffer
         cdef dsm_frame head
         cdef uint8_t *target
@@ -112,7 +114,11 @@ cdef class FrameBuffer:
 
 
 def frame_head(data, uint64_t offset, uint64_t file):
-    """(kind, payload bytes, subject, first, second, file) of a frame's 64 bytes, or None."""
+    """Parse a 64-byte frame header.
+
+    Returns:
+        (kind, payload bytes, subject, first, second, file), or None if the header is invalid.
+    """
     cdef Py_buffer buffer
     cdef dsm_frame head
     cdef dsm_status status = DSM_CORRUPT
@@ -126,7 +132,7 @@ def frame_head(data, uint64_t offset, uint64_t file):
 
 
 def frame_holds(data):
-    """Whether a whole frame, header and padded payload, is as it was sealed."""
+    """Return whether a frame, with its header and padded payload, matches its checksums."""
     cdef Py_buffer buffer
     cdef dsm_frame head
     cdef bint good = False
@@ -135,14 +141,14 @@ def frame_holds(data):
         memcpy(&head, buffer.buf, sizeof(head))
         if (head.bytes <= DSM_FRAME_BYTES_MAX
                 and <uint64_t>buffer.len == dsm_frame_bytes_padded(head.bytes)):
-            # Some microseconds: to hand the GIL over would take longer beside a busy thread.
+            # This takes microseconds. Releasing the GIL would cost more beside a busy thread.
             good = dsm_frame_valid(buffer.buf, &head)
     PyBuffer_Release(&buffer)
     return good
 
 
 def sorted_marks(parts):
-    """Payloads of LIVE frames as one sorted table."""
+    """Merge the payloads of LIVE frames into one sorted table."""
     joined = bytearray().join(parts)
     cdef unsigned char[::1] view
     if len(joined) % sizeof(dsm_mark):
@@ -154,9 +160,16 @@ def sorted_marks(parts):
 
 
 def record_at(const unsigned char[::1] payload, uint64_t at, bint complete):
-    """(next, version, region, kind, codec, key, value offset, value bytes) or None at the end.
+    """Parse the record at offset `at` of a payload.
 
-    CorruptError if there is no whole record. Of a VALUE frame (not whole) the value may be cut.
+    `complete` is False for a VALUE frame, whose value may continue in later frames.
+
+    Returns:
+        (next offset, version, region, kind, codec, key, value offset, value bytes), or None at the
+        end of the payload.
+
+    Raises:
+        CorruptError: If the record is truncated.
     """
     cdef dsm_record record
     cdef const uint8_t *key = NULL

@@ -27,8 +27,12 @@ cdef extern from *:
 
 def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, int level, nodes,
                int conflict, str chooser, int protocol=0, uint8_t learners=0):
-    """Opens or makes a region, with a copy at each of these nodes if it is replicated: (index,
-    replicas, allow_pickle, level, copies, learners, chooser, protocol), as it is."""
+    """Open or create a region. A replicated one gets a replica at each of the given nodes.
+
+    Returns:
+        The actual settings, as (index, replication factor, allow_pickle, level, number of replicas,
+        learners, resolver name, protocol).
+    """
     cdef Call call = Call(handle)
     cdef dsm_region_settings settings, actual
     cdef uint32_t region = 0
@@ -62,9 +66,9 @@ def open_group(Handle handle, str name, uint32_t replicas, bint allow_pickle, in
 
 
 def remake_copies(Handle handle, uint32_t region, uint64_t clock):
-    """Has every copy of a replicated region made up from all others before it is used again.
+    """Require each replica of a region to resynchronize from all others before its next use.
 
-    clock: later stamps are greater than this one.
+    All later timestamps are greater than `clock`.
     """
     cdef Call call = Call(handle)
     cdef dsm_group group
@@ -74,24 +78,26 @@ def remake_copies(Handle handle, uint32_t region, uint64_t clock):
         status = dsm_group_open(&call.raw, <uint16_t>region, &group)
         if status == DSM_OK:
             status = dsm_join_all(&call.raw, &group)
-    call.check(status, "copies of a region")
+    call.check(status, "the replicas of a region")
 
 
 def clock_now(Handle handle):
-    """A stamp above that of every write that has returned."""
+    """Return a timestamp that is greater than that of every completed write."""
     handle_ready(handle)
     return dsm_clock_now(handle.space)
 
 
 def any_stamps(Handle handle):
-    """Whether a replicated region was ever written to: before that nobody has seen anything."""
+    """Return whether any replicated region was ever written. Until then, sessions are empty."""
     handle_ready(handle)
     return dsm__clock(handle.space) != 0
 
 
 def link_of(Handle handle, unsigned sender, unsigned receiver):
-    """(delay, jitter, KiB per second, loss, repeat, cut) of the link between two nodes: times in
-    microseconds, shares in thousandths."""
+    """Return (delay, jitter, KiB per second, loss, repeat, cut) of the link between two nodes.
+
+    Times are in microseconds, and probabilities in thousandths.
+    """
     handle_ready(handle)
     if dsm_links_clean(handle.space):
         return (0, 0, 0, 0, 0, False)
@@ -100,7 +106,7 @@ def link_of(Handle handle, unsigned sender, unsigned receiver):
 
 
 def set_link(Handle handle, unsigned sender, unsigned receiver, settings):
-    """The reverse of link_of."""
+    """Set the values that `link_of` returns."""
     cdef dsm_link link
     link.delay_us, link.jitter_us, link.kib_per_s, link.loss, link.repeat, link.cut = settings
     handle_ready(handle)
@@ -109,7 +115,7 @@ def set_link(Handle handle, unsigned sender, unsigned receiver, settings):
 
 
 def heal_links(Handle handle):
-    """All links are clean again; what they held back arrives."""
+    """Reset all links. Updates that they held back are delivered."""
     handle_ready(handle)
     dsm_link_heal(handle.space)
 

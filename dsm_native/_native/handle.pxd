@@ -1,3 +1,4 @@
+# The Handle class of handle.pyx, and the inline check that starts every call.
 from dsm_native._native.core cimport (
     dsm_cluster, dsm_cluster_forked, dsm_cluster_running, dsm_space, uint32_t,
 )
@@ -11,18 +12,18 @@ cdef class Handle:
     cdef readonly str name
     cdef public double lock_timeout
     cdef uint32_t fork_slot
-    cdef dict named        # how many objects here have which record of synchronisation open
-    cdef list dropped      # records that none has open any more, to be closed
-    cdef dict regions      # their numbers by name, which never change
-    cdef int opening       # threads that are opening one
-    cdef readonly dict kept  # by name, what Python code has for this attachment and opens once
+    cdef dict named        # synchronization record -> number of objects that have it open
+    cdef list dropped      # records that are no longer open here, and are yet to be closed
+    cdef dict regions      # region name -> number, which never changes
+    cdef int opening       # number of threads that are opening a record
+    cdef readonly dict kept  # per-attachment objects of the Python layer, by name
     cdef object __weakref__
 
     cdef int refuse(self) except -1
 
 
 cdef inline int handle_ready(Handle handle) except -1:
-    # Open, running, and this process's own: three loads.
+    # Checks with three loads that the handle is open, running and not inherited by a fork.
     if (handle.cluster != NULL and dsm_cluster_running(handle.cluster)
             and not dsm_cluster_forked(handle.cluster)):
         return 0

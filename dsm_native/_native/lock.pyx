@@ -32,12 +32,12 @@ cdef enum:
 
 
 cdef inline uint32_t thread_self() noexcept nogil:
-    # Addresses of thread descriptors, which are aligned to 64 and lie less than 2**38 apart.
+    # Thread descriptors are aligned to 64 bytes, and their addresses are less than 2**38 apart.
     return <uint32_t>(PyThread_get_thread_ident() >> 6)
 
 
 cdef class LockCore(SyncCore):
-    """The lock itself: taking and giving back, without `with` and `await`."""
+    """The native part of `dsm_native.Lock`: acquiring and releasing."""
 
     cdef uint32_t held_as
     cdef bint died
@@ -59,7 +59,7 @@ cdef class LockCore(SyncCore):
         return status
 
     cdef bint takes(self, Attempt *what, double seconds) except -1:
-        # What the other process holds for a moment only is not worth sleeping for.
+        # Spin first, because a lock that is held only briefly is not worth sleeping for.
         cdef int _time
         for _time in range(SPINS):
             if not dsm_sync_lock_spin(self.handle.space, &self.sync):
@@ -69,11 +69,21 @@ cdef class LockCore(SyncCore):
         return self.waits(what, 0, seconds)
 
     def acquire(self, bint blocking=True, timeout=-1):
-        """Takes the lock; whether it was taken. As threading.Lock.acquire.
+        """Acquire the lock, like `threading.Lock.acquire`.
 
-        Blocks until it is free, at most `timeout` seconds (-1: as long as it takes), without the
-        GIL; Ctrl-C interrupts it. Who holds it is told by `holder`. A lock whose holder was killed
-        is granted within about a millisecond: `previous_owner_died` tells.
+        The wait releases the GIL, and Ctrl-C interrupts it. If the holder is killed, the lock is
+        granted within about a millisecond and `previous_owner_died` is true. `holder` identifies
+        the current owner.
+
+        Args:
+            blocking: Whether to wait until the lock is free.
+            timeout: Seconds to wait. -1 waits without a limit.
+
+        Returns:
+            True if the lock was acquired.
+
+        Raises:
+            UsageError: If `timeout` is invalid, or is given with `blocking=False`.
         """
         cdef Attempt what
         cdef double seconds = -1 if timeout is NO_TIMEOUT else timeout_seconds(timeout)
@@ -93,7 +103,7 @@ cdef class LockCore(SyncCore):
         return True
 
     cdef int has(self) except -1:
-        # The lock was taken; an interrupt in what is Python here gives it back.
+        # The lock is now held. If the Python code here is interrupted, it is released again.
         try:
             self.takes_along(self.died)
         except BaseException:
@@ -109,9 +119,11 @@ cdef class LockCore(SyncCore):
         return 0
 
     def release(self):
-        """Gives the lock back. NotOwnerError (a RuntimeError) unless this thread holds it.
+        """Release the lock.
 
-        ForkedError in a child that inherited the lock's object from a process that holds it.
+        Raises:
+            NotOwnerError: If this thread does not hold the lock. This is a `RuntimeError`.
+            ForkedError: If this is a forked child and its parent holds the lock.
         """
         try:
             self.gives()
@@ -125,8 +137,8 @@ cdef class LockCore(SyncCore):
         if holder.party and holder.party == self.held_as != dsm_sync_party_self(self.handle.space):
             return ForkedError(
                 f"lock {self.name!r} is held by process {pid}, which forked this one; a "
-                f"child holds nothing that its parent took")
-        who = f"thread {holder.thread:#x} of process {pid}" if holder.party else "nobody"
+                f"child does not inherit its parent's locks")
+        who = f"thread {holder.thread:#x} of process {pid}" if holder.party else "no thread"
         return NotOwnerError(f"cannot {what}: lock {self.name!r} is held by {who}, not by thread "
                              f"{thread_self():#x} of this process")
 
@@ -142,37 +154,38 @@ cdef class LockCore(SyncCore):
         self.release()
 
     def locked(self):
-        """Whether anybody holds it."""
+        """Return True if any thread of any process holds the lock."""
         cdef dsm_sync_holder holder
         handle_ready(self.handle)
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         return holder.party != 0
 
     def _is_owned(self):
-        """Whether this thread of this process holds it."""
+        """Return True if the calling thread holds the lock."""
         handle_ready(self.handle)
         return bool(dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()))
 
     @property
     def reentrant(self):
-        """Whether its owner may take it again."""
+        """Whether the owner may acquire the lock again."""
         return bool(self.sync.settings[0])
 
     @property
     def previous_owner_died(self):
-        """After taking it: whether the process that had it before ended without giving it back.
+        """Whether the previous owner's process exited without releasing the lock.
 
-        What the lock protects may then be half changed. Meaningful for the present owner.
+        If so, the protected data may be partly updated. Only the current owner can rely on this
+        value.
         """
         return bool(self.died)
 
     @property
     def previous_owner_pid(self):
-        """The pid of that process; None if it did not die, or is not known any more."""
+        """The pid of the previous owner if it died, or None if it did not or is no longer known."""
         return self.died_pid or None if self.died else None
 
     def _holder_fields(self):
-        """(pid, thread, letter of the process's state) of who holds it, or None."""
+        """Return the holder's (pid, thread, process state letter), or None."""
         cdef dsm_sync_holder holder
         handle_ready(self.handle)
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
@@ -181,7 +194,7 @@ cdef class LockCore(SyncCore):
         return holder.process.pid, holder.thread, chr(dsm_os_process_state(&holder.process))
 
     def _release_all(self, str what):
-        """Gives the lock back however often it was taken; returns how often. Owner only."""
+        """Release the lock completely and return its recursion depth. The caller must own it."""
         handle_ready(self.handle)
         if not dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()):
             raise self.not_mine(what)
@@ -191,14 +204,15 @@ cdef class LockCore(SyncCore):
         return depth
 
     def _reacquire(self, uint32_t depth):
-        """After acquire(): it counts as taken that often."""
+        """Restore the recursion depth after acquire()."""
         handle_ready(self.handle)
         dsm_sync_lock_depth_set(&self.sync, depth)
 
 
 cdef class Guarded:
-    """What is guarded by a `lock`: `with` takes it. Compiled, so that no signal comes between its
-    being taken and the block that gives it back.
+    """A base class whose `with` statement acquires `self.lock`.
+
+    It is compiled, so that no signal handler runs between the acquisition and the block.
     """
 
     cdef public LockCore lock
@@ -218,7 +232,7 @@ cdef enum:
 
 
 cdef class SemaphoreCore(SyncCore):
-    """Permits, without `await`."""
+    """The native part of `dsm_native.Semaphore`."""
 
     def __init__(self, Handle handle, str name, uint32_t value, bint bounded):
         self.open(handle, DSM_SYNC_SEMAPHORE, name, (value, bounded),
@@ -230,7 +244,18 @@ cdef class SemaphoreCore(SyncCore):
         return dsm_sync_semaphore_try(call, &self.sync, &what.number)
 
     def acquire(self, bint blocking=True, timeout=None):
-        """Takes a permit; whether there was one. As threading.Semaphore.acquire."""
+        """Acquire a permit, like `threading.Semaphore.acquire`.
+
+        Args:
+            blocking: Whether to wait until a permit is available.
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if a permit was acquired.
+
+        Raises:
+            UsageError: If `timeout` is given with `blocking=False`.
+        """
         cdef Attempt what
         if not blocking and timeout is not None:
             raise UsageError("can't specify timeout for non-blocking acquire")
@@ -239,12 +264,12 @@ cdef class SemaphoreCore(SyncCore):
             return self.has()
         if not (self.waits(&what, 0, seconds_of(timeout)) if blocking else self.inherits(&what)):
             return False
-        if what.number:  # releases while we were being woken did not wake others
+        if what.number:  # releases during this thread's wake-up woke no other waiter
             dsm_sync_wake(&self.sync, 0, 1)
         return self.has()
 
     cdef bint has(self) except -1:
-        # A permit was taken; an interrupt in what is Python here returns it.
+        # A permit is now held. If the Python code here is interrupted, it is released again.
         try:
             self.takes_along(False)
         except BaseException:
@@ -258,9 +283,14 @@ cdef class SemaphoreCore(SyncCore):
         return 0
 
     def release(self, n=1):
-        """Returns n permits: those that this process holds first; the rest are added.
+        """Release permits. Those that this process holds are returned first, and the rest are new.
 
-        A bounded semaphore refuses what the process does not hold (UsageError, a ValueError).
+        Args:
+            n: The number of permits.
+
+        Raises:
+            UsageError: If `n` is out of range, or if the semaphore is bounded and this process
+                holds fewer permits. This is a `ValueError`.
         """
         if type(n) is not int:
             n = int(n) if type(n) is bool else parse_count("n", n)
@@ -281,7 +311,7 @@ cdef class SemaphoreCore(SyncCore):
 
     @property
     def value(self):
-        """Permits that can be taken, as of about now."""
+        """The approximate number of available permits."""
         cdef uint32_t value = 0
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)

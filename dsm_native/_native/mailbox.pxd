@@ -1,3 +1,4 @@
+# Declarations from csrc/mem/mailbox.h, the kinds of records, and the base class of both ends.
 from dsm_native._native.core cimport (
     dsm_call, dsm_space, dsm_status, uint8_t, uint32_t, uint64_t,
 )
@@ -118,27 +119,27 @@ cdef extern from "node/sender.h" nogil:
     cbool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
     void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
 
-# Kinds of records. Between the processes of one cluster, so they may change with the package.
+# Kinds of records. Only the processes of one cluster exchange them, so a release may change them.
 cdef enum:
-    RECORD_TASK = 1      # sender to node: run it, if the claim of its slot is still the task's
-    RECORD_RESULT = 2    # node to sender, for the task of a slot: what it returned
-    RECORD_ERROR = 3     # … or raised
-    RECORD_REFUSED = 4   # … or was not run, because the initializer had failed
-    RECORD_DEFINE = 5    # sender to node: the function of that number
-    RECORD_FORGET = 6    # … is not used any more
+    RECORD_TASK = 1      # sender to node: run the task, unless its slot was reclaimed
+    RECORD_RESULT = 2    # node to sender: the result of a slot's task
+    RECORD_ERROR = 3     # node to sender: the exception of a slot's task
+    RECORD_REFUSED = 4   # node to sender: not run, because the initializer failed
+    RECORD_DEFINE = 5    # sender to node: defines the function with this number
+    RECORD_FORGET = 6    # sender to node: the function is no longer used
     RECORD_SETTING = 7   # sender to node: module path
-    RECORD_HELLO = 8     # … the same, and the first of a session: earlier functions are void
-    RECORD_ENDED = 255   # in no ring: what a task is marked with that ends in an error of ours
+    RECORD_HELLO = 8     # as RECORD_SETTING, but starts a session and voids earlier functions
+    RECORD_ENDED = 255   # never sent: marks a task that failed with an engine error
 
 # How the payload of a record is encoded; 1 to 7 are the plain codecs of codec.pxd.
 cdef enum:
     PAYLOAD_PLAIN_MAX = 7
     PAYLOAD_PICKLE = 9
     PAYLOAD_CALL = 32    # pickled (args, kwargs)
-    PAYLOAD_SPLIT_PICKLE = 33  # a pickle whose buffers lie in a region
+    PAYLOAD_SPLIT_PICKLE = 33  # a pickle whose buffers are stored in a region
     PAYLOAD_SPLIT_CALL = 34
-    PAYLOAD_ARRAY = 35   # an array that lies in a region, and no pickle
-    PAYLOAD_CALL_ARRAYS = 36  # arrays that lie in a region, and a pickle of the rest of the call
+    PAYLOAD_ARRAY = 35   # an array that is stored in a region, without a pickle
+    PAYLOAD_CALL_ARRAYS = 36  # arrays in a region, and a pickle of the rest of the call
     PLAIN_BYTES_MAX = 16384
 
 cdef bint is_plain(Handle handle, object value)
@@ -148,10 +149,10 @@ cdef object decoded(uint8_t codec, const uint8_t *payload, uint32_t length)
 cdef class Mailbox:
     cdef readonly Handle handle
     cdef readonly int node
-    cdef bint failed          # whether the task that ends now has raised
-    cdef uint64_t sampled_ns   # when `spent_ns` was asked for …
-    cdef uint64_t spent_ns    # the processor time …
-    cdef long sampled_by       # of that thread
+    cdef bint failed          # whether the task that is finishing has raised
+    cdef uint64_t sampled_ns   # when `spent_ns` was sampled
+    cdef uint64_t spent_ns    # the CPU time of the sampled thread
+    cdef long sampled_by       # the sampled thread
 
     cdef dsm_worker_shm *worker(self)
     cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,

@@ -20,9 +20,9 @@ from dsm_native.exceptions import UsageError
 
 
 cdef bint is_plain(Handle handle, object value):
-    if SEEN in handle.kept:  # it takes along what was seen (dsm_native.regions.sessions)
+    if SEEN in handle.kept:  # the task carries the session (dsm_native.regions.sessions)
         return False
-    # Immutable, and short enough for a record: travels without pickle.
+    # An immutable value that fits a record is sent without pickling.
     cdef int overflow = 0
     kind = type(value)
     if kind is int:
@@ -42,11 +42,13 @@ cdef object decoded(uint8_t codec, const uint8_t *payload, uint32_t length):
 
 
 cdef class Mailbox:
-    """One end of mailboxes; see `WorkerChannel` and `WorkerEndpoint`."""
+    """The base class of a mailbox's two ends, `WorkerChannel` and `WorkerEndpoint`."""
 
     def __cinit__(self, Handle handle, int node, *_):
         if not 0 <= node < handle.node_count:
-            raise UsageError(f"node {node} does not exist; there are {handle.node_count}")
+            raise UsageError(
+                f"cannot open the mailbox of node {node}: the node does not exist; the cluster "
+                f"has {handle.node_count}")
         self.handle = handle
         self.node = node
 
@@ -55,7 +57,7 @@ cdef class Mailbox:
 
     cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *:
-        # Appends; payload is bytes, or with codec 0 a plain value.
+        # Appends a record. The payload is bytes, or a plain value if the codec is 0.
         cdef Encoded plain
         if record.codec == 0:
             _keep = encode_plain(payload, &plain)
@@ -65,18 +67,18 @@ cdef class Mailbox:
         record.bytes = <uint32_t>PyBytes_GET_SIZE(payload)
         return dsm_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
 
-    # ---- how a node's time goes ----------------------------------------------------------------
+    # ---- timing of a node's tasks --------------------------------------------------------------
 
     cpdef int function_begins(self, int sender, uint32_t slot) except -1:
-        """By the node, when all that a task needs is there: from now on its time-out counts."""
+        """Start a task's timeout. The node calls this once the task's inputs are ready."""
         handle_ready(self.handle)
         cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
         dsm_store_relaxed_u64(&all.boxes[sender][self.node].started_ns[slot], dsm_os_monotonic_ns())
         return 0
 
     cdef uint64_t processor_ns(self, uint64_t now) except? 0:
-        # What this thread has used of a processor. Asked of the kernel once in a millisecond: short
-        # tasks are not traced, and must not pay for it.
+        # Returns this thread's CPU time. The kernel is queried at most once per millisecond,
+        # because short tasks are not traced and must not pay for it.
         cdef long thread = PyThread_get_thread_ident()
         if thread != self.sampled_by or now - self.sampled_ns >= DSM_TRACE_NS_MIN:
             self.spent_ns = thread_time_ns()
@@ -84,7 +86,7 @@ cdef class Mailbox:
         return self.spent_ns
 
     cdef bint account(self, uint64_t started) noexcept:
-        # A task has ended; whether it was a long one.
+        # Accounts for a finished task. Returns whether it was long enough to be traced.
         cdef dsm_worker_shm *worker = self.worker()
         cdef uint64_t lasted = dsm_os_monotonic_ns() - started
         dsm_store_relaxed_u64(&worker.done, dsm_load_relaxed_u64(&worker.done) + 1)
@@ -111,10 +113,13 @@ cdef class Mailbox:
         return 0
 
     def traced(self, uint32_t since):
-        """(number of the latest, [(function's name, start, seconds, of these with a processor,
-        whether it raised)]) of the node's tasks of a millisecond and more after that number.
+        """Return the node's traced tasks that have a sequence number above `since`.
 
-        As far as they are kept: the latest 64. Starts are those of time.monotonic().
+        The latest 64 tasks that ran for at least a millisecond are traced.
+
+        Returns:
+            The latest sequence number, and a list of (function name, start, seconds, CPU seconds,
+            whether it raised). Start times are those of time.monotonic().
         """
         cdef dsm_task_trace task
         cdef uint32_t number, latest
@@ -130,7 +135,7 @@ cdef class Mailbox:
         return latest, found
 
     def claimed(self):
-        """[(pid of who sent it, its serial, start)] of the tasks that have begun."""
+        """Return (sender's pid, serial, start time) for each task that has started."""
         cdef dsm_participant_info info
         cdef dsm_mailbox_shm *box
         cdef uint64_t word, senders, started
@@ -152,7 +157,7 @@ cdef class Mailbox:
         return found
 
     def counts(self):
-        """(tasks done, seconds spent in them, tasks queued, tasks begun) of this node."""
+        """Return the node's (tasks done, seconds spent in them, tasks queued, tasks started)."""
         cdef uint64_t word, senders
         cdef int queued = 0, started = 0, sender
         handle_ready(self.handle)
@@ -173,7 +178,7 @@ cdef class Mailbox:
 
 
 def progress(Handle handle):
-    """{pid: (items done, items in all)} of the maps that processes run, as they told last."""
+    """Return {pid: (items done, total items)} as last reported for each process's maps."""
     cdef dsm_participant_info info
     cdef dsm_wakeup_shm *wakeup
     cdef uint32_t sender, items
@@ -190,9 +195,9 @@ def progress(Handle handle):
 
 cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
                  uint32_t slices) except *:
-    # Waits at most `slices` times 50 ms. A sender that is killed before it rings has nothing to
-    # wake a node for, and the end of the cluster is rung by our own service thread: so a node may
-    # sleep through all its slices; a sender looks whether a node was killed.
+    # Waits for at most `slices` times 50 ms. A node may sleep through all slices: a sender that is
+    # killed before it rings leaves no work, and the node's service thread rings when the cluster
+    # stops. A sender must check between slices whether a node was killed.
     cdef dsm_cluster *cluster
     cdef bint has_input = False
     cdef uint32_t each = DSM_LOCK_SLICE_MS * 1000
@@ -211,11 +216,11 @@ cdef bint listen(Handle handle, dsm_mailbox_end *end, dsm_listener listener, uin
 
 
 def plain(Handle handle, value):
-    """Whether the value travels in a record without pickle."""
+    """Return whether the value can be sent in a record without pickling."""
     return is_plain(handle, value)
 
 
-SEEN = "seen"  # among what an attachment keeps, once it has met a replicated region
+SEEN = "seen"  # the key in `Handle.kept` that is set once a replicated region was used
 RECORD_BYTES_MAX = DSM_MAILBOX_RECORD_BYTES_MAX - 64
 HELLO, SETTING, DEFINE, FORGET = RECORD_HELLO, RECORD_SETTING, RECORD_DEFINE, RECORD_FORGET
 RESULT, ERROR, REFUSED, ENDED = RECORD_RESULT, RECORD_ERROR, RECORD_REFUSED, RECORD_ENDED

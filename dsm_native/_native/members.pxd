@@ -18,7 +18,7 @@ cdef extern from "os/os.h" nogil:
 
 cdef extern from *:
     """
-    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* a file lock behind those of who starts a node */
+    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* the file lock after those for node starts */
     static inline dsm_status dsm__guard(const dsm_space *space, const char *const *command,
                                         const char *const *environment) {
       if (dsm_os_file_locked(&space->control, DSM__GUARDING)) return DSM_EXISTS;

@@ -51,9 +51,9 @@ cdef object readers = weakref.WeakSet()
 
 
 cdef uint32_t watch_client(dsm_space *space, uint32_t before) noexcept nogil:
-    # An opened cluster has no node until its first task, and so nobody who hears of deaths. Then
-    # readers do it: each looks at the client after `before`, retires it if it is dead, and returns
-    # it. One at a time, so that the cost does not grow with the number of processes.
+    # An opened cluster has no node until its first task, so no service thread detects deaths.
+    # Readers do it instead: this checks the client after `before`, retires it if it is dead, and
+    # returns it. Checking one at a time keeps the cost independent of the number of processes.
     cdef dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS)
     cdef dsm_participant_info info
     cdef uint32_t i, slot, clients = DSM_PARTICIPANTS_MAX - DSM_CLIENTS_FIRST
@@ -64,7 +64,7 @@ cdef uint32_t watch_client(dsm_space *space, uint32_t before) noexcept nogil:
     for i in range(before + 1, before + 1 + clients):
         slot = DSM_CLIENTS_FIRST + i % clients
         if slot != space.participant and dsm_participant_read(space, slot, &info):
-            if info.kind == DSM_PARTICIPANT_CLIENT:  # not one that a fork is about to fill
+            if info.kind == DSM_PARTICIPANT_CLIENT:  # skips a slot that is reserved for a fork
                 dsm_registry_retire(&call, slot, &retired)
             return i % clients
     return before
@@ -89,17 +89,17 @@ cdef uint32_t SLICES_PER_NAME_CHECK = 10
 
 
 cdef class Reader:
-    """The events of a cluster from some sequence number on, each once, in order."""
+    """Reads a cluster's events from some sequence number on, in order and exactly once."""
 
     cdef dsm_cluster *cluster
     cdef readonly uint64_t next  # sequence of the next event
-    cdef public bint over        # waits are to end, and the next ones at once
+    cdef public bint over        # ends the current wait, and all later ones at once
     cdef uint32_t watched        # see watch_client
     cdef readonly bint unlinked  # the name that was given to `wait` is gone
     cdef object __weakref__
 
     def __cinit__(self, Handle handle, since=None):
-        """since: the first sequence number wanted; by default that of the next event."""
+        """Start at sequence number `since`, or by default at the next event."""
         handle_ready(handle)
         self.cluster = handle.cluster
         dsm_cluster_ref(self.cluster)
@@ -110,14 +110,15 @@ cdef class Reader:
         self.release()
 
     def release(self):
-        """Lets go of the mapping; nothing can be read any more."""
+        """Release the mapping. No more events can be read."""
         cdef dsm_cluster *cluster = self.cluster
         self.cluster = NULL
         if cluster != NULL:
             dsm_cluster_unref(cluster)
 
     def take(self):
-        """The next event as a dict of its fields; an int: so many are gone; None: not yet."""
+        """Return the next event as a dict, the number of missed events, or None if there is none.
+        """
         cdef dsm_event event
         cdef dsm_event_outcome outcome
         cdef uint64_t oldest
@@ -138,7 +139,7 @@ cdef class Reader:
                     status=None if event.status == DSM_STATUS_UNKNOWN else event.status)
 
     def begin(self):
-        """By the thread that will wait here: it is to run soon after it is woken."""
+        """Ask the kernel to schedule the calling thread promptly when it is woken."""
         dsm_os_thread_prompt()
 
     def wake(self):
@@ -159,11 +160,11 @@ cdef class Reader:
             return False
         if control is not None:
             name = control
-        dsm_cluster_enter(cluster)  # release() may come meanwhile
+        dsm_cluster_enter(cluster)  # release() may be called meanwhile
         with nogil:
             while (not self.over and dsm_cluster_running(cluster)
                     and dsm_event_latest(&cluster.space) < self.next):
-                # In slices: a poster may have been killed between record and wake.
+                # Wait in slices, because a writer may be killed between recording and waking.
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
@@ -187,19 +188,19 @@ os.register_at_fork(after_in_child=_release_all)
 
 
 def oldest(Handle handle):
-    """Sequence number of the oldest event that can still be read."""
+    """Return the sequence number of the oldest event that can still be read."""
     handle_ready(handle)
     return dsm_event_oldest(handle.space)
 
 
 def suspected(Handle handle, uint32_t node, uint32_t incarnation):
-    """Whether that incarnation of a node is silent for longer than it should."""
+    """Return whether the heartbeat of this incarnation of a node is overdue."""
     handle_ready(handle)
     return bool(dsm_report_suspected(handle.space, 1 + node, incarnation))
 
 
 def watching(Handle handle):
-    """What the cluster was made with: the numbers of `packed` in health/detection.py."""
+    """Return the failure detection settings, as `packed` in health/detection.py orders them."""
     handle_ready(handle)
     cdef const dsm_detection_shm *chosen = &handle.space.config.detection
     return (chosen.heartbeat_ms, chosen.suspect_ms, chosen.timeout_ms, chosen.accrual,
@@ -208,7 +209,7 @@ def watching(Handle handle):
 
 
 def sizes(Handle handle):
-    """What the cluster was made with, beside `watching`: linger in ms, scrub… in KiB."""
+    """Return the cluster's other settings. The linger time is in ms, and the scrub rate in KiB."""
     handle_ready(handle)
     cdef const dsm_config_shm *config = &handle.space.config
     return {"nodes": config.node_count, "replication_factor": config.replicas,
@@ -229,7 +230,7 @@ def available_bytes():
 
 
 def areas(Handle handle):
-    """Where the areas of a node's segment begin: name to byte offset, in order, "end" last."""
+    """Return the byte offset of each area of a node's segment, in order and with "end" last."""
     handle_ready(handle)
     cdef const dsm_layout *layout = &handle.space.layout
     return {"header": 0, "checksums_owed": layout.node_checksums_owed,
@@ -238,16 +239,16 @@ def areas(Handle handle):
 
 
 def place_of(Handle handle, uint16_t region, key):
-    """(node, offset, bytes) of the value under the key in its primary's segment, as of about now.
+    """Return the current (node, offset, bytes) of a key's value in its primary's segment.
 
-    node -1: there is none. The offset of an empty value is that of the object itself.
+    The node is -1 if the key is absent. An empty value has the offset of its object.
     """
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
     cdef dsm_fast_read place
     handle_ready(handle)
     _keep = encode_key(key, scratch, handle, region, &encoded)
-    dsm_fast_read_find(handle.space, &encoded, &place)  # a large value's place is told, too
+    dsm_fast_read_find(handle.space, &encoded, &place)  # this also locates a large value
     if place.node < 0:
         return -1, 0, 0
     cdef uint64_t length = place.shape & ((<uint64_t>1 << 40) - 1)
@@ -257,7 +258,7 @@ def place_of(Handle handle, uint16_t region, key):
 
 
 def report_exit(Handle handle, uint32_t node, uint32_t pid, int status):
-    """By the parent: how a node's process ended; minus the signal, or the exit status."""
+    """Record a node's exit status, or its negated signal. The node's parent calls this."""
     cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
         dsm_report_exit(&call.raw, node, pid, status)
@@ -265,36 +266,36 @@ def report_exit(Handle handle, uint32_t node, uint32_t pid, int status):
 
 def report_filled(Handle handle, int node, uint32_t stripes, uint64_t value_bytes,
                   uint64_t checkpoint, uint64_t checkpoint_ns):
-    """What has come from that checkpoint since it was last told, of so many stripes."""
+    """Record what was restored from a checkpoint since the last report."""
     cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
         dsm_report_filled(&call.raw, node, stripes, value_bytes, checkpoint, checkpoint_ns)
 
 
 def report_unfilled(Handle handle, int node, uint32_t stripes):
-    """Record that so many stripes have lost objects that no checkpoint holds."""
+    """Record the number of stripes that have lost objects which no checkpoint holds."""
     cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
         dsm_report_unfilled(&call.raw, node, stripes)
 
 
 def report_kill(Handle handle, uint32_t node):
-    """By the parent, before it kills a node's process."""
+    """Record that the parent is about to kill a node's process."""
     handle_ready(handle)
     dsm_report_kill(handle.space, 1 + node, DSM_FINDING_PARENT)
 
 
 def report_restart(Handle handle, uint32_t node):
-    """By a node's process, before it ends to make room for a new one: it has not failed."""
+    """Record that this node's process is exiting to be replaced, and has not failed."""
     handle_ready(handle)
     dsm_report_kill(handle.space, 1 + node, DSM_FINDING_RESTART)
 
 
 def signal_node(Handle handle, node, str what, bint injected=False):
-    """Sends "kill", "stop", "continue" or "interrupt" to a node's process; its pid.
+    """Send "kill", "stop", "continue" or "interrupt" to a node's process, and return its pid.
 
-    injected: a fault, not an end for which somebody has a reason (report_kill).
-    NodeLostError if it is gone.
+    `injected` marks the signal as a simulated fault, unlike a kill announced by `report_kill`.
+    Raises NodeLostError if the process has exited.
     """
     handle_ready(handle)
     cdef dsm_participant_info info
@@ -302,7 +303,7 @@ def signal_node(Handle handle, node, str what, bint injected=False):
                                  "continue": DSM_OS_SIGNAL_CONTINUE,
                                  "interrupt": DSM_OS_SIGNAL_INTERRUPT}[what]
     if as_integer(node) not in range(DSM_NODES_MAX):
-        raise UsageError(f"a node is an int from 0 to {DSM_NODES_MAX - 1}, not {node!r}")
+        raise UsageError(f"node must be an int from 0 to {DSM_NODES_MAX - 1}, not {node!r}")
     node = as_integer(node)
     if (not dsm_participant_read(handle.space, 1 + node, &info)
             or info.kind != DSM_PARTICIPANT_NODE):
@@ -332,7 +333,7 @@ ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 
 def start_guard(Handle handle, command, environment):
-    """Starts the cluster's guard (dsm_native/nodes/guard.py) as nobody's child, if it has none."""
+    """Start the cluster's guard (dsm_native/nodes/guard.py) as a detached process, if needed."""
     cdef Call call = Call(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL
@@ -346,7 +347,7 @@ def start_guard(Handle handle, command, environment):
 
 
 def set_spawner(Handle handle, command, environment):
-    """Notes how this process would start a node: lists of bytes; see csrc/node/spawner.h."""
+    """Store the command and environment for starting nodes. See csrc/node/spawner.h."""
     handle_ready(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL
@@ -362,15 +363,17 @@ def set_spawner(Handle handle, command, environment):
 
 
 def nodes_due(Handle handle):
-    """Whether neither the owner nor a node lives, who would start the nodes that are missing."""
+    """Return whether neither an owner nor a node is alive to start the missing nodes."""
     handle_ready(handle)
     return bool(dsm_spawner_due(handle.space))
 
 
 def begin_nodes(Handle handle):
-    """If so, starts the first node by the noted command; False if somebody else is doing it.
+    """Start the first node if nodes are due. Return False if another process is doing so.
 
-    SystemCallError; NodeLostError if none may be started.
+    Raises:
+        SystemCallError: If the process cannot be started.
+        NodeLostError: If the cluster does not replace its nodes.
     """
     cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     cdef dsm_status status
@@ -386,7 +389,7 @@ def begin_nodes(Handle handle):
     return status == DSM_OK
 
 
-# ---- what lies in /dev/shm, by name --------------------------------------------------------------
+# ---- segments in /dev/shm, by name ---------------------------------------------------------------
 # The rules are in csrc/node/lifetime.h. _base/stale_segments.py maps segments to clusters.
 
 cdef extern from "mem/layout.h":
@@ -396,9 +399,10 @@ LAYOUT_VERSION = DSM_LAYOUT_VERSION
 
 
 def clear(str name, bint used=False, bint expired=False):
-    """Ends what has that name and removes it, if nobody is there; whether it did.
+    """Stop and remove the named cluster if no process uses it. Return whether it was removed.
 
-    used: also under the hands of others; expired: only once its time is over.
+    With `used`, remove it even if it is in use. With `expired`, remove it only after its linger
+    time.
     """
     cdef dsm_fault fault
     cdef dsm_status status
@@ -415,8 +419,10 @@ def clear(str name, bint used=False, bint expired=False):
 
 
 def segment_alone(str segment):
-    """Whether nobody holds the presence lock of a segment ("/dsm-…"); None if it is gone.
-    SystemCallError if it cannot be told."""
+    """Return whether no process holds a segment's presence lock, or None if the segment is gone.
+
+    Raises SystemCallError if that cannot be determined.
+    """
     cdef cbool alone = False
     encoded = os.fsencode(segment)
     cdef dsm_fault fault
@@ -427,7 +433,7 @@ def segment_alone(str segment):
 
 
 def segment_sweep(str segment):
-    """Removes a segment that nobody holds; returns whether it did."""
+    """Remove a segment that no process holds. Return whether it was removed."""
     cdef cbool removed = False
     encoded = os.fsencode(segment)
     dsm_os_segment_sweep(encoded, &removed)

@@ -38,21 +38,21 @@ cdef extern from "replica/clock.h" nogil:
     void dsm_clock_reach(const dsm_space *space, uint64_t stamp) noexcept
 
 cdef enum:
-    APPLIED = 0  # all changes up to this revision are in the copy
-    STARTED = 1    # and none above this one
-    TORN = 2     # 0, or why the copy shows parts of a change
-    ENGINE = 3   # the number that the engine has given itself
+    APPLIED = 0  # the replica has all changes up to this revision
+    STARTED = 1    # the replica has no change above this revision
+    TORN = 2     # 0, or the reason why the replica shows a partial change
+    ENGINE = 3   # the number that identifies the etcd cluster
     WORDS = 4
     PAUSE_US = 100
     UINT64 = 3   # as sync/atomics.py numbers types
-    HELP_NS = 20000000  # and then every
+    HELP_NS = 20000000  # until the first call of `help`; AGAIN_NS separates later ones
     AGAIN_NS = 500000000
 
 CONSISTENT, PARTIAL, LOADING = 0, 1, 2
 
 
 def encoded_key(key):
-    """The key as bytes that begin with its kind; `reload.key_of` is the way back. KeyTypeError."""
+    """Return the key as bytes that start with its kind. `reload.key_of` decodes it."""
     cdef unsigned char scratch[8]
     cdef dsm_key out
     _keep = lay_key(key, scratch, &out)
@@ -60,7 +60,7 @@ def encoded_key(key):
 
 
 def encoded_value(value, bint allow_pickle):
-    """The value as bytes that begin with its codec."""
+    """Return the value as bytes that start with its codec."""
     cdef Encoded plain
     _keep = encode_plain(value, &plain)
     if _keep is not NotImplemented:
@@ -79,19 +79,19 @@ cdef int check_codec(uint8_t codec, bint allow_pickle) except -1:
 
 
 def check_pickle(uint8_t codec, bint allow_pickle):
-    """ValueTypeError if the codec unpickles and that is not allowed."""
+    """Raise ValueTypeError if the codec needs unpickling and that is not allowed."""
     check_codec(codec, allow_pickle)
 
 
 cdef class Watermark(SyncCore):
-    """How far the host's copy is, for all its processes, and what this process has seen.
+    """The progress of the host's replica, and the latest revision that this process has seen.
 
-    `help` is called when a read finds the copy behind for some time, or this process new to it. It
-    returns what to add to an error.
+    `help` is called when a read finds the replica behind for some time, or when this process first
+    uses it. It returns text to append to an error message.
     """
 
-    cdef readonly uint64_t seen   # by any call of this process
-    cdef readonly uint64_t wrote  # by a change of its own
+    cdef readonly uint64_t seen   # the latest revision that any call of this process has seen
+    cdef readonly uint64_t wrote  # the latest revision that this process has written
     cdef uint32_t participant
     cdef uint64_t asked, asked_ns  # the latest call of `help`: for which revision, and when
     cdef public object help
@@ -99,23 +99,23 @@ cdef class Watermark(SyncCore):
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_ATOMIC, name, (UINT64, 1, WORDS), 8 * WORDS)
         self.participant = handle.space.participant
-        # From now on this host's processes hand over what they have seen (regions/sessions.py).
+        # From now on, the host's processes pass their sessions to each other (regions/sessions.py).
         dsm_clock_reach(handle.space, dsm_clock_now(handle.space))
 
     def see(self, uint64_t revision, bint own=False):
-        """Later reads of this process are no older. own: it is a change that it made."""
+        """Require later reads to include `revision`. `own` means that this process wrote it."""
         if revision > self.seen:
             self.seen = revision
         if own and revision > self.wrote:
             self.wrote = revision
 
     def forget(self, uint64_t revision):
-        """The engine was put back to before what this process has seen."""
+        """Reset what this process has seen, because etcd was restored to an earlier revision."""
         self.seen = self.wrote = revision
 
     @property
     def engine(self):
-        """The number of the engine that the copy is of; 0: it was never filled."""
+        """The number of the etcd cluster that the replica follows, or 0 if it was never loaded."""
         handle_ready(self.handle)
         return dsm__word(self.sync.heap, ENGINE)
 
@@ -126,30 +126,30 @@ cdef class Watermark(SyncCore):
 
     @property
     def applied(self):
-        """The revision up to which the copy has all changes; 0: it was never filled."""
+        """The revision up to which the replica has all changes, or 0 if it was never loaded."""
         handle_ready(self.handle)
         return dsm__word(self.sync.heap, APPLIED)
 
     @property
     def started(self):
-        """The latest revision of which anybody on this host may have seen something."""
+        """The latest revision that any process on this host may have seen part of."""
         handle_ready(self.handle)
         return max(self.seen, dsm__word(self.sync.heap, STARTED))
 
     @property
     def torn(self):
-        """WHOLE, HALF (in a change of several keys) or LOADING."""
+        """CONSISTENT, PARTIAL (during a change of several keys) or LOADING."""
         handle_ready(self.handle)
         return dsm__word(self.sync.heap, TORN)
 
     def begin(self, uint64_t revision, uint64_t torn):
-        """Before the copy is changed."""
+        """Record that the changes up to `revision` are about to be applied."""
         handle_ready(self.handle)
         dsm__set_word(self.sync.heap, TORN, torn)
         dsm__set_word(self.sync.heap, STARTED, revision)
 
     def finish(self, uint64_t revision):
-        """After it."""
+        """Record that the changes up to `revision` have been applied."""
         handle_ready(self.handle)
         dsm__set_word(self.sync.heap, STARTED, revision)
         dsm__set_word(self.sync.heap, APPLIED, revision)
@@ -164,7 +164,7 @@ cdef class Watermark(SyncCore):
                 or dsm__word(self.sync.heap, TORN) != 0)
 
     cdef int catch_up(self, bint eventual, str subject, double seconds) except -1:
-        # Blocks until the copy has what this process has seen.
+        # Blocks until the replica has the revision that this process has seen.
         cdef uint64_t wanted = self.wrote if eventual else self.seen
         cdef uint64_t start = dsm_os_monotonic_ns(), now
         state = ""
@@ -177,10 +177,10 @@ cdef class Watermark(SyncCore):
             now = dsm_os_monotonic_ns()
             if now - start >= seconds * 1e9:
                 raise ReplicaBehindError(
-                    f"the copy of region {subject!r} on this host is at revision "
-                    f"{dsm__word(self.sync.heap, APPLIED)}, and this process has seen {wanted}; it "
-                    f"did not catch up within {seconds:.3g} s. Nothing was read; "
-                    f'consistency="strong" reads from the engine{state}')
+                    f"cannot read region {subject!r}: this host's replica is at revision "
+                    f"{dsm__word(self.sync.heap, APPLIED)} and did not catch up with revision "
+                    f"{wanted} within {seconds:.3g} s. Nothing was read; use consistency='strong' "
+                    f"to read from etcd{state}")
             if now - start >= HELP_NS and (
                     wanted != self.asked or now - self.asked_ns >= AGAIN_NS):
                 self.asked, self.asked_ns = wanted, now
@@ -194,14 +194,18 @@ cdef class Watermark(SyncCore):
 
 
 cdef class MirrorReader(RegionReader):
-    """Reads of the host's copy of a region. See `dsm_native.etcd.region.NearRegion`."""
+    """Reads of the host's replica of a region. See `dsm_native.etcd.region.NearRegion`."""
 
     cdef Watermark mark
     cdef str subject
     cdef bint eventual
 
     def follow(self, Watermark mark, str subject, bint eventual):
-        """subject: the region's name for its users. eventual: only own changes are waited for."""
+        """Bind the reader to a watermark.
+
+        `subject` is the region's public name. With `eventual`, reads wait only for this process's
+        own changes.
+        """
         self.mark = mark
         self.subject = subject
         self.eventual = eventual
@@ -218,22 +222,38 @@ cdef class MirrorReader(RegionReader):
         return decode_object(codec, buffer)
 
     def catch_up(self, double seconds):
-        """Waits until the copy is no older than what this process has seen: so long, and at most
-        lock_timeout: ReplicaBehindError."""
+        """Wait until the host's replica has everything that this process has seen.
+
+        Args:
+            seconds: The longest wait. The cluster's `lock_timeout` also limits it.
+
+        Raises:
+            ReplicaBehindError: If the replica does not catch up in time.
+        """
         handle_ready(self.handle)
         if self.mark.lags(self.eventual):
             seconds = min(seconds, self.handle.lock_timeout)
             self.mark.catch_up(self.eventual, self.subject, seconds)
 
     def _has_applied(self, uint64_t revision):
-        """Whether the copy has that change."""
+        """Return whether the replica has the change with this revision."""
         return self.mark.applied >= revision
 
     def get(self, key, default=None, *, consistency=None):
-        """The value in the host's copy, or `default`.
+        """Return a key's value from the host's replica.
 
-        Blocks only while that copy is older than what this process has seen: ReplicaBehindError
-        after lock_timeout. consistency="strong" asks the engine.
+        This blocks only while the replica is older than a revision that this process has seen.
+
+        Args:
+            key: The key to read.
+            default: The result if the key is absent.
+            consistency: "strong" reads from etcd instead.
+
+        Returns:
+            The value, or `default`.
+
+        Raises:
+            ReplicaBehindError: If the replica does not catch up within `lock_timeout`.
         """
         if consistency is not None:
             return self._at_level(consistency).get(key, default)
@@ -241,7 +261,15 @@ cdef class MirrorReader(RegionReader):
         return self.look_up(key, default)
 
     def get_versioned(self, key, *, consistency=None):
-        """(value, version) in the host's copy; KeyNotFoundError if it is absent."""
+        """Return a key's value and version from the host's replica.
+
+        Args:
+            key: The key to read.
+            consistency: "strong" reads from etcd instead.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
         if consistency is not None:
             return self._at_level(consistency).get_versioned(key)
         self.ready()
@@ -260,28 +288,33 @@ cdef class MirrorReader(RegionReader):
         return RegionReader.__len__(self)
 
     def get_many(self, keys, default=None, *, consistency=None):
-        """As `get`, for many keys."""
+        """Return a list of the values of several keys from the host's replica.
+
+        Args:
+            keys: Any iterable of keys.
+            default: The result for an absent key.
+            consistency: "strong" reads from etcd instead.
+        """
         if consistency is not None:
             return self._at_level(consistency).get_many(keys, default)
         self.ready()
         return RegionReader.get_many(self, keys, default)
 
     def view(self, key, *, consistency=None):
-        """As in a region of this host: a bytes-like object or array where it lies."""
+        """Return a read-only view of a value in the host's replica. See `Region.view`."""
         if consistency is not None:
             return self._at_level(consistency).view(key)
         self.ready()
         return RegionReader.view(self, key)
 
     def _keys_in_stripe(self, stripe):
-        """List of the keys in one stripe of the copy."""
+        """Return a list of the keys in one stripe of the host's replica."""
         self.ready()
         return RegionReader._keys_in_stripe(self, stripe)
 
 
 cdef class MirrorWriter(RegionCore):
-    """Changes of the host's copy, by the one thread that follows the engine. Keys and values come
-    encoded."""
+    """Applies encoded changes to the host's replica. Only the thread that follows etcd uses it."""
 
     cdef int prepare(self, Change *change, dsm_key *key, int kind, bytes encoded) except -1:
         handle_ready(self.handle)
@@ -298,7 +331,7 @@ cdef class MirrorWriter(RegionCore):
         return 0
 
     def put_encoded(self, bytes key, bytes value, uint64_t revision):
-        """Key and value as `encoded_key` and `encoded_value` made them."""
+        """Store a key and a value that come from `encoded_key` and `encoded_value`."""
         cdef dsm_key laid
         cdef Change change
         cdef dsm_part parts[2]
@@ -316,7 +349,7 @@ cdef class MirrorWriter(RegionCore):
         self.change(&change, key, None)
 
     def delete_encoded(self, bytes key):
-        """Whether it was there or not."""
+        """Remove a key. An absent key is ignored."""
         cdef dsm_key laid
         cdef Change change
         self.prepare(&change, &laid, OP_DELETE, key)

@@ -52,7 +52,7 @@ cdef dict NAMES = {DSM_NODE_UP: "up", DSM_NODE_DRAINING: "draining", DSM_NODE_LE
 
 
 def node_table(Handle handle):
-    """The nodes that there are: {id: (state, weight in thousandths, build)}; maps what is new."""
+    """Map any new nodes, and return {id: (state, weight in thousandths, segment number)}."""
     cdef Call call = Call(handle)
     cdef dsm_node_entry entry
     cdef unsigned node
@@ -112,7 +112,7 @@ def plan_placement(dict weights, uint32_t stripes, uint32_t copies, uint32_t vir
 
 
 def node_state(Handle handle, int node):
-    """State of one node: "up", "draining", "leaving", or "" if there is none."""
+    """Return a node's state: "up", "draining", "leaving", or "" if it does not exist."""
     cdef Call call = Call(handle)
     cdef dsm_node_entry entry
     if not 0 <= node < DSM_NODES_MAX:
@@ -123,7 +123,7 @@ def node_state(Handle handle, int node):
 
 
 def add_node(Handle handle, uint32_t weight):
-    """Gives a free id a segment and a share of the stripes; the id."""
+    """Create a node with a segment and a share of the stripes, and return its id."""
     cdef Call call = Call(handle)
     cdef unsigned node = 0
     cdef dsm_status status
@@ -135,14 +135,15 @@ def add_node(Handle handle, uint32_t weight):
 
 
 def drain_node(Handle handle, unsigned node):
-    """Has the node drain; whoever rebalances moves everything away from it."""
+    """Mark a node as draining, so that the rebalance moves all stripes off it."""
     cdef Call call = Call(handle)
     cdef dsm_status status
     with nogil:
         status = dsm_node_drain(&call.raw, node)
     if status == DSM_USAGE:
         if call.raw.fault.right == 0:
-            raise UsageError(f"cluster {handle.name!r} has no node {node}")
+            raise UsageError(
+                f"cannot remove node {node}: cluster {handle.name!r} has no node {node}")
         raise UsageError(
             f"cannot remove node {node}: cluster {handle.name!r} would have fewer nodes "
             f"({call.raw.fault.left}) than replication_factor={call.raw.fault.right}; add a node "
@@ -153,7 +154,7 @@ def drain_node(Handle handle, unsigned node):
 
 
 def weigh_node(Handle handle, unsigned node, uint32_t weight):
-    """Changes the share of a node that is up."""
+    """Change the weight of a node that is up."""
     cdef Call call = Call(handle)
     cdef dsm_status status
     with nogil:
@@ -167,7 +168,7 @@ def weigh_node(Handle handle, unsigned node, uint32_t weight):
 
 
 def balance_state(Handle handle):
-    """How far the rebalance has come, as a dict; see dsm_balance_report."""
+    """Return the progress of the rebalance as a dict. See dsm_balance_report."""
     handle_ready(handle)
     cdef dsm_balance_report report
     dsm_balance_read(handle.space, &report)
@@ -179,6 +180,6 @@ def balance_state(Handle handle):
 
 
 def set_pace(Handle handle, bytes_per_s):
-    """Limits what a rebalance copies in a second; 0: the default."""
+    """Limit the bytes that a rebalance copies per second. 0 selects the default."""
     handle_ready(handle)
     dsm_balance_pace(handle.space, bytes_per_s)

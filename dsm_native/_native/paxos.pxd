@@ -1,4 +1,4 @@
-"""Mirror of csrc/reference/paxos.h and caspaxos.h."""
+"""Declarations from csrc/reference/paxos.h and caspaxos.h."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 

@@ -1,4 +1,4 @@
-# Part of paxos.pyx: ballots, values, configs and messages between C and Python.
+# Converts ballots, values, configs and messages between C and Python. Included by paxos.pyx.
 
 cdef _check(dsm_status status):
     if status != DSM_OK:
@@ -48,7 +48,8 @@ cdef int _set_value(ref_paxos_value *raw, value) except -1:
         return 0
     cdef bytes data = value
     if len(data) > REF_PAXOS_VALUE_BYTES_MAX:
-        raise UsageError(f"{len(data)} bytes exceed the {REF_PAXOS_VALUE_BYTES_MAX} of a value")
+        raise UsageError(
+            f"a Paxos value must have at most {REF_PAXOS_VALUE_BYTES_MAX} bytes, not {len(data)}")
     _check(ref_paxos_value_set(raw, <const char *>data, <uint32_t>len(data)))
     return 0
 

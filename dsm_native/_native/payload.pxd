@@ -1,3 +1,4 @@
+# The Noted class of payload.pyx: an object that records when it is freed.
 cdef class Noted:
     cdef object note
     cdef object place

@@ -38,10 +38,10 @@ cdef extern from "stripe/route.h" nogil:
 
 @cython.no_gc_clear
 cdef class Noted:
-    """Its end, which may come in any thread at any moment, leaves the note in the list `gone`.
+    """An object that appends its note to the list `gone` when it is freed, in any thread.
 
-    As long as it lives, `known` leads from its place to it, without being a reference. Unlike the
-    callbacks of weak references, none of this is Python code, in which Ctrl-C would be lost.
+    While it lives, `known` maps its place to it without holding a reference. Unlike the callback of
+    a weak reference, this runs no Python code, in which Ctrl-C would be lost.
     """
 
     def __dealloc__(self):
@@ -52,7 +52,7 @@ cdef class Noted:
 
 
 def living(dict known, place):
-    """What is known by that place and lives, or None."""
+    """Return the live object that `known` has for this place, or None."""
     at = known.get(place)
     return None if at is None else <object><void *><size_t>at
 
@@ -121,7 +121,7 @@ cdef class StoredBuffer(Charged):
 
 
 def store(Handle handle, uint16_t region, key, list buffers):
-    """Stores the buffers, one behind the other, as one `bytes` object without joining them."""
+    """Store the buffers consecutively as one `bytes` object, without joining them first."""
     cdef Py_ssize_t count = len(buffers), held = 0, i
     cdef Py_buffer *views = <Py_buffer *>PyMem_Malloc(count * sizeof(Py_buffer))
     cdef dsm_part *parts = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
@@ -165,7 +165,7 @@ cdef int put(Handle handle, uint16_t region, object key, const dsm_value *value)
 
 
 def checksum(data):
-    """64-bit hash of a buffer, as the segments use it."""
+    """Return the 64-bit hash of a buffer that the segments use."""
     cdef Py_buffer view
     cdef uint64_t found
     PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
@@ -176,7 +176,7 @@ def checksum(data):
 
 
 def address(data):
-    """Where a buffer begins."""
+    """Return the start address of a buffer."""
     cdef Py_buffer view
     PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
     PyBuffer_Release(&view)
@@ -184,7 +184,7 @@ def address(data):
 
 
 def primary_node(Handle handle, uint16_t region, key):
-    """The node that holds the primary of the key."""
+    """Return the node that holds the key's primary."""
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
     cdef dsm_call call
@@ -199,12 +199,13 @@ def primary_node(Handle handle, uint16_t region, key):
     return route.nodes[0]
 
 
-cdef object ndarray = None   # numpy's, once anybody has imported it
-cdef dict dtypes = {}        # the types that one letter tells in full, by that letter
+cdef object ndarray = None   # numpy.ndarray, once the program has imported numpy
+cdef dict dtypes = {}        # type character -> dtype, for the dtypes that one character defines
 cdef enum:
     ARRAYS_MAX = 8
 
-# The description: Head, key, per array a Shape and the lengths of its sides, the rest of the call.
+# A description is a Head, the key, a Shape and the dimensions of each array, and the rest of the
+# call.
 cdef struct Head:
     uint16_t key_bytes  # first, as in every payload's description
     uint16_t arrays
@@ -231,7 +232,7 @@ cdef int load_numpy() except -1:
 
 
 cdef class Arrays:
-    """Those of some values that need no pickle, held until they are stored."""
+    """The arrays among some values that need no pickling. They are held until they are stored."""
 
     cdef Py_buffer views[ARRAYS_MAX]
     cdef Shape shapes[ARRAYS_MAX]
@@ -251,7 +252,7 @@ cdef class Arrays:
         shape.character = ord(dtype.char)
         known = dtypes.get(shape.character)
         if dtype is not known and (dtype != known or dtype.metadata is not None or dtype.names):
-            return False  # of another byte order, of records, or with something to say besides
+            return False  # non-native byte order, a structured dtype, or extra metadata
         try:
             PyObject_GetBuffer(value, view, PyBUF_ND | PyBUF_STRIDES | PyBUF_ANY_CONTIGUOUS)
         except (BufferError, ValueError):
@@ -268,7 +269,7 @@ cdef class Arrays:
         return True
 
     def without(self, tuple values):
-        """The values with None in place of the arrays."""
+        """Return the values with None in place of the arrays."""
         cdef list left = list(values)
         cdef int i
         for i in range(self.count):
@@ -276,11 +277,11 @@ cdef class Arrays:
         return tuple(left)
 
     def bytes_of(self, tuple values):
-        """The bytes of the arrays among the values, as they lie in memory."""
+        """Return the raw bytes of the arrays among the values, in memory order."""
         return [PickleBuffer(values[self.shapes[i].position]).raw() for i in range(self.count)]
 
     def description(self, bytes key, bytes rest):
-        """What leads to the arrays once they are stored under the key; it ends with `rest`."""
+        """Return the description of the arrays as stored under `key`, followed by `rest`."""
         cdef Head head
         cdef Py_ssize_t sides, length = sizeof(Head)
         cdef int i
@@ -306,9 +307,9 @@ cdef class Arrays:
 
 
 def arrays_among(tuple values, uint64_t above):
-    """The arrays of more than `above` bytes that need no pickle, as Arrays, or None.
+    """Return the arrays of more than `above` bytes that need no pickling, as Arrays, or None.
 
-    None also if one of them stands there twice: it would arrive as two.
+    The result is also None if an array occurs twice, because it would be received as two arrays.
     """
     cdef Arrays found = None
     cdef Py_ssize_t i
@@ -334,14 +335,16 @@ cdef const char *part_of(bytes described, Py_ssize_t *at, Py_ssize_t length) exc
     cdef const char *part = PyBytes_AS_STRING(described) + at[0]
     at[0] += length
     if at[0] > PyBytes_GET_SIZE(described):
-        raise CorruptError(f"{PyBytes_GET_SIZE(described)} bytes do not describe an array")
+        raise CorruptError(
+            f"cannot decode a task's arrays: their description of {PyBytes_GET_SIZE(described)} "
+            "bytes is malformed")
     return part
 
 
 def arrays_again(bytes described, list stored):
-    """([(position, array), …], rest) of a description. The arrays are views of what is stored.
+    """Decode a description into ([(position, array), ...], rest). The arrays view `stored`.
 
-    That is one buffer that holds them all, or one for each.
+    `stored` has either one buffer that holds all arrays, or one buffer for each.
     """
     cdef Head head
     cdef Shape shape
@@ -351,7 +354,9 @@ def arrays_again(bytes described, list stored):
     load_numpy()
     memcpy(&head, part_of(described, &at, sizeof(Head)), sizeof(Head))
     if len(stored) != 1 and len(stored) != head.arrays:
-        raise CorruptError(f"{head.arrays} arrays are described as {len(stored)} stored ones")
+        raise CorruptError(
+            f"cannot decode a task's arrays: {head.arrays} are described, but {len(stored)} "
+            "buffers are stored")
     stored_in = stored[0]
     at += head.key_bytes
     for _i in range(head.arrays):

@@ -36,9 +36,9 @@ cdef extern from "Python.h":
 
 cdef enum:
     ALIGNMENT = 64
-    COPIED_BYTES_MAX = 32768  # a shorter pickle is not worth a second try
+    COPIED_BYTES_MAX = 32768  # a shorter pickle is not worth redoing with the reducers
     LARGE_BYTES = 4096
-    NUMPY_VOID = 20  # dtypes of lower numbers are those that numpy is sure to leave out itself
+    NUMPY_VOID = 20  # numpy itself passes the dtypes below this number out of band
 
 
 cdef uint32_t pickle_check(const unsigned char *lengths, uint64_t lengths_bytes,
@@ -62,9 +62,9 @@ cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept:
 
 
 cpdef bint is_read_only(object buffer) except -1:
-    """Whether it is that of an array which would come back read-only, unless `reducers` are used.
+    """Return whether the buffer's array would be unpickled as read-only without `reducers`.
 
-    Views are, and what pandas hands out; but what comes back is the receiver's own.
+    Views and the arrays that pandas exposes are read-only, but a receiver owns its copy.
     """
     cdef const Py_buffer *view = PyPickleBuffer_GetBuffer(buffer)
     numpy = sys.modules.get("numpy")
@@ -73,7 +73,7 @@ cpdef bint is_read_only(object buffer) except -1:
 
 @cython.internal
 cdef class Writable:
-    """Read-only bytes that a pickler is to take for writable ones; it only reads them."""
+    """Presents read-only bytes as writable to a pickler, which only reads them."""
 
     cdef object raw
 
@@ -93,8 +93,11 @@ cdef tuple writable(tuple reduction):
 
 
 def reduce_array(array):
-    """As numpy does, but dates, slices, registered dtypes and numpy's subclasses are no part of the
-    pickle either; nor is what is big-endian, which would come back from there in native order."""
+    """Reduce an array so that its data is always out of band.
+
+    numpy itself copies dates, slices, registered dtypes and its subclasses into the pickle. It also
+    copies big-endian arrays, which then come back in native byte order.
+    """
     numpy, dtype = sys.modules["numpy"], array.dtype
     if dtype.hasobject or dtype.num < 0 or array.nbytes < LARGE_BYTES and dtype.byteorder != ">":
         return writable(array.__reduce_ex__(5))
@@ -195,8 +198,9 @@ cdef object unpickled(object data, object buffers):
         return pickle.loads(data, buffers=buffers)
     except AttributeError as error:
         if b"__main__" in bytes(data):
-            error.add_note("it was stored by a program whose main script defines its class: put "
-                           "the class into a module, which nodes and other programs can import")
+            error.add_note(
+                "the value's class is defined in the main script of the program that stored it; "
+                "move the class to a module that nodes and other programs can import")
         raise
 
 

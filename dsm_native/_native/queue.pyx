@@ -79,7 +79,7 @@ cdef double limit_of(bint block, object timeout) except? -1:
 cdef class QueueCore(SyncCore):
     """The native part of `dsm_native.Queue`."""
 
-    cdef dict open_items  # of an acknowledged queue: (process, taker()) -> what is not done
+    cdef dict open_items  # with acknowledgement: (process, taker()) -> unfinished items
     cdef readonly bint acknowledge
     cdef RegionCore large_items  # opened on first use
 
@@ -130,7 +130,7 @@ cdef class QueueCore(SyncCore):
         if (limit == 0 or not self.waits(&what, SPACE, limit)) and self.does(&what):
             raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
                                  f"(maxsize={self.maxsize})")
-        if what.number:  # others who wait for room may not have been woken for it
+        if what.number:  # other waiting producers may not have been woken
             dsm_sync_wake(&self.sync, SPACE, 1)
         return 0
 
@@ -290,7 +290,7 @@ cdef class QueueCore(SyncCore):
             try:
                 value = self.decoded(item)
             except BaseException:
-                if self.acknowledge:  # it was not delivered, so nobody could acknowledge it
+                if self.acknowledge:  # it was not delivered, so it cannot be acknowledged
                     self._complete(item.place, item.receipt, False)
                 raise
             if value is not RETRY:
@@ -357,7 +357,7 @@ cdef class QueueCore(SyncCore):
         self.does(&what)
 
     def _next_open(self):
-        """(place, receipt, key) of this taker's oldest get that was not acknowledged."""
+        """Return (place, receipt, key) of this consumer's oldest unacknowledged item."""
         pid = os.getpid()
         taker = (pid, self._consumer())
         mine = self.open_items.get(taker)
@@ -372,13 +372,13 @@ cdef class QueueCore(SyncCore):
         return fields
 
     def _count_done(self):
-        """Without acknowledgement: one item more has been dealt with."""
+        """Count one more item as done, in a queue without acknowledgement."""
         cdef Attempt what
         self.gives()
         what.action = DONE
         self.does(&what)
 
-    # ---- looking --------------------------------------------------------------------------------
+    # ---- inspecting -----------------------------------------------------------------------------
 
     @property
     def maxsize(self):
@@ -386,20 +386,20 @@ cdef class QueueCore(SyncCore):
         return self.sync.settings[0]
 
     def _counts(self):
-        """(items that wait to be taken, items that are not done), at one instant."""
+        """Return a consistent pair of counts: (waiting items, unfinished items)."""
         cdef Attempt what
         what.action = -1
         self.does(&what)
         return what.word, what.amount
 
     def _is_finished(self):
-        """Whether all items are done."""
+        """Return whether all items are done."""
         cdef Attempt what
         what.action = FINISHED
         return self.does(&what) == 0 and self.goes_on()
 
     def _await_finished(self, timeout):
-        """Waits until all items are done; whether they were in time."""
+        """Wait until all items are done. Return False if the timeout expires."""
         cdef Attempt what
         what.action = FINISHED
         return self.waits(&what, SPACE, seconds_of(timeout)) and self.goes_on()

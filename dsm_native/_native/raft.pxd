@@ -1,4 +1,4 @@
-"""Mirror of csrc/reference/raft.h and raft_membership.h."""
+"""Declarations from csrc/reference/raft.h and raft_membership.h."""
 
 from libc.stddef cimport size_t
 from libc.stdint cimport uint8_t, uint32_t, uint64_t

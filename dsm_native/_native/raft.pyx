@@ -48,7 +48,7 @@ cdef class Raft:
                  bint lease_reads=False):
         cdef ref_raft_config config
         if self.raft is not NULL:
-            raise TypeError("a node is initialised once")
+            raise TypeError("cannot initialize a Raft node twice; create a new one")
         config.node = node_of(node)
         config.seed = number(seed, "seed", U64_MAX)
         config.election_timeout_us = number(election_timeout_us, "election_timeout_us", SPAN_MAX)
@@ -73,7 +73,8 @@ cdef class Raft:
             raise MemoryError(f"no memory for a Raft node of {size} bytes")
         self.reserve(config.entries_per_message_max)
         if ref_raft_init(self.memory, size, &config, &self.raft) != DSM_OK:
-            raise UsageError(f"node {node}: a setting is outside its documented range")
+            raise UsageError(
+                f"cannot create Raft node {node}: a setting is outside its documented range")
         self.known = [None] * config.log_capacity
         self.known_mask = config.log_capacity - 1
         if durable is not None:
@@ -87,7 +88,7 @@ cdef class Raft:
 
     cdef ref_raft *core(self) except NULL:
         if self.raft is NULL:
-            raise TypeError("the node was never initialised")
+            raise TypeError("cannot use the Raft node: it was never initialized")
         return self.raft
 
     cdef int reserve(self, uint32_t count) except -1:
@@ -106,7 +107,9 @@ cdef class Raft:
         if status == DSM_OK:
             return 0
         if status == DSM_CORRUPT:
-            raise UsageError("message or durable state contradicts the log, or has no valid form")
+            raise UsageError(
+                "cannot apply the message or durable state: it is malformed or contradicts the "
+                "log")
         ref_raft_state_get(self.raft, &state)
         raise RaftRefusedError(REFUSALS[status], node_or_none(state.leader),
                                status in (DSM_RETRY, DSM_TOO_MANY))

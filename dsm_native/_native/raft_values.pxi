@@ -161,7 +161,8 @@ class RaftSnapshot(NamedTuple):
 
 cdef int change_to_c(str transition, steps, ref_raft_change *out) except -1:
     if len(steps) > REF_RAFT_CHANGES_MAX:
-        raise UsageError(f"{len(steps)} steps; one change takes at most {REF_RAFT_CHANGES_MAX}")
+        raise UsageError(
+            f"a membership change takes at most {REF_RAFT_CHANGES_MAX} steps, not {len(steps)}")
     out.transition = named(TRANSITIONS, transition, "a transition")
     out.count = <uint8_t>len(steps)
     for i, step in enumerate(steps):
@@ -187,7 +188,8 @@ def changed_membership(membership, str transition, steps):
     membership_to_c(membership, &value)
     change_to_c(transition, steps, &change)
     if ref_raft_membership_apply(&value, &change) != DSM_OK:
-        raise UsageError(f"{transition} {list(steps)} does not fit {membership!r}")
+        raise UsageError(
+            f"cannot change the membership: {transition} {list(steps)} does not fit {membership!r}")
     return membership_from_c(&value)
 
 

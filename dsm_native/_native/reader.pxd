@@ -1,10 +1,11 @@
+# The RegionReader class of reader.pyx, which the other region classes extend.
 from dsm_native._native.core cimport (
     dsm_call, dsm_key, dsm_read, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle
 
 cdef enum:
-    BATCH = 16  # keys whose cache lines are fetched ahead together
+    BATCH = 16  # keys whose cache lines are prefetched together
 
 
 cdef int level_of(object consistency) except -1
@@ -16,7 +17,7 @@ cdef class RegionReader:
     cdef uint16_t index
     cdef readonly uint32_t replication_factor
     cdef readonly bint allow_pickle
-    cdef uint32_t stamp_bytes  # that values end with; 0, or 8 in a copy of a replicated region
+    cdef uint32_t stamp_bytes  # the trailer of each value: 0, or 8 in a replicated region
 
     cdef object look_up(self, object key, object default)
     cdef object item(self, object key)

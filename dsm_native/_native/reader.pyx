@@ -45,7 +45,7 @@ cdef extern from "Python.h":
 
 cdef enum:
     SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
-    LISTING_BYTES = 65536  # for the keys of a stripe, at first
+    LISTING_BYTES = 65536  # the initial buffer for the keys of a stripe
 
 
 class Missing:
@@ -210,7 +210,7 @@ cdef class RegionReader:
         cdef object result
         if self.stamp_bytes:
             codec = strip_stamp(codec, text, &length, version)
-            del copy[length:]  # in place: what it holds is not moved
+            del copy[length:]  # shrinks in place, without copying
             text = <unsigned char *><char *>copy
         result = decode_plain(codec, text, length)
         return self.decode(codec, copy) if result is NotImplemented else result
@@ -252,7 +252,7 @@ cdef class RegionReader:
         cdef dsm_status status = DSM_RETRY
         cdef object result
         while True:
-            if self.handle.cluster == NULL:  # closed by another thread while we had no GIL
+            if self.handle.cluster == NULL:  # closed by another thread while the GIL was released
                 self.handle.refuse()
             if status == DSM_CORRUPT:
                 status = dsm_read_again(&call, encoded, &found)
@@ -409,7 +409,7 @@ cdef class RegionReader:
             dsm_fast_read_slot(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
             value = MISSING
-            if self.handle.cluster == NULL:  # closed by another thread while we had no GIL
+            if self.handle.cluster == NULL:  # closed by another thread while the GIL was released
                 self.handle.refuse()
             if dsm_fast_read_object(space, &encoded[i].key, &encoded[i].found):
                 value = copy_fast_read(space, &encoded[i].key, &encoded[i].found, self.stamp_bytes,

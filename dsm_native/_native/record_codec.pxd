@@ -1,3 +1,4 @@
+# The limits and the entry points of record_codec.pyx.
 from dsm_native._native.core cimport uint64_t
 
 cdef enum:

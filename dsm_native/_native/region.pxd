@@ -1,3 +1,4 @@
+# The RegionCore class of region.pyx, and the record of one change.
 from dsm_native._native.core cimport dsm_condition, dsm_key, dsm_part, dsm_value, int64_t, uint64_t
 from dsm_native._native.reader cimport RegionReader
 
@@ -18,7 +19,7 @@ cdef struct Change:
     uint64_t version
 
 
-# Points a part at each of these buffers and adds up their lengths; returns what must be kept alive.
+# Points one part at each buffer and sums their lengths. Returns the object to keep alive.
 cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length)
 
 

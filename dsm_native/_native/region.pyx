@@ -77,7 +77,7 @@ cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
         window = memoryview(buffer).cast("B")
         windows.append(window)
         parts[i].length = <uint64_t>window.shape[0]
-        parts[i].bytes = <const void *>parts  # of an empty part nothing is read
+        parts[i].bytes = <const void *>parts  # an empty part is never read
         if window.shape[0]:
             parts[i].bytes = &window[0]
         length[0] += parts[i].length
@@ -111,7 +111,7 @@ cdef class RegionCore(RegionReader):
     """Reads and changes of one region's objects. See `dsm_native.Region`."""
 
     cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
-        # Waits for the stripe without the GIL, in slices that re-check signals and the time-out.
+        # Waits for the stripe without the GIL, in slices that check for signals and the timeout.
         cdef TimedCall timed_call = TimedCall(self.handle,
                                               None if timeout is None else seconds_of(timeout))
         cdef dsm_call *call = &timed_call.raw
@@ -233,7 +233,7 @@ cdef class RegionCore(RegionReader):
 
     cdef int put_batch(self, list keys, list values, Py_ssize_t first, Py_ssize_t count,
                        object timeout) except -1:
-        # The look-ups overlap in the memory system: each step is taken for all of them.
+        # Each step runs for all keys before the next one, so that their cache misses overlap.
         cdef Ahead encoded[BATCH]
         cdef const dsm_space *space
         cdef Py_ssize_t i
@@ -247,7 +247,7 @@ cdef class RegionCore(RegionReader):
                 try:
                     keep.append(encode_key(key, encoded[i].scratch, self.handle, self.index,
                                            &encoded[i].key))
-                except Exception as error:  # the items before it come first
+                except Exception as error:  # store the earlier items first
                     handle_ready(self.handle)
                     failure = error
                     count = i
@@ -282,7 +282,7 @@ cdef class RegionCore(RegionReader):
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        if type(items) is dict:  # as it is now, whatever other threads do to it meanwhile
+        if type(items) is dict:  # a snapshot, because other threads may change the dict
             keys = list(items)
             values = list(items.values())
             for first in range(0, len(keys), BATCH):
@@ -304,7 +304,7 @@ cdef class RegionCore(RegionReader):
                     values.append(value)
                     if len(keys) == BATCH:
                         break
-            except BaseException as error:  # the items before it come first
+            except BaseException as error:  # store the earlier items first
                 failure = error
             self.put_batch(keys, values, 0, len(keys), timeout)
             if len(keys) < BATCH:

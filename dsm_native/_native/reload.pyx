@@ -32,11 +32,11 @@ cdef extern from "checkpoint/reload.h" nogil:
     dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) noexcept
 
 
-SKIPPED = DSM_RELOAD_SKIPPED  # in place of a region's copies: its objects are left out
+SKIPPED = DSM_RELOAD_SKIPPED  # in place of a region's replication factor: skip its objects
 
 
 def place_of(key, uint16_t region, uint64_t seed, uint32_t stripes):
-    """(stripe, hash, kind, encoded bytes) of a key in a cluster with that seed and stripes."""
+    """Return a key's (stripe, hash, kind, encoded bytes) for this seed and number of stripes."""
     cdef dsm_space space
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
@@ -50,27 +50,30 @@ def place_of(key, uint16_t region, uint64_t seed, uint32_t stripes):
 
 
 def seed_of(Handle handle):
-    """The seed of the cluster's hashes."""
+    """Return the cluster's hash seed."""
     handle_ready(handle)
     return handle.space.hash_seed
 
 
 def key_of(uint8_t kind, bytes encoded):
-    """A key from its bytes."""
+    """Decode a key."""
     return decode_key(kind, <const unsigned char *>PyBytes_AS_STRING(encoded), len(encoded))
 
 
 def value_of(uint8_t codec, bytearray encoded):
-    """A value from its bytes, which it may keep; unpickles if it must."""
+    """Decode a value, which may reference `encoded`. This unpickles if the codec requires it."""
     return decode_value(codec, encoded)
 
 
 cdef class Reloader:
-    """Puts records back into a cluster. replicas: of each region, by index; 0: no such region.
+    """Loads checkpoint records into a cluster, which is a new one by default.
 
-    lost_only: into a cluster that lives, and there only what it has lost; else into a new one.
-    absent_only: into a cluster that lives, with new versions, wherever the key is absent.
-    `refused`: the latest error came of the cluster and not of the record.
+    `refused` is true if the cluster, rather than the record, caused the latest error.
+
+    Args:
+        replicas: The replication factor of each region by index, or 0 if there is no such region.
+        lost_only: Restore only the objects that a running cluster has lost.
+        absent_only: Restore only keys that are absent from a running cluster, with new versions.
     """
 
     cdef Handle handle
@@ -116,7 +119,8 @@ cdef class Reloader:
         raise_for(status, call, "restore")
 
     def put(self, uint64_t stripe, payload, marks=None):
-        """All records of a verified OBJECTS payload, but those that marks do not name."""
+        """Load the records of a verified OBJECTS payload. With `marks`, load only the listed ones.
+        """
         cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status
@@ -132,7 +136,7 @@ cdef class Reloader:
         self.finish(status, &call.raw, &reload)
 
     def put_value(self, uint64_t stripe, head, value, marks=None):
-        """One large object; head: a payload that begins with its record and key."""
+        """Load one large object. `head` is a payload that starts with its record and key."""
         cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status
@@ -160,7 +164,7 @@ cdef class Reloader:
         self.finish(status, &call.raw, &reload)
 
     def raise_generations(self, generations):
-        """No version that a key ever had will be given to it again."""
+        """Raise the stripes' generations, so that no key is given a version that it had before."""
         cdef Call call = Call(self.handle)
         cdef dsm_status status = DSM_OK
         cdef bytes held = bytes(generations)

@@ -29,7 +29,7 @@ cdef enum:
 
 
 cdef class BarrierCore(SyncCore):
-    """Arriving and waiting, without `await`."""
+    """The native part of `dsm_native.Barrier`."""
 
     def __init__(self, Handle handle, str name, uint32_t parties):
         self.open(handle, DSM_SYNC_BARRIER, name, (parties,), DSM_SYNC_BARRIER_HEAP_BYTES)
@@ -51,10 +51,11 @@ cdef class BarrierCore(SyncCore):
         return dsm_sync_barrier_poll(call, &self.sync, what.number)
 
     def _arrive(self, bint acts):
-        """(index, generation, whether this was the last party); BrokenBarrierError.
+        """Arrive at the barrier, and return (index, generation, whether this was the last party).
 
-        acts: the last party has something to do, then it calls `let_pass` or `break_generation`.
-        An index of `parties` or more: that generation is complete, and still to pass.
+        With `acts`, the last party runs an action and then calls `_release_generation` or
+        `_break_generation`. An index of `parties` or more means that the generation is full but not
+        yet released. Raises BrokenBarrierError if the barrier is broken.
         """
         cdef Attempt what
         self.gives()
@@ -65,43 +66,44 @@ cdef class BarrierCore(SyncCore):
         return what.word, what.number, not waiting
 
     def _release_generation(self, uint32_t generation):
-        """Lets all go on; BrokenBarrierError if the barrier was broken meanwhile."""
+        """Release all parties. Raises BrokenBarrierError if the barrier was broken meanwhile."""
         cdef Attempt what = attempt_at(LET_PASS, generation)
         self.gives()
         self.does(&what)
 
     def _await_generation(self, uint32_t generation, timeout):
-        """Waits until the generation has passed; whether it did in time. BrokenBarrierError."""
+        """Wait for the generation's release. Return False on timeout, or raise BrokenBarrierError.
+        """
         cdef Attempt what = attempt_at(TAKE, generation)
         return self.waits(&what, 0, seconds_of(timeout)) and self.goes_on()
 
     def _has_passed(self, uint32_t generation):
-        """Whether the generation has passed; BrokenBarrierError."""
+        """Return whether the generation was released, or raise BrokenBarrierError."""
         cdef Attempt what = attempt_at(TAKE, generation)
         return self.tries(&what) and self.goes_on()
 
     def _break_generation(self, uint32_t generation):
-        """Breaks the barrier if that generation still waits."""
+        """Break the barrier if this generation is still waiting."""
         cdef Attempt what = attempt_at(BREAK, generation)
         self.does(&what)
 
     def abort(self):
-        """Breaks the barrier: present and later waits raise BrokenBarrierError until `reset`."""
+        """Break the barrier. Current and later waits raise `BrokenBarrierError` until `reset`."""
         self._break_generation(DSM_SYNC_EVERYONE)
 
     def reset(self):
-        """Makes it whole and empty; who waits gets BrokenBarrierError."""
+        """Return the barrier to its empty state. Waiting parties get `BrokenBarrierError`."""
         cdef Attempt what
         what.action = RESET
         self.does(&what)
 
     @property
     def parties(self):
-        """How many must arrive."""
+        """The number of parties that must arrive to pass the barrier."""
         return self.sync.settings[0]
 
     def _state(self):
-        """(how many wait, whether it is broken), as of about now."""
+        """Return the approximate number of waiting parties, and whether the barrier is broken."""
         cdef dsm_sync_barrier_state state
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
@@ -110,7 +112,7 @@ cdef class BarrierCore(SyncCore):
 
 
 cdef class EventCore(SyncCore):
-    """A flag, without `await`."""
+    """The native part of `dsm_native.Event`."""
 
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_EVENT, name, (), 0)
@@ -129,37 +131,44 @@ cdef class EventCore(SyncCore):
         return DSM_OK if word & 1 or word != what.word else DSM_RETRY
 
     def set(self):
-        """Sets the flag and wakes all who wait for it."""
+        """Set the flag and wake all waiters."""
         cdef Attempt what = attempt_at(CHANGE, 1)
         self.gives()
         self.does(&what)
 
     def clear(self):
-        """Clears the flag."""
+        """Clear the flag."""
         cdef Attempt what = attempt_at(CHANGE, 0)
         self.does(&what)
 
     def is_set(self):
-        """Whether the flag is set."""
+        """Return True if the flag is set."""
         cdef Attempt what
         what.action = ENLIST
         return self.tries(&what) and self.goes_on()
 
     def wait(self, timeout=None):
-        """Waits until the flag is set, or was set meanwhile; False after `timeout` seconds."""
+        """Wait until the flag is set.
+
+        Args:
+            timeout: Seconds to wait. None waits without a limit.
+
+        Returns:
+            True if the flag is set or was set during the wait, or False if the timeout expired.
+        """
         cdef Attempt what
         what.action = ENLIST
         return (self.tries(&what) or self.waits(&what, 0, seconds_of(timeout))) and self.goes_on()
 
     def _begin_wait(self):
-        """The flag and how often it was set, to be passed to `set_since`."""
+        """Return a word with the flag and how often it was set, for `_was_set_since`."""
         cdef Attempt what
         what.action = ENLIST
         self.tries(&what)
         return what.word
 
     def _was_set_since(self, uint64_t word):
-        """Whether it is set or was set since `begin`."""
+        """Return whether the flag is set, or was set since `_begin_wait` returned `word`."""
         cdef Attempt what
         what.action = TAKE
         what.word = word
@@ -167,7 +176,7 @@ cdef class EventCore(SyncCore):
 
 
 cdef class ConditionCore(SyncCore):
-    """The list of those who wait for a condition. The lock is another object."""
+    """The waiter list of a condition. Its lock is a separate object."""
 
     def __init__(self, Handle handle, str name, uint32_t lock):
         self.open(handle, DSM_SYNC_CONDITION, name, (lock,), DSM_SYNC_CONDITION_HEAP_BYTES)
@@ -182,28 +191,28 @@ cdef class ConditionCore(SyncCore):
         return dsm_sync_condition_poll(call, &self.sync, what.number)
 
     def enlist(self):
-        """Enters the list; the entry's number."""
+        """Add the caller to the list, and return the number of its entry."""
         cdef Attempt what
         what.action = ENLIST
         self.does(&what)
         return what.number
 
     def leave(self, uint32_t entry):
-        """Leaves the list; whether the entry was notified."""
+        """Remove an entry, and return whether it was notified."""
         cdef Attempt what = attempt_at(LEAVE, entry)
         return not self.does(&what)
 
     def notified(self, uint32_t entry):
-        """Whether the entry was notified."""
+        """Return whether the entry was notified."""
         cdef Attempt what = attempt_at(TAKE, entry)
         return self.tries(&what)
 
     def await_entry(self, uint32_t entry, timeout):
-        """Waits until the entry is notified; whether it was in time."""
+        """Wait until the entry is notified. Return False if the timeout expires."""
         cdef Attempt what = attempt_at(TAKE, entry)
         return self.waits(&what, 0, seconds_of(timeout))
 
     def wake(self, uint32_t waiters):
-        """Notifies up to so many."""
+        """Notify at most `waiters` entries."""
         cdef Attempt what = attempt_at(NOTIFY, waiters)
         self.does(&what)

@@ -1,12 +1,13 @@
+# The ReplicaCore class of replica.pyx.
 from dsm_native._native.core cimport dsm_call, dsm_status, uint64_t
 from dsm_native._native.group cimport dsm_op
 from dsm_native._native.replica_reader cimport ReplicaReader
 
 
 cdef class ReplicaCore(ReplicaReader):
-    cdef bint posts   # changes are left as requests, and waited for together
-    cdef dsm_op last  # the latest of them; stamp 0: there is none
-    cdef list posted  # the positions of all
+    cdef bint posts   # changes are posted as requests, and awaited together
+    cdef dsm_op last  # the latest posted request; its stamp is 0 if there is none
+    cdef list posted  # the log positions of all posted requests
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0

@@ -38,7 +38,7 @@ include "durations.pxi"
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     PAUSE_US = 200
-    REPAIR_NS = 2000000000  # how long one waits for a segment that is being replaced
+    REPAIR_NS = 2000000000  # how long a write waits for a segment that is being replaced
 
 
 cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, uint32_t count,
@@ -93,7 +93,7 @@ cdef class ReplicaCore(ReplicaReader):
                 raise
             if (dsm_os_monotonic_ns() - start) * 1e-9 < limit:
                 continue
-            stored = "Some may be stored" if self.posts else "Nothing was changed"
+            stored = "Some items may be stored" if self.posts else "Nothing was changed"
             if self.withdraw(record) or (status == DSM_RETRY and not written):
                 raise UnreachableError(
                     f"cannot write {key!r}: no majority of the members of region {self.name!r} "
@@ -103,12 +103,12 @@ cdef class ReplicaCore(ReplicaReader):
                 raise fault_error(status, &call.fault, key, limit)
             if not written and record.sent_ns > DSM_OP_ARRIVED:
                 raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
-            outcome = "The change is in the log, and will be seen" if written else stored
+            outcome = "The change is in the log, and will be applied" if written else stored
             raise self._behind_error(key, self.replica, limit, outcome)
 
     cdef bint withdraw(self, const dsm_op *record):
-        # Gives up. A request that waits for a decision is taken back: True if it will never be one.
-        if self.handle.cluster == NULL:  # closed by a signal's handler
+        # Withdraws a request that awaits a decision. Returns True if it can never be applied.
+        if self.handle.cluster == NULL:  # closed by a signal handler
             return False
         dsm_outcome_forget(self.handle.space, &self.group, record)
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
@@ -116,7 +116,8 @@ cdef class ReplicaCore(ReplicaReader):
                            and dsm_request_withdraw(&call, &self.group, record) == DSM_OK)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last.stamp = 0
-        # The latest first, and none before one that stays: what is stored is the beginning.
+        # Withdraw from the latest backwards and stop at the first failure, so that the stored items
+        # form a prefix.
         while self.posted and self.last.log != 0 and (taken or record.stamp == 0):
             self.last.position = self.posted.pop()
             if dsm_request_withdraw(&call, &self.group, &self.last) != DSM_OK:
@@ -162,22 +163,21 @@ cdef class ReplicaCore(ReplicaReader):
         return record.stamp
 
     def _await_posted(self, timeout=None):
-        """Blocks until what was left as requests is decided, and the home has it. Once."""
+        """Wait until the posted requests are decided and applied at the home replica. Call once."""
         if self.last.stamp:
             self.submit_patiently(&self.last, self.name, timeout)
 
     def _start_posting(self, ReplicaReader other):
-        """From now on changes through this handle are left as requests at the other's home, until
-        _await_posted()."""
+        """Post later changes as requests at the home of `other`, until `_await_posted`."""
         self._share_group(other, other.replica)
         self.posts = True
         self.posted = []
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0:
-        # At a stronger level a change comes after all earlier ones, and reaches every copy.
+        # At a stronger level, a change follows all earlier ones and reaches every replica.
         if timeout is not None and not timeout_seconds(timeout) >= 0:
-            raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
+            raise UsageError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
         if (self.must_catch_up
                 or not dsm_replica_is_usable(self.handle.space,
                                              &self.group.replicas[self.replica])):
@@ -190,7 +190,8 @@ cdef class ReplicaCore(ReplicaReader):
         stamps = [record.stamp if log == record.log
                   else dsm_replica_applied(&self.group.replicas[self.replica], log)
                   for log in range(self.group.log_count)]
-        self._await_everywhere(stamps, key, "The change is in the log, and will be seen", timeout)
+        self._await_everywhere(stamps, key, "The change is in the log, and will be applied",
+                               timeout)
         return result
 
     cdef int condition(self, dsm_op *record, object if_version) except -1:
@@ -314,7 +315,7 @@ cdef class ReplicaCore(ReplicaReader):
         if type(difference) is not int:
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:
-            raise UsageError(f"{difference} does not fit a signed 64-bit counter")
+            raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
         handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
         describe(&record, DSM_OP_ADD, parts, 0, 0, 0)

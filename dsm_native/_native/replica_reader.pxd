@@ -1,3 +1,4 @@
+# The ReplicaReader class of replica_reader.pyx, and the inline check that precedes each read.
 from dsm_native._native.core cimport uint64_t
 from dsm_native._native.group cimport dsm_group, dsm_replica_is_usable
 from dsm_native._native.handle cimport handle_ready
@@ -9,7 +10,7 @@ cdef class ReplicaReader(RegionReader):
     cdef unsigned replica  # whose copy this handle reads: its home
     # what the home must have before the next call, by stamps of logs
     cdef uint64_t required_clock[5]
-    cdef bint must_catch_up               # whether that may be more than it has
+    cdef bint must_catch_up               # whether the home replica may be behind `required_clock`
 
     cdef int sit(self, unsigned replica) except -1
     cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
@@ -18,7 +19,7 @@ cdef class ReplicaReader(RegionReader):
 
 
 cdef inline int home_ready(ReplicaReader self) except -1:
-    # No method, which would be called by its table: that is a twentieth of a get.
+    # An inline function, because the virtual call of a method would add 5% to a get.
     handle_ready(self.handle)
     if (self.must_catch_up
             or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):

@@ -43,20 +43,20 @@ cdef extern from "replica/apply.h" nogil:
 
 cdef enum:
     PAUSE_US = 200
-    REPAIR_S = 2  # how long one waits for a segment that is being replaced
+    REPAIR_S = 2  # how long a read waits for a segment that is being replaced
     SHOWN_MAX = 16
 
-# Where writes are merged, an older one that comes late changes a value and not its version. So, for
-# `wait`, each thread or task notes what it was shown of the keys that it has read last.
+# When writes are merged, an older write that arrives late changes the value but not the version. So
+# that `wait` notices this, each thread or task records the values that it read last.
 shown = ContextVar("shown", default={})
 
 
 cpdef note_shown(RegionReader copy, key, version, parts):
-    """parts: what tells the value from others of that version."""
+    """Record a read. `parts` distinguishes the value from others with the same version."""
     cdef dict known = shown.get()
     name = (copy.index, key)
     if known.get(name) != (version, parts):
-        known = known.copy()  # tasks begin with that of their maker
+        known = known.copy()  # an asyncio task inherits its creator's dict
         if known.pop(name, None) is None and len(known) == SHOWN_MAX:
             del known[next(iter(known))]
         known[name] = (version, parts)
@@ -71,7 +71,7 @@ cdef int load_clock(uint64_t *clock, stamps) except -1:
 
 
 cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
-    # A level that is stronger than the region's own wants all records; None is that of the region.
+    # A level stronger than the region's needs all records. None means the region's level.
     home_ready(self)
     if consistency is None:
         if self.group.protocol:
@@ -89,7 +89,7 @@ cdef class ReplicaReader(RegionReader):
         return self.replica
 
     def _join_group(self, uint32_t region, unsigned replica):
-        """Bind this handle to a region's replica group, with replica `replica` as its home."""
+        """Bind this handle to a region's replica group, with `replica` as its home."""
         cdef TimedCall timed_call = TimedCall(self.handle)
         cdef dsm_status status
         while True:
@@ -100,13 +100,15 @@ cdef class ReplicaReader(RegionReader):
         self.sit(replica)
 
     def _share_group(self, ReplicaReader other, unsigned replica):
-        """Bind this handle to the group of another handle, with replica `replica` as its home."""
+        """Bind this handle to the group of another handle, with `replica` as its home."""
         self.group = other.group
         self.sit(replica)
 
     cdef int sit(self, unsigned replica) except -1:
         if replica >= self.group.replica_count:
-            raise UsageError(f"region {self.name!r} has {self.group.replica_count} copies")
+            raise UsageError(
+                f"cannot use replica {replica} of region {self.name!r}: it has "
+                f"{self.group.replica_count} replicas")
         self.replica = replica
         self.index = self.group.replicas[replica].copy
         self.stamp_bytes = 8
@@ -151,8 +153,11 @@ cdef class ReplicaReader(RegionReader):
         return found
 
     def _member_views(self):
-        """Of an agreed region, for each seat: (term, the seat that leads in it or None, whether its
-        node drives its member, requests that wait for a decision)."""
+        """Return the state of each member of a consensus region.
+
+        Each item is (term, index of that term's leader or None, whether the member's node runs it,
+        requests that await a decision).
+        """
         cdef uint64_t view, ordered, tail = 0
         cdef unsigned replica
         cdef dsm_call call
@@ -184,7 +189,7 @@ cdef class ReplicaReader(RegionReader):
         return tail, min(tail, position)
 
     def _awaited_transaction(self):
-        """The number of the transaction that the home's copy has come to, or None."""
+        """Return the number of the transaction that the home replica waits at, or None."""
         cdef dsm_op record
         cdef uint64_t position = 0
         handle_ready(self.handle)
@@ -196,17 +201,17 @@ cdef class ReplicaReader(RegionReader):
         return None
 
     def _request_leader(self, unsigned replica):
-        """Whoever leads the members hands that over, if the protocol has leaders."""
+        """Ask the leader to transfer leadership to this member, if the protocol has leaders."""
         handle_ready(self.handle)
         self.group.replicas[0].state.led_by = 1 + replica
 
     def _start_epoch(self):
-        """The members are to begin anew; two who say so at once may count as one."""
+        """Ask the members to restart in a new epoch. Concurrent requests may count as one."""
         handle_ready(self.handle)
         self.group.replicas[0].state.epoch += 1
 
     def _renew_trace(self, uint64_t nanoseconds):
-        """For so long somebody wants to know of the members' messages."""
+        """Enable the tracing of the members' messages for this long."""
         handle_ready(self.handle)
         self.group.replicas[0].state.traced = dsm_os_monotonic_ns() + nanoseconds
 
@@ -215,8 +220,8 @@ cdef class ReplicaReader(RegionReader):
         cdef uint64_t wanted[5]
         handle_ready(self.handle)
         memcpy(wanted, self.required_clock, sizeof(wanted))
-        self.reach(self.replica, wanted, timeout, self.name, "Nothing was done")
-        # else another thread was handed more
+        self.reach(self.replica, wanted, timeout, self.name, "Nothing was changed")
+        # Otherwise another thread has required more meanwhile.
         if memcmp(wanted, self.required_clock, sizeof(wanted)) == 0:
             self.must_catch_up = False
 
@@ -231,7 +236,7 @@ cdef class ReplicaReader(RegionReader):
 
     cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1:
-        # Blocks until the seat's copy has all that the stamps stand for.
+        # Blocks until the replica has applied each log up to its timestamp.
         cdef uint64_t due_ns = 0, start = dsm_os_monotonic_ns()
         cdef double waited, limit = (
             self.handle.lock_timeout if timeout is None else timeout_seconds(timeout))
@@ -294,8 +299,8 @@ cdef class ReplicaReader(RegionReader):
             self.reach(self.replica, stamps, timeout, self.name, "Nothing was read or changed")
 
     cdef uint64_t ask(self, double limit) except? 0:
-        # What a linearizable read must see, as a majority of the members confirms by now. Where no
-        # link is emulated it is what is in the ordered log, and nobody need be asked.
+        # Finds the timestamp that a linearizable read must see, as confirmed by a majority. Without
+        # emulated links this is the end of the ordered log, and no member is asked.
         cdef uint64_t ticket = 0, stamp = 0, start = dsm_os_monotonic_ns()
         cdef dsm_cluster *cluster
         cdef dsm_call call

@@ -1,4 +1,7 @@
-"""Mirror of csrc/proto/conflict.h, quorum.h, digest_tree.h, anti_entropy.h and repair_set.h."""
+"""Declarations from conflict.h, quorum.h, digest_tree.h, anti_entropy.h and repair_set.h.
+
+The headers are in csrc/proto/.
+"""
 
 from libc.stddef cimport size_t
 from libc.stdint cimport uint32_t, uint64_t

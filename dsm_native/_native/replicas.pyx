@@ -17,7 +17,7 @@ from libc.string cimport memcpy
 from dsm_native.exceptions import UsageError
 
 cdef extern from "Python.h":
-    object PyNumber_Index(object number)  # a float is no integer, whatever it could be cut to
+    object PyNumber_Index(object number)  # rejects floats instead of truncating them
 
 Version = collections.namedtuple("Version", "stamp node checksum handle", defaults=(0,))
 Item = collections.namedtuple("Item", "key_hash key_check version")
@@ -25,7 +25,7 @@ Move = collections.namedtuple("Move", "item source targets")
 
 
 class Policy(enum.IntEnum):
-    """Which of several concurrent versions wins."""
+    """The rule that selects the winner among concurrent versions."""
 
     LAST_WRITE_WINS = DSM_CONFLICT_LAST_WRITE_WINS
     FIRST_WRITE_WINS = DSM_CONFLICT_FIRST_WRITE_WINS
@@ -33,7 +33,7 @@ class Policy(enum.IntEnum):
 
 
 class VoteResult(enum.IntEnum):
-    """Where a vote stands."""
+    """The current result of a vote."""
 
     PENDING = DSM_VOTE_PENDING
     LOST = DSM_VOTE_LOST
@@ -69,16 +69,16 @@ cdef size_t ask_resolver(const dsm_conflict_version *versions, size_t count,
 
 
 def resolve(versions, policy=Policy.LAST_WRITE_WINS, resolver=None):
-    """The version that wins, the same for any order of the versions.
+    """Return the winning version, which does not depend on the order of `versions`.
 
-    With Policy.CUSTOM, resolver gets the distinct versions in ascending order and returns the index
-    of the winner; what it raises is raised here.
+    With `Policy.CUSTOM`, `resolver` receives the distinct versions in ascending order and returns
+    the index of the winner. Its exceptions propagate.
     """
     cdef list call = [resolver], rows = list(versions)
     cdef dsm_conflict_version winner
     cdef size_t i
     if (policy == Policy.CUSTOM) != callable(resolver):
-        raise TypeError("a resolver goes with Policy.CUSTOM, and only with it")
+        raise TypeError("resolve() needs a resolver with Policy.CUSTOM, and accepts none otherwise")
     cdef dsm_conflict_version *table = <dsm_conflict_version *>zeroed(len(rows), sizeof(winner))
     try:
         for i, row in enumerate(rows):
@@ -90,7 +90,9 @@ def resolve(versions, policy=Policy.LAST_WRITE_WINS, resolver=None):
     if len(call) > 1:
         raise call[1]
     if status != DSM_OK:
-        raise UsageError(f"none of {len(rows)} versions was named the winner")
+        raise UsageError(
+            f"cannot resolve {len(rows)} versions: no winner was selected; pass at least one "
+            "version, and return a valid index from a resolver")
     return read_version(&winner)
 
 
@@ -99,40 +101,40 @@ cdef uint64_t set_of(object nodes) except? 0:
     for node in nodes:
         node = PyNumber_Index(node)
         if not 0 <= node < DSM_QUORUM_NODES_MAX:
-            raise UsageError(f"voters are below {DSM_QUORUM_NODES_MAX}, but one is {node}")
+            raise UsageError(f"a voter must be below {DSM_QUORUM_NODES_MAX}, not {node}")
         bits |= <uint64_t>1 << <int>node
     return bits
 
 
 @cython.final
 cdef class Quorum:
-    """A majority of voters, or of two sets of voters at once while the membership changes."""
+    """A majority of one set of voters, or of two sets during a membership change."""
 
-    cdef list sets  # the sets of voters that are not empty, as bits
+    cdef list sets  # the nonempty sets of voters, as bit masks
 
     def __init__(self, incoming, outgoing=()):
         self.sets = [bits for bits in (set_of(incoming), set_of(outgoing)) if bits]
 
     def reached(self, nodes):
-        """Whether the nodes hold a majority of every set."""
+        """Return whether the nodes form a majority of every set."""
         cdef uint64_t present = set_of(nodes)
         return all([dsm_quorum_reached(voters, present) for voters in self.sets])
 
     def vote(self, yes, no):
-        """Result of a vote in which these nodes have answered."""
+        """Return the result of a vote with these answers."""
         cdef uint64_t for_it = set_of(yes), against = set_of(no)
         if for_it & against:
-            raise UsageError("a node has voted both yes and no")
+            raise UsageError("cannot count the vote: a node has voted both yes and no")
         results = {VoteResult(dsm_quorum_vote(voters, for_it, against)) for voters in self.sets}
         if VoteResult.LOST in results:
             return VoteResult.LOST
         return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON
 
     def committed(self, acknowledged):
-        """The highest index that a majority of every set has acknowledged.
+        """Return the highest index that a majority of every set has acknowledged.
 
-        acknowledged maps nodes to indexes; nodes that it lacks have none. None when there are no
-        voters, so that every index is committed.
+        `acknowledged` maps nodes to indexes. A missing node has acknowledged nothing. Without
+        voters the result is None, and every index is committed.
         """
         cdef uint64_t[DSM_QUORUM_NODES_MAX] indexes
         for node in range(DSM_QUORUM_NODES_MAX):
@@ -142,7 +144,7 @@ cdef class Quorum:
 
 @cython.final
 cdef class DigestTree:
-    """Digests of what a replica holds, in 16 ** depth buckets over the top bits of key hashes."""
+    """Digests of a replica's items, in 16 ** depth buckets by the top bits of the key hash."""
 
     cdef dsm_digest_tree tree
     cdef uint64_t *words
@@ -150,9 +152,9 @@ cdef class DigestTree:
     def __init__(self, depth=3):
         depth = PyNumber_Index(depth)
         if not 1 <= depth <= DSM_DIGEST_DEPTH_MAX:
-            raise UsageError(f"depth is 1 to {DSM_DIGEST_DEPTH_MAX}, but is {depth}")
+            raise UsageError(f"depth must be from 1 to {DSM_DIGEST_DEPTH_MAX}, not {depth}")
         if self.words is not NULL:
-            raise TypeError("a tree is initialised once")
+            raise TypeError("cannot initialize a DigestTree twice; create a new one")
         self.words = <uint64_t *>zeroed(dsm_digest_tree_words(depth), sizeof(uint64_t))
         dsm_digest_tree_init(&self.tree, self.words, depth)
 
@@ -165,7 +167,7 @@ cdef class DigestTree:
 
     @property
     def root(self):
-        """Digest of everything; equal in two replicas that hold the same."""
+        """The digest of all items. It is equal for replicas with equal contents."""
         return self.words[0]
 
     def valid(self):
@@ -173,12 +175,12 @@ cdef class DigestTree:
         return dsm_digest_tree_valid(&self.tree)
 
     def bucket(self, key_hash):
-        """The bucket that a key belongs to."""
+        """Return the bucket of a key hash."""
         key_hash = PyNumber_Index(key_hash)
         return dsm_digest_bucket(&self.tree, key_hash)
 
     def add(self, item):
-        """Count a version of a key in."""
+        """Add a version of a key to the digests."""
         key_hash, key_check, version = item
         key_hash, key_check = PyNumber_Index(key_hash), PyNumber_Index(key_check)
         cdef dsm_conflict_version held
@@ -186,7 +188,7 @@ cdef class DigestTree:
         dsm_digest_tree_add(&self.tree, key_hash, dsm_digest_item(key_hash, key_check, &held))
 
     def remove(self, item):
-        """Count a version of a key, which was added before, out."""
+        """Remove a previously added version of a key from the digests."""
         key_hash, key_check, version = item
         key_hash, key_check = PyNumber_Index(key_hash), PyNumber_Index(key_check)
         cdef dsm_conflict_version held
@@ -194,22 +196,24 @@ cdef class DigestTree:
         dsm_digest_tree_remove(&self.tree, key_hash, dsm_digest_item(key_hash, key_check, &held))
 
     def respond(self, bytes query not None):
-        """The answer to a query of another replica's exchange; ValueError for a malformed one."""
+        """Answer a query from another replica. Raises ValueError if the query is malformed."""
         cdef dsm_anti_entropy_query asked
         cdef dsm_anti_entropy_answer answer
         if PyBytes_GET_SIZE(query) != sizeof(asked):
-            raise UsageError(f"a query has {sizeof(asked)} bytes, not {len(query)}")
+            raise UsageError(f"a query must have {sizeof(asked)} bytes, not {len(query)}")
         memcpy(&asked, PyBytes_AS_STRING(query), sizeof(asked))
         if dsm_anti_entropy_respond(&self.tree, &asked, &answer) != DSM_OK:
-            raise UsageError(f"the query does not fit a tree of depth {self.tree.depth}")
+            raise UsageError(
+                f"cannot answer the query: it does not fit a tree of depth {self.tree.depth}")
         return PyBytes_FromStringAndSize(<char *>&answer, sizeof(answer))
 
 
 @cython.final
 cdef class Exchange:
-    """Finds the buckets in which another replica differs from a tree, by messages of bounded size.
+    """Finds the buckets in which another replica differs from a tree, with bounded messages.
 
-    Send what next_query() returns, as often as it takes to get an answer; done when it is None.
+    Send the result of `next_query` until it is answered. The exchange is complete when that result
+    is None.
     """
 
     cdef DigestTree tree
@@ -218,7 +222,7 @@ cdef class Exchange:
     def __init__(self, DigestTree tree not None, first_round=0):
         first_round = PyNumber_Index(first_round)
         if self.state is not NULL:
-            raise TypeError("an exchange is initialised once")
+            raise TypeError("cannot initialize an Exchange twice; create a new one")
         self.tree = tree
         self.state = <dsm_anti_entropy *>zeroed(1, sizeof(dsm_anti_entropy))
         dsm_anti_entropy_start(self.state, &tree.tree, first_round)
@@ -227,29 +231,30 @@ cdef class Exchange:
         PyMem_Free(self.state)
 
     def next_query(self):
-        """The query to send now, or again, as bytes; None when the exchange is complete."""
+        """Return the query to send or resend, as bytes, or None if the exchange is complete."""
         cdef const dsm_anti_entropy_query *query = dsm_anti_entropy_next(self.state)
         if query is NULL:
             return None
         return PyBytes_FromStringAndSize(<const char *>query, sizeof(dsm_anti_entropy_query))
 
     def receive(self, bytes answer not None):
-        """Buckets that an answer shows to differ; none for a late or repeated one."""
+        """Return the buckets that an answer shows to differ. A late or repeated one shows none."""
         cdef dsm_anti_entropy_answer got
         cdef uint32_t[DSM_ANTI_ENTROPY_CHILDREN_MAX] buckets
         cdef uint32_t count = 0
         if PyBytes_GET_SIZE(answer) != sizeof(got):
-            raise UsageError(f"an answer has {sizeof(got)} bytes, not {len(answer)}")
+            raise UsageError(f"an answer must have {sizeof(got)} bytes, not {len(answer)}")
         memcpy(&got, PyBytes_AS_STRING(answer), sizeof(got))
         if dsm_anti_entropy_receive(self.state, &got, buckets, &count) != DSM_OK:
-            raise UsageError("the answer does not fit the query")
+            raise UsageError("cannot use the answer: it does not fit the query")
         return [buckets[i] for i in range(count)]
 
 
 def repair_set(replicas, policy=Policy.LAST_WRITE_WINS):
-    """The least that makes replicas agree: [Move(item, source, targets), ...] by ascending key.
+    """Return the fewest moves that make the replicas equal, in ascending order of keys.
 
-    replicas holds, for each replica, its items in ascending order of (key_hash, key_check).
+    `replicas` has one list of items per replica, sorted by (key_hash, key_check). Each move is a
+    `Move(item, source, targets)`.
     """
     cdef dsm_repair_list[DSM_REPAIR_REPLICAS_MAX] lists
     cdef dsm_repair_set state
@@ -258,7 +263,8 @@ def repair_set(replicas, policy=Policy.LAST_WRITE_WINS):
     cdef size_t place = 0
     rows = [list(items) for items in replicas]
     if len(rows) > DSM_REPAIR_REPLICAS_MAX:
-        raise UsageError(f"at most {DSM_REPAIR_REPLICAS_MAX} replicas, but there are {len(rows)}")
+        raise UsageError(
+            f"repair_set() takes at most {DSM_REPAIR_REPLICAS_MAX} replicas, not {len(rows)}")
     table = <dsm_repair_item *>zeroed(sum(map(len, rows)), sizeof(dsm_repair_item))
     try:
         for i, items in enumerate(rows):
@@ -270,7 +276,9 @@ def repair_set(replicas, policy=Policy.LAST_WRITE_WINS):
                 write_version(&table[place].version, version)
                 place += 1
         if dsm_repair_set_start(&state, lists, len(rows), policy) != DSM_OK:
-            raise UsageError("a list is out of order, holds a key twice, or the policy is custom")
+            raise UsageError(
+                "cannot compute the repair set: a list is out of order or holds a key twice, or "
+                "the policy is CUSTOM")
         moves = []
         while dsm_repair_set_next(&state, &move):
             item = Item(move.item.key_hash, move.item.key_check, read_version(&move.item.version))

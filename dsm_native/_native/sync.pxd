@@ -1,3 +1,4 @@
+# Declarations from the headers in csrc/sync/, and the base class of synchronization primitives.
 from dsm_native._native.core cimport (
     dsm_call, dsm_space, dsm_status, cbool, int64_t, uint8_t, uint32_t, uint64_t, dsm_os_process,
 )
@@ -148,7 +149,7 @@ cdef extern from "sync/sync_queue.h" nogil:
                                     dsm_sync_queue_counts *out) noexcept
 
 
-# One attempt at something that may have to wait: what it is about and what it gave.
+# The arguments and results of one attempt at an operation that may have to wait.
 cdef struct Attempt:
     int action
     uint32_t number
@@ -165,7 +166,7 @@ cdef inline Attempt attempt_at(int action, uint32_t number) noexcept:
                    item=NULL)
 
 
-# A record in this process; what all kinds have in common.
+# A process's handle on a synchronization record of any kind.
 cdef class SyncCore:
     cdef Handle handle
     cdef readonly str name
@@ -178,7 +179,7 @@ cdef class SyncCore:
     cdef object sent(self, object value)
     cdef int open(self, Handle handle, dsm_sync_kind kind, str name, settings,
                   uint64_t heap_bytes) except -1
-    # DSM_RETRY means: not now, sleep and try again.
+    # DSM_RETRY means that the caller should sleep and try again.
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil
     cdef dsm_status attempt_freely(self, dsm_call *call, Attempt *what) except *
     cdef bint tries(self, Attempt *what) except -1

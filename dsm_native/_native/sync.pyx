@@ -48,7 +48,7 @@ cdef extern from *:
 
 
 cdef double seconds_of(object timeout) except? -1:
-    # -1 for None; a time-out below zero has passed already, as in the standard library.
+    # Returns -1 for None. A negative timeout has already expired, as in the standard library.
     if timeout is None:
         return -1
     cdef double seconds = timeout_seconds(timeout)
@@ -66,26 +66,29 @@ cdef object handed = None
 
 
 cdef inline bint has_stamps(Handle handle) noexcept:
-    # Whether there is anything to hand over. That the handle is closed, the call itself will tell.
+    # Whether there can be a session to hand over. The operation itself reports a closed handle.
     return handle.cluster != NULL and dsm__has_stamps(handle.space)
 
 
 def on_handover(giving, taking, handing):
-    """What to call before others go on because of us, after we could go on because of them, and for
-    a value that is for others."""
+    """Register the session hooks.
+
+    `giving` runs before this process unblocks others, `taking` runs after another process has
+    unblocked it, and `handing` wraps a value that is sent to others.
+    """
     global give, take, handed
     give, take, handed = giving, taking, handing
 
 
 def give_by(Handle handle, *by):
-    """Before others go on by what `by` names."""
+    """Publish the session before unblocking others through the object that `by` names."""
     handle_ready(handle)
     if give is not None and has_stamps(handle):
         give(handle, *by)
 
 
 def take_by(Handle handle, bint died, *by):
-    """After we could go on by it."""
+    """Merge the session that was published for the object that `by` names."""
     if take is not None and has_stamps(handle):
         take(handle, died, *by)
 
@@ -215,16 +218,17 @@ cdef class SyncCore:
 
     @property
     def _index(self):
-        """Number of the record in the control segment."""
+        """The number of the object's record in the control segment."""
         return self.sync.index
 
     @property
     def _settings(self):
-        """What the record was made with, as numbers."""
+        """Return the numeric settings with which the record was created."""
         return tuple(self.sync.settings[i] for i in range(6))
 
     cdef int gives(self) except -1:
-        # Whoever is let go on by this sees what we have seen of replicated regions.
+        # A thread that this operation unblocks sees all that the caller has seen of replicated
+        # regions.
         if give is not None and has_stamps(self.handle):
             give(self.handle, KINDS[self.sync.kind], self.name)
         return 0
@@ -239,7 +243,7 @@ cdef class SyncCore:
         return True
 
     cdef object sent(self, object value):
-        # What to send in the value's place.
+        # Returns the object to send in place of the value.
         if handed is None or not has_stamps(self.handle):
             return value
         return handed(self.handle, value)
@@ -248,7 +252,8 @@ cdef class SyncCore:
         return DSM_RETRY
 
     cdef dsm_status attempt_freely(self, dsm_call *call, Attempt *what) except *:
-        # For when somebody is inside the record: waits a slice for it, without the GIL.
+        # Waits one slice, without the GIL, for another thread to release the record's internal
+        # lock.
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         call.wait_ms = DSM_LOCK_SLICE_MS
@@ -261,7 +266,7 @@ cdef class SyncCore:
         return status
 
     cdef bint tries(self, Attempt *what) except -1:
-        # One attempt; whether it succeeded.
+        # Makes one attempt, and returns whether it succeeded.
         cdef dsm_call call
         cdef dsm_status status
         handle_ready(self.handle)
@@ -276,7 +281,7 @@ cdef class SyncCore:
         raise fault_error(status, &call.fault, self.name, 0)
 
     cdef int does(self, Attempt *what) except -1:
-        # Something that waits for nobody but who is inside the record: 0, or 1 for DSM_RETRY.
+        # Runs an operation that waits only for the internal lock. Returns 0, or 1 for DSM_RETRY.
         cdef dsm_call call
         cdef dsm_status status
         cdef uint64_t start
@@ -298,7 +303,7 @@ cdef class SyncCore:
         raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
 
     cdef int sleeps(self, unsigned which, uint32_t prepared, double seconds) except -1:
-        # A slice at most; then looks at signals, and at who might have died.
+        # Sleeps for at most one slice, and then checks for signals and dead holders.
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef uint32_t limit = DSM_LOCK_SLICE_MS * 1000
         cdef uint64_t start = dsm_os_monotonic_ns()
@@ -309,13 +314,13 @@ cdef class SyncCore:
         with nogil:
             dsm_sync_sleep(&cluster.space, &self.sync, which, prepared, limit)
             if dsm_os_monotonic_ns() - start >= DSM_LOCK_SLICE_MS * 900000:
-                # What cannot be looked at now is looked at after the next slice.
+                # A holder that cannot be checked now is checked after the next slice.
                 dsm_sync_watch(&call, &self.sync)
             dsm_cluster_exit(cluster)
         try:
             PyErr_CheckSignals()
         except BaseException:
-            # The wake may have been meant for us alone: it goes to the next one.
+            # This thread may have been the only one woken, so pass the wake-up on.
             if self.handle.cluster != NULL:
                 dsm_sync_wake(&self.sync, which, 1)
             raise
@@ -323,8 +328,8 @@ cdef class SyncCore:
         return 0
 
     cdef bint inherits(self, Attempt *what) except -1:
-        # For who waits no longer: where there is neither owner nor node, nobody has looked yet
-        # whether what he wants is held by the dead.
+        # A last check before giving up. Without an owner or a node, no process has checked yet
+        # whether the holder is dead.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if not dsm__untended(self.handle.space):
             return False
@@ -332,7 +337,8 @@ cdef class SyncCore:
         return self.tries(what)
 
     cdef bint waits(self, Attempt *what, unsigned which, double seconds) except -1:
-        # Attempts until one succeeds or the seconds are over (below 0: never); whether one did.
+        # Retries until an attempt succeeds or the seconds pass (never, if negative). True on
+        # success.
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef uint32_t prepared
         cdef double left = seconds
@@ -347,7 +353,7 @@ cdef class SyncCore:
                     return self.inherits(what)
             self.sleeps(which, prepared, left)
 
-    # ---- for those who wait in an event loop --------------------------------------------------
+    # ---- waiting in an event loop -------------------------------------------------------------
 
     def _prepare_wait(self, unsigned which):
         """Register a waiter, and return the value to pass to `_sleep_on`."""
@@ -355,12 +361,13 @@ cdef class SyncCore:
         return dsm_sync_prepare(&self.sync, which & 1)
 
     def _sleep_on(self, unsigned which, uint32_t prepared, double seconds):
-        """Sleeps until something changed since `prepare`, for 50 ms at most. For any thread."""
+        """Sleep until a change since `_prepare_wait`, for at most 50 ms. Any thread may call this.
+        """
         handle_ready(self.handle)
         self.sleeps(which & 1, prepared, seconds)
 
     def _forward_wakeup(self, unsigned which):
-        """Wakes another one, for who was woken and does not go on."""
+        """Wake another waiter, on behalf of one that was woken but gives up."""
         handle_ready(self.handle)
         dsm_sync_wake(&self.sync, which & 1, 1)
 
@@ -371,7 +378,7 @@ cdef extern from "sync/sync_valid.h" nogil:
 
 
 def check_named(Handle handle, bint repair):
-    """(texts of problems, texts of repairs) of all objects of synchronisation, by kind and name."""
+    """Verify all synchronization objects. Return (problem messages, repair messages)."""
     cdef Call call = Call(handle)
     cdef dsm_sync sync
     cdef dsm_status status
@@ -381,7 +388,7 @@ def check_named(Handle handle, bint repair):
         status = dsm_sync_count(&call.raw, &count)
     call.check(status, handle.name)
     for index in range(count):
-        whom = f"object {index} of synchronisation"
+        whom = f"synchronization object {index}"
         with nogil:
             status = dsm_sync_at(&call.raw, index, &sync)
         if status == DSM_OK:
@@ -394,8 +401,8 @@ def check_named(Handle handle, bint repair):
                 with nogil:
                     status = dsm_sync_rebuild(&call.raw, &sync)
                 if status == DSM_OK:
-                    repairs.append(f"{whom}: what follows from the rest was computed anew")
-                if status == DSM_CORRUPT:  # told already
+                    repairs.append(f"{whom}: its derived state was recomputed")
+                if status == DSM_CORRUPT:  # already reported
                     continue
         if status == DSM_CORRUPT:
             problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
@@ -405,11 +412,11 @@ def check_named(Handle handle, bint repair):
 
 
 def named_objects(Handle handle):
-    """What is shared by name, by its index: (kind, name, state), as of about now.
+    """Return {index: (kind, name, state)} for all named objects, without blocking.
 
-    The state of a lock: (pid, letter of its state) of its holder, or None. That of a queue: (items
-    waiting, items not done, maxsize, whether it acknowledges); None if somebody is inside it just
-    now. Of others None. Blocks for nobody.
+    A lock's state is its holder's (pid, process state letter), or None. A queue's state is (waiting
+    items, unfinished items, maxsize, whether it acknowledges), or None while its internal lock is
+    held. Other kinds have the state None. The result is not an atomic snapshot.
     """
     cdef dsm_call call
     cdef dsm_sync sync
@@ -421,7 +428,7 @@ def named_objects(Handle handle):
     raise_for(dsm_sync_count(&call, &count), &call, "")
     for index in range(count):
         if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind > DSM_SYNC_QUEUE:
-            continue  # damage is for check() to tell; the other kinds are never waited for
+            continue  # check() reports corruption, and the other kinds are never awaited
         state = None
         if sync.kind == DSM_SYNC_LOCK:
             state = holder_of(handle, &sync)

@@ -35,16 +35,16 @@ from dsm_native.exceptions import (
 include "durations.pxi"
 
 cdef enum:
-    UNPINNED_BYTES = 4096  # copied, then validated
+    UNPINNED_BYTES = 4096  # smaller values are copied and then validated
     UNLOCKED_GIL_BYTES = 65536  # commits and copies of this size run without the GIL
-    FEW_READS = 256  # are looked at again one by one; further ones stripe by stripe
+    FEW_READS = 256  # revalidated one by one; further reads are revalidated by stripe
 
-MISSING = object()  # what a look-up returns for an absent key
-cdef object AGAIN = object()  # … and a copy, if the object has changed under it
+MISSING = object()  # the result of a lookup of an absent key
+cdef object AGAIN = object()  # the result of a copy during which the object changed
 
 
 @cython.freelist(64)
-@cython.no_gc  # it refers to plain values, bytes, keys and a region, none of which refers back
+@cython.no_gc  # its fields cannot form a reference cycle
 cdef class Access:
     """One key within a transaction; internal."""
     # One key of one region: the version read, and what will be written. `raw` borrows from the
@@ -57,7 +57,7 @@ cdef class Access:
     cdef object keep, key, stored_key, region, value, buffer
 
     cdef int encode(self, object value, bint allow_pickle) except -1:
-        # The value as it is now; changing it later changes nothing.
+        # Copies the value, so that later changes to the object do not affect the write.
         cdef int codec
         cdef Encoded plain
         keep = encode_plain(value, &plain)
@@ -70,7 +70,7 @@ cdef class Access:
             self.part.length = <uint64_t>PyBytes_GET_SIZE(buffer)
             self.raw.value.codec = <unsigned char>codec
         else:
-            # Numbers lie in the scratch of what encoded them, which is ours from here on.
+            # A number is in the encoder's scratch space, so copy it to this object's.
             self.plain = plain
             self.part = self.plain.parts[0]
             if self.part.bytes == <const void *>plain.scratch:
@@ -86,7 +86,7 @@ cdef class Access:
         return 0
 
     cdef object written(self):
-        # What a read after the write returns: a private copy.
+        # Returns a private copy of the buffered value, for a read after the write.
         if self.buffer is None:
             return self.value
         return decode_object(self.raw.value.codec, bytearray(self.buffer))
@@ -94,8 +94,8 @@ cdef class Access:
 
 cdef class StripeReads(list):
     """The accesses that have read one stripe; internal."""
-    cdef dsm_sight first  # as it was before the others were looked at again …
-    cdef bint covered  # … all of them at the same copy: while it stands, they do
+    cdef dsm_sight first  # the stripe's state before the accesses were revalidated
+    cdef bint covered  # all used that replica, so they are valid while `first` is
 
 
 @cython.freelist(8)
@@ -125,7 +125,7 @@ cdef class TransactionCore:
         self.state = "open"
         self.limit = handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         if not self.limit >= 0:
-            raise UsageError(f"timeout must be a number of seconds from 0 on, not {timeout!r}")
+            raise UsageError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
 
     cdef int ready(self) except -1:
         cdef dsm_cluster *cluster = self.handle.cluster
@@ -162,7 +162,8 @@ cdef class TransactionCore:
     # ---- reading --------------------------------------------------------------------------------
 
     cdef int await_commit(self, uint32_t stripe, Access access, uint64_t start) except -1:
-        # Another's commit is passing: it takes microseconds, or its process was killed or stopped.
+        # Another commit is in progress. It takes microseconds, unless its process is dead or
+        # stopped.
         cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef dsm_status status
         with nogil:
@@ -177,7 +178,7 @@ cdef class TransactionCore:
         return 0
 
     cdef int note_read(self, Access latest) except -1:
-        # What was read before was there when the latest was read.
+        # Checks that all earlier reads were still current at the time of the latest one.
         cdef StripeReads reads
         cdef Access access
         self.look_again(self.seen)
@@ -216,7 +217,7 @@ cdef class TransactionCore:
         return 0
 
     cdef int repair(self, Access access) except -1:
-        # The object is damaged where it was found: what validates takes its place.
+        # The object is corrupt at this replica, so use one that passes verification.
         cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef dsm_status status
         with nogil:
@@ -224,12 +225,12 @@ cdef class TransactionCore:
         return call.check(status, access.key)
 
     cdef object copy_of(self, dsm_call *call, Access access):
-        # The value that was seen, or AGAIN if it must be looked up again.
+        # Returns the value that was found, or AGAIN if the lookup must be repeated.
         cdef uint64_t length = access.sight.read.header.value_bytes
         cdef int codec = access.sight.read.header.codec
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
-        # Pinned if it can be: or any change of the stripe would have a long copy begin again.
+        # Pin it if possible. Otherwise any change of the stripe would restart a long copy.
         if length > UNPINNED_BYTES and dsm_read_pin(call, &access.sight.read) == DSM_RETRY:
             return AGAIN
         try:
@@ -260,7 +261,7 @@ cdef class TransactionCore:
         return decode_object(codec, bytearray(copy)) if result is NotImplemented else result
 
     cdef object read_access(self, Access access, bint with_value):
-        # The value (None if it was not asked for), or MISSING; notes the version.
+        # Returns the value (None without `with_value`) or MISSING, and records the version.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status
         cdef uint64_t start = 0
@@ -290,7 +291,7 @@ cdef class TransactionCore:
         self.note_read(access)
         return result
 
-    # ---- the end --------------------------------------------------------------------------------
+    # ---- commit and discard ---------------------------------------------------------------------
 
     def discard(self):
         """End the transaction without writing anything. Calling this again does nothing."""
@@ -353,7 +354,7 @@ cdef class TransactionCore:
             raise MemoryError()
         try:
             for access in self.touched:
-                # A key that was named but neither read nor written is nothing to compare.
+                # Skip keys that were neither read nor written.
                 if access.raw.kind == DSM_ACCESS_READ and access.raw.expected == DSM_ANY_VERSION:
                     continue
                 raw[count] = &access.raw
@@ -373,14 +374,18 @@ cdef class TransactionCore:
 
     @property
     def reads(self):
-        """(region name, key) → version, of what was read so far; 0: it was absent."""
+        """A dict from (region name, key) to the version that was read. 0 means absent."""
         cdef Access access
         return {(access.region.name, access.key): access.raw.expected
                 for reads in (self.seen, *self.stripes.values()) for access in reads}
 
     @property
     def versions(self):
-        """After the commit: (region name, key) → version, of the objects that it wrote."""
+        """A dict from (region name, key) to the version that the commit wrote.
+
+        Raises:
+            UsageError: If the transaction has not committed.
+        """
         cdef Access access
         if self.state != "committed":
             raise UsageError(

@@ -1,4 +1,4 @@
-"""Mirror of csrc/proto/logged_commit.h and logged_decision.h."""
+"""Declarations from csrc/proto/logged_commit.h and logged_decision.h."""
 
 from libc.stdint cimport uint32_t, uint64_t
 

@@ -92,7 +92,7 @@ cdef dsm_logged_message _raw(message) except *:
 
 
 cdef class Options:
-    """Time-outs and mode, shared by all transactions of a node."""
+    """The timeouts and the mode, which all transactions of a node share."""
 
     cdef dsm_logged_options raw
 
@@ -123,7 +123,7 @@ cdef class DecisionWord:
         self.open(transaction)
 
     def open(self, transaction):
-        """Start a transaction on the word; never while another one is undecided."""
+        """Start a transaction on the word. The previous one must be decided."""
         dsm_logged_decision_open(&self.word, _worded(transaction))
         self.transaction = transaction
 
@@ -131,9 +131,9 @@ cdef class DecisionWord:
         return OUTCOMES[dsm_logged_decision_read(&self.word, _worded(transaction))]
 
     def decide(self, transaction, str wanted):
-        """Swap once; return what the word then holds, which need not be `wanted`."""
+        """Try once to decide, and return the word's outcome, which may differ from `wanted`."""
         if wanted not in ("committed", "aborted"):
-            raise UsageError(f"{wanted!r} is neither 'committed' nor 'aborted'")
+            raise UsageError(f"the decision must be 'committed' or 'aborted', not {wanted!r}")
         held = dsm_logged_decision_decide(&self.word, _worded(transaction), _outcome(wanted))
         return OUTCOMES[held]
 
@@ -155,7 +155,7 @@ cdef dsm_logged_record _raw_record(transaction, value) except *:
 
 
 cdef class _Side:
-    """What both sides share: the outputs of the last call, turned into Python."""
+    """The base class of both roles. It converts the outputs of the last call to Python."""
 
     cdef dsm_logged_outputs outputs
     cdef readonly object transaction
@@ -180,9 +180,9 @@ cdef class _Side:
 
 
 cdef class Coordinator(_Side):
-    """The coordinator of one transaction; every method returns `Outputs`.
+    """The coordinator of one transaction. Every method returns `Outputs`.
 
-    After each call `outcome`, `outcome_once_durable` and `decide` tell what that call asked for.
+    After each call, `outcome`, `outcome_once_durable` and `decide` hold that call's requests.
     """
 
     cdef dsm_logged_coordinator core
@@ -226,15 +226,15 @@ cdef class Coordinator(_Side):
         return self._outputs()
 
     def recover(self, value):
-        """Take back one record, in the order in which it was persisted."""
+        """Replay one record. Records must be replayed in the order in which they were persisted."""
         cdef dsm_logged_record raw = _raw_record(self.transaction, value)
         _check(dsm_logged_coordinator_recover(&self.core, &raw))
 
 
 cdef class Participant(_Side):
-    """A participant of one transaction; every method returns `Outputs`.
+    """A participant of one transaction. Every method returns `Outputs`.
 
-    After each call `vote_wanted`, `outcome` and `decide` tell what that call asked for.
+    After each call, `vote_wanted`, `outcome` and `decide` hold that call's requests.
     """
 
     cdef dsm_logged_participant core
@@ -272,13 +272,13 @@ cdef class Participant(_Side):
         return self._outputs()
 
     def recover(self, value):
-        """Take back one record, in the order in which it was persisted."""
+        """Replay one record. Records must be replayed in the order in which they were persisted."""
         cdef dsm_logged_record raw = _raw_record(self.transaction, value)
         _check(dsm_logged_participant_recover(&self.core, &raw))
 
 
 def presume(message, str held="aborted"):
-    """The answer of a node without a record of the transaction, or None when none is due."""
+    """Return the reply of a node that has no record of the transaction, or None if none is due."""
     cdef dsm_logged_message raw = _raw(message)
     cdef dsm_logged_message answer
     if not dsm_logged_coordinator_presume(&raw, _outcome(held), &answer):

@@ -1,3 +1,4 @@
+# The PinnedBuffer class of view.pyx: a read-only buffer over a value in shared memory.
 from dsm_native._native.core cimport dsm_cluster, dsm_read
 
 

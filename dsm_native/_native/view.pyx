@@ -11,7 +11,7 @@ from dsm_native._native.core cimport (
 )
 
 cdef enum:
-    MAPPED_BYTES_MIN = 1 << 22  # what is smaller is copied in less time than its pages are mapped
+    MAPPED_BYTES_MIN = 1 << 22  # below this size, copying is faster than mapping
 
 
 cdef class PinnedBuffer:
@@ -28,7 +28,8 @@ cdef class PinnedBuffer:
 
     def __dealloc__(self):
         if self.cluster != NULL:
-            if not dsm_cluster_forked(self.cluster):  # else the pin is the parent's
+            # In a forked child, the pin belongs to the parent.
+            if not dsm_cluster_forked(self.cluster):
                 dsm_read_unpin(&self.cluster.space, &self.read)
             dsm_cluster_unref(self.cluster)
 
@@ -45,7 +46,7 @@ cdef class PinnedBuffer:
 cdef class PrivateBuffer:
     """The bytes of a pinned value, for one process to write in. Supports the buffer protocol."""
 
-    cdef PinnedBuffer pinned  # pages that were not written to are still the segment's
+    cdef PinnedBuffer pinned  # unmodified pages still belong to the segment
     cdef uint8_t *start
 
     def __dealloc__(self):

@@ -14,7 +14,7 @@ cdef class Call:
 
     cdef int enter(self, uint32_t wait_ms) except -1
     cdef void leave(self) noexcept
-    # Raises what the status stands for, unless it is DSM_OK.
+    # Raises the exception for any status except DSM_OK.
     cdef int check(self, dsm_status status, object subject) except -1
 
 

@@ -38,8 +38,11 @@ cdef extern from "os/os.h" nogil:
 
 
 cdef class Call:
-    """A call of the core that lets go of the GIL. As long as it lives the segments stay mapped,
-    although another thread closes the handle. wait_ms: for a lock; None for lock_timeout."""
+    """A call of the core that releases the GIL.
+
+    The segments stay mapped during the call, even if another thread closes the handle. `wait_ms`
+    limits the wait for a lock, and None means `lock_timeout`.
+    """
 
     def __init__(self, Handle handle, wait_ms=None):
         self.handle = handle
@@ -57,7 +60,7 @@ cdef class Call:
         return 0
 
     cdef void leave(self) noexcept:
-        # A forked child that has joined has forgotten who was inside.
+        # A forked child that has rejoined has reset its count of calls in progress.
         if self.entered != NULL and self.entered.space.participant == self.participant:
             dsm_cluster_exit(self.entered)
         self.entered = NULL
@@ -67,8 +70,7 @@ cdef class Call:
 
 
 cdef class TimedCall(Call):
-    """A call that is made again and again, each time for a slice. timeout: in seconds, None for the
-    cluster's lock_timeout."""
+    """A call that is retried in time slices for `timeout` seconds. None means `lock_timeout`."""
 
     def __init__(self, Handle handle, timeout=None):
         self.handle = handle
@@ -86,14 +88,14 @@ cdef class TimedCall(Call):
         return min(<uint32_t>DSM_LOCK_SLICE_MS, <uint32_t>(left * 1000) + 1)
 
     cdef bint done(self, dsm_status status, object subject) except -1:
-        # After a slice: whether it has succeeded. If not, `raw` is ready for the next one.
+        # Returns whether the last slice succeeded. If not, `raw` is ready for the next one.
         if status != DSM_OK:
             self.again(status, &self.raw.fault, subject)
         return status == DSM_OK
 
     cdef int again(self, dsm_status status, const dsm_fault *fault, object subject) except -1:
-        # After a slice without success: raises unless all that is missing is a lock, and the call
-        # may go on. Signals' handlers may do anything, so they run outside.
+        # Handles a failed slice. Raises unless it only lacked a lock and the timeout has not
+        # expired. Signal handlers may do anything, so they run outside the core.
         if status != DSM_LOCK_TIMEOUT:
             raise fault_error(status, fault, subject, 0)
         self.leave()
@@ -104,7 +106,7 @@ cdef class TimedCall(Call):
 
 
 def version_of(region, key):
-    """The version of the key, 0 if it is absent."""
+    """Return the key's version, or 0 if it is absent."""
     cdef Handle handle = region._handle
     cdef dsm_key encoded
     cdef unsigned char scratch[8]
@@ -121,10 +123,13 @@ def version_of(region, key):
 
 
 def wait_version(region, key, uint64_t newer_than, double seconds, bint once=False):
-    """Waits at most so long for a version above; it, 0 if the key is gone, None if neither.
+    """Wait at most `seconds` for a key to have a version above `newer_than`.
 
-    A key that is absent is "gone" if newer_than is above 0, and else waited for. once: returns
-    None at any ring too, for who waits for a death as well.
+    An absent key counts as deleted if `newer_than` is above 0, and is awaited otherwise. With
+    `once`, any wake-up ends the wait, for callers that also watch for a process's death.
+
+    Returns:
+        The version, 0 if the key was deleted, or None if neither happened.
     """
     cdef Handle handle = region._handle
     cdef dsm_key encoded
@@ -169,10 +174,10 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
 
 
 cdef class Awaited:
-    """Within its block, `index` is among what this participant `awaits`: for who looks."""
+    """A context manager that lists `index` in this participant's `awaits`, for monitoring."""
 
     cdef Handle handle
-    cdef readonly uint32_t index  # beyond those of objects by name
+    cdef readonly uint32_t index  # above the indexes of named objects
     cdef bint reported
 
     def __cinit__(self, region, key):
@@ -193,19 +198,23 @@ cdef class Awaited:
 
 
 def wake_all(Handle handle):
-    """Has everybody who waits for a key look again."""
+    """Wake all threads that wait for a key, so that they check it again."""
     handle_ready(handle)
     dsm_change_notify_all(handle.space)
 
 
 def process_self():
-    """(pid, start time in clock ticks since boot) of this process. SystemCallError: with another
-    time, the others would take it for dead."""
+    """Return this process's pid and its start time in clock ticks since boot.
+
+    Raises:
+        SystemCallError: If the start time cannot be read. With a wrong one, other processes would
+            consider this process dead.
+    """
     global known_self
     cdef dsm_os_process process
     cdef dsm_fault fault
     cdef dsm_status status
-    if known_self[0] != os.getpid():  # asked of the kernel once, and again after a fork
+    if known_self[0] != os.getpid():  # queried once, and again after a fork
         status = dsm_os_process_self(&process)
         if status != DSM_OK:
             raise fault_error(status, &fault, "this process", 0)
@@ -214,7 +223,7 @@ def process_self():
 
 
 def process_alive(uint32_t pid, uint64_t start_ticks):
-    """Whether the process of that pid that started then is alive."""
+    """Return whether the process with this pid and start time is alive."""
     cdef dsm_os_process process
     process.pid = pid
     process.start_ticks = start_ticks
@@ -222,7 +231,7 @@ def process_alive(uint32_t pid, uint64_t start_ticks):
 
 
 def pidfd_open(uint32_t pid):
-    """As that of `os`, which Pythons that are built for old systems lack, as conda's."""
+    """Replace `os.pidfd_open`, which builds for old systems, such as conda's, lack."""
     cdef int descriptor = dsm_os_pidfd_open(pid)
     if descriptor < 0:
         PyErr_SetFromErrno(OSError)
@@ -230,7 +239,7 @@ def pidfd_open(uint32_t pid):
 
 
 def process_state(uint32_t pid, uint64_t start_ticks):
-    """The kernel's letter for the state of that process: R, S, D, T (stopped), Z; '?' if none."""
+    """Return the kernel's state letter of a process: R, S, D, T, Z, or '?' if it is gone."""
     cdef dsm_os_process process
     process.pid = pid
     process.start_ticks = start_ticks

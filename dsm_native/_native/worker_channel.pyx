@@ -31,22 +31,23 @@ import weakref
 
 from dsm_native.exceptions import CorruptError
 
-# Not from 0 on: who has a participant's slot next must not take the answers of the one before.
+# Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
+# replies.
 cdef uint64_t first_serial = dsm_os_monotonic_ns()
 cdef uint64_t serials = first_serial
 cdef uint64_t NEVER = <uint64_t>-1
-DISOWNED = -1  # the retries of a task that nobody wants any more
+DISOWNED = -1  # the `retries` of an abandoned task
 cdef enum:
-    WINDOW_MAX = 192  # the other slots are for tasks of tasks, which no window may keep out
-    ROUND_MAX = 256   # tasks of a map that are made in one go
+    WINDOW_MAX = 192  # the other slots are reserved for subtasks, which the window never blocks
+    ROUND_MAX = 256   # tasks of a map that are created in one round
     ROUND_NS = 1000000
-    AHEAD_BYTES = 1 << 25  # of arguments, for tasks of a map that are not done
+    AHEAD_BYTES = 1 << 25  # of arguments, in a map's unfinished tasks
 
 
 cdef class Function(Noted):
-    """A function as the nodes get it: a number, and bytes that are sent to a node once.
+    """A serialized function and its number. The bytes are sent to each node once.
 
-    `setup` is the initializer that must have run in the node's process first, or None.
+    `setup` is the initializer that must run in the node's process first, or None.
     """
 
     cdef readonly uint32_t number
@@ -54,7 +55,7 @@ cdef class Function(Noted):
     cdef readonly uint8_t codec
     cdef readonly Function setup
     cdef readonly str name
-    cdef readonly object payloads  # what must live as long as this does
+    cdef readonly object payloads  # objects that must outlive this function
 
     def __cinit__(self, uint32_t number, tuple encoded, Function setup, str name, list gone,
                   dict known):
@@ -68,18 +69,18 @@ cdef class Function(Noted):
 
 
 cdef class Outcome:
-    """What a task came to, until somebody reads it (`Payloads.read`)."""
+    """The undecoded result of a task, until `Payloads.read` decodes it."""
 
-    cdef public uint8_t kind      # of the record that answered it; 0: none has
+    cdef public uint8_t kind      # of the reply record; 0 before the reply
     cdef public uint8_t outcome_codec
-    cdef public int channel          # of the node that it was sent to last
-    cdef public object outcome    # as it came: no user's code has seen it
+    cdef public int channel          # of the node that last received the task
+    cdef public object outcome    # as received; no user code has run on it
 
 
 cdef class Task(Outcome):
-    """One call: its function, its argument, who wants the outcome, how often it was begun.
+    """One call, with its function, argument, receiver and retry count.
 
-    Once it is answered it stands for its outcome.
+    Once it is answered, the task also serves as its outcome.
     """
 
     cdef public Function function
@@ -90,13 +91,13 @@ cdef class Task(Outcome):
     cdef readonly uint64_t serial
     cdef public int tries
     cdef public int retries
-    cdef public int node          # where it must run; -1: anywhere
-    cdef public uint8_t depth     # 0, or one more than the task that asked for it
-    cdef public double timeout    # seconds from its function's beginning; 0: none
-    cdef uint64_t ends_ns         # nobody wants it, and it is overdue from then on; 0: else
-    cdef public object payloads    # what must live as long as it may run
+    cdef public int node          # the required node, or -1 for any
+    cdef public uint8_t depth     # 0, or one more than the depth of the submitting task
+    cdef public double timeout    # seconds from the function's start; 0 for none
+    cdef uint64_t ends_ns         # the deadline of an abandoned task, otherwise 0
+    cdef public object payloads    # objects that must live as long as the task may run
     cdef int slot
-    cdef Py_ssize_t weight        # bytes that were stored for it, in a map
+    cdef Py_ssize_t weight        # bytes stored for the task, if it belongs to a map
 
     def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
                   uint8_t codec, int retries, int node, double timeout):
@@ -126,11 +127,11 @@ cdef class Task(Outcome):
             self.body = new
 
     def completed(self):
-        """Nobody wants it any more: lets go of all that it was sent with, wherever it stands."""
+        """Mark the task as no longer wanted and release its inputs, wherever it is."""
         self.receiver = self.function = self.body = self.payloads = None
 
     def end(self, error):
-        """Answers it with an error of ours."""
+        """Complete the task with an error that the pool itself raises."""
         self.outcome = error
         self.outcome_codec = 0
         self.kind = RECORD_ENDED
@@ -138,21 +139,21 @@ cdef class Task(Outcome):
 
 
 cdef class WorkerChannel(Mailbox):
-    """What this process has sent to one node and not yet heard of."""
+    """The tasks that this process has sent to one node and that are still unanswered."""
 
     cdef list tasks
     cdef set known                # numbers of functions that the node has
-    cdef list surplus             # … and of those that it is still to be told to drop
+    cdef list surplus             # numbers of functions that the node must still drop
     cdef readonly int in_flight
-    cdef readonly uint32_t incarnation  # of the process that it is for; 0: there is none
-    cdef readonly uint32_t pid          # … and its number
+    cdef readonly uint32_t incarnation  # of the node's process, or 0 if there is none
+    cdef readonly uint32_t pid          # of the node's process
     cdef int sender
     cdef int free_count
     cdef uint8_t free[256]
-    cdef public int window        # how many tasks may be under way at once
-    cdef public int timed         # how many of them have a time-out
+    cdef public int window        # the maximum number of tasks in flight
+    cdef public int timed         # the number of tasks in flight that have a timeout
     cdef uint64_t done_seen, busy_seen
-    cdef uint64_t done_then       # by the node, when tasks were last taken back; NEVER: none were
+    cdef uint64_t done_then       # the node's task count at the last reclaim, or NEVER
 
     def __init__(self, Handle handle, node):
         handle_ready(handle)
@@ -165,7 +166,7 @@ cdef class WorkerChannel(Mailbox):
         return &dsm_space_mailboxes(self.handle.space).boxes[self.sender][self.node]
 
     def serving(self):
-        """Incarnation of the node's process, if it takes tasks; 0 if there is none."""
+        """The incarnation of the node's process if it accepts tasks, otherwise 0."""
         cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef uint32_t incarnation
         with nogil:
@@ -173,16 +174,17 @@ cdef class WorkerChannel(Mailbox):
         return incarnation
 
     def open(self, uint32_t incarnation, uint8_t codec, payload):
-        """Begins to send to that process. What an earlier one had was abandoned.
+        """Start a session with the node's process. Tasks of an earlier one were already abandoned.
 
-        The payload tells it of us, and to forget whoever had our slot before: ahead of any task,
-        since other threads send as soon as this returns. False while there is no room for it.
+        The payload introduces this process and voids the slot's previous sender. It must precede
+        all tasks, because other threads send as soon as this returns. Return False if it does not
+        fit.
         """
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         dsm_sender_open(&call, self.node, incarnation)
         if not self.tell(RECORD_HELLO, codec, 0, 0, payload):
-            # What our predecessor had sent is void, but the node has yet to read it.
+            # The previous sender's records are void, but the node has yet to consume them.
             dsm_wakeup_signal(&self.worker().wakeup)
             dsm_wakeup_signal_second(&self.worker().wakeup)
             return False
@@ -193,18 +195,18 @@ cdef class WorkerChannel(Mailbox):
         return True
 
     def intact(self):
-        """Whether the node's process still reads what we send; false after damage."""
+        """Whether the node's process still reads this channel. False after corruption."""
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         return bool(dsm_sender_valid(&call, self.node, self.incarnation))
 
     def idle(self):
-        """Whether the node runs nothing, or only what waits for other tasks: a hint."""
+        """A hint that the node runs no task, or only tasks that wait for other tasks."""
         handle_ready(self.handle)
         return dsm_load_acquire_u32(&self.worker().running) == 0
 
     def stands(self):
-        """Whether the node still runs what it ran when tasks were last taken back from it."""
+        """Whether the node still runs the task that it ran when tasks were last reclaimed."""
         handle_ready(self.handle)
         return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
                 and dsm_load_acquire_u32(&self.worker().running) != 0)
@@ -301,7 +303,7 @@ cdef class WorkerChannel(Mailbox):
         cdef Task task, deferred = None
         cdef uint64_t at, first
         handle_ready(self.handle)
-        if not self.incarnation:  # its process has ended since the caller's look
+        if not self.incarnation:  # its process has exited since the caller checked
             return None
         cdef dsm_mailbox_shm *box = self.box()
         first = at = dsm_ring_tail(&box.to_node)
@@ -319,11 +321,11 @@ cdef class WorkerChannel(Mailbox):
             dsm_ring_publish(&box.to_node, at)
             dsm_wakeup_signal(&self.worker().wakeup)
         if status != DSM_OK and status != DSM_TOO_MANY:
-            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+            raise CorruptError(f"cannot send a task to node {self.node}: its mailbox is corrupt")
         return deferred
 
     def tell(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
-        """Sends another record; False if there is no room now."""
+        """Send a record other than a task. Return False if there is no space now."""
         cdef dsm_record_shm record
         cdef dsm_status status
         handle_ready(self.handle)
@@ -338,13 +340,13 @@ cdef class WorkerChannel(Mailbox):
         if status == DSM_TOO_MANY:
             return False
         if status != DSM_OK:
-            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+            raise CorruptError(f"cannot send a record to node {self.node}: its mailbox is corrupt")
         dsm_ring_publish(&box.to_node, at)
         dsm_wakeup_signal(&self.worker().wakeup)
         return True
 
     def take(self, arrived):
-        """Appends to the deque what came: answered tasks; (codec, payload) of what nobody wants."""
+        """Append answered tasks to the deque, and (codec, payload) for unwanted replies."""
         cdef dsm_record_shm record
         cdef const uint8_t *payload = NULL
         cdef dsm_status status
@@ -361,8 +363,8 @@ cdef class WorkerChannel(Mailbox):
             if status != DSM_OK:
                 break
             value = decoded(record.codec, payload, record.bytes)
-            # At once: a collection of garbage may come into what follows, and somebody's finalizer,
-            # who waits for a task and takes the next record.
+            # Consume it at once. The code below can trigger a garbage collection, in which a
+            # finalizer may wait for a task and read the next record.
             dsm_ring_consume(&box.to_sender, at)
             if RECORD_RESULT <= record.kind <= RECORD_REFUSED:
                 task = self.tasks[record.slot % DSM_MAILBOX_SLOTS]
@@ -373,15 +375,16 @@ cdef class WorkerChannel(Mailbox):
                     task.outcome_codec = record.codec
                     task.outcome = value
                     arrived.append(task)
-                else:  # of somebody who had our slot before, or of a task that is not wanted
+                else:  # a reply to the slot's previous sender, or to an abandoned task
                     arrived.append((record.codec, value))
             count += 1
         if status != DSM_NOT_FOUND:
-            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+            raise CorruptError(
+                f"cannot receive results from node {self.node}: its mailbox is corrupt")
         return count
 
     def adapt(self, double target_s):
-        """Sets the window to what keeps the node busy for that long at its latest pace."""
+        """Size the window to keep the node busy for `target_s` seconds at its recent rate."""
         cdef uint64_t done = dsm_load_relaxed_u64(&self.worker().done)
         cdef uint64_t busy = dsm_load_relaxed_u64(&self.worker().busy_ns)
         cdef double each
@@ -392,7 +395,7 @@ cdef class WorkerChannel(Mailbox):
         self.window = max(2, min(<int>(target_s / each), <int>WINDOW_MAX))
 
     def revoke(self, Task task):
-        """Takes back a task that its node has not begun; False if it has."""
+        """Revoke a task. Return False if its node has already started it."""
         handle_ready(self.handle)
         if task.slot < 0 or self.tasks[task.slot] is not task:
             return False
@@ -402,22 +405,22 @@ cdef class WorkerChannel(Mailbox):
         return True
 
     def withdraw(self, Task task):
-        """Whether the task, which was sent here or is still queued, will not begin any more."""
+        """Prevent a sent or queued task from starting. Return whether that succeeded."""
         if task.kind or task.receiver is None or (task.slot >= 0 and not self.revoke(task)):
             return False
         task.completed()
         return True
 
     def begun(self, Task task):
-        """Whether the node has begun the task."""
+        """Return whether the node has started the task."""
         return (task.slot >= 0 and not self.handle.closed and bool(
             dsm_load_acquire_u64(&self.box().claims[task.slot]) & DSM_CLAIM_STARTED))
 
     def disown(self, Task task, double grace_s):
-        """Nobody wants a task any more that its node has begun: it never runs again.
+        """Abandon a task that has started, so that it is never retried.
 
-        True if a signal to the node's process ends it now. What does not end by that in `grace_s`
-        seconds is overdue. A task in another thread than the main one cannot be ended alone.
+        Return True if signaling the node's process stops it now. If it still runs after `grace_s`
+        seconds, it is overdue. A task outside the main thread cannot be stopped by itself.
         """
         cdef dsm_mailbox_shm *box
         if not self.begun(task):
@@ -432,7 +435,7 @@ cdef class WorkerChannel(Mailbox):
         return True
 
     cdef int forget(self, number) except -1:
-        # Lets the node drop a function, now or when there is room to say so.
+        # Asks the node to drop a function, now or as soon as the ring has space.
         if number in self.known:
             self.known.discard(number)
             self.surplus.append(number)
@@ -442,8 +445,7 @@ cdef class WorkerChannel(Mailbox):
         return 0
 
     def reclaim(self, int at_most, queue):
-        """Moves tasks that were not begun and may run elsewhere to the queue, the latest ones.
-        """
+        """Move the newest unstarted tasks that may run elsewhere back to the queue."""
         cdef Task task
         taken = []
         waiting = [entry for entry in self.tasks if entry is not None and entry.node < 0]
@@ -458,9 +460,9 @@ cdef class WorkerChannel(Mailbox):
             self.done_then = dsm_load_relaxed_u64(&self.worker().done)
 
     def abandon(self):
-        """After the node's end: (tasks that it had begun, tasks that it had not); empties all.
+        """Empty the channel after the node's exit, and return (started tasks, unstarted tasks).
 
-        What it had sent must have been taken before.
+        The caller must have received the node's remaining replies first.
         """
         cdef Task task
         cdef dsm_mailbox_shm *box
@@ -476,7 +478,7 @@ cdef class WorkerChannel(Mailbox):
         return begun, queued
 
     def overdue(self):
-        """A task that runs for longer than it may, or None."""
+        """Return a task that has exceeded its timeout, or None."""
         cdef Task task
         cdef uint64_t now = dsm_os_monotonic_ns(), since
         if not self.timed:
@@ -489,18 +491,18 @@ cdef class WorkerChannel(Mailbox):
             since = dsm_load_relaxed_u64(&box.started_ns[task.slot])
             if since != NEVER and 0 < task.ends_ns < now:
                 return task
-            # What still prepares began later than now.
+            # The start time of a task that is still being prepared lies in the future.
             if task.timeout > 0 and now > since and (now - since) * 1e-9 > task.timeout:
                 return task
         return None
 
     def under_way(self):
-        """The tasks that were sent and not answered."""
+        """Return the tasks that were sent and are not answered."""
         return [task for task in self.tasks if task is not None]
 
 
 def forget(list gone, list channels):
-    """Lets the nodes drop the functions of these numbers; empties the list."""
+    """Ask the nodes to drop the functions with these numbers, and empty the list."""
     cdef WorkerChannel channel
     while gone:
         number = gone.pop()
@@ -509,15 +511,17 @@ def forget(list gone, list channels):
 
 
 cdef class Wakeup:
-    """Where this process waits for what nodes answer. It holds the mapping, not the handle, so that
-    a cluster which its owner has dropped ends although the collector's thread still waits here.
+    """The object on which this process waits for replies from nodes.
+
+    It holds the mapping but not the handle. A cluster that its owner has dropped therefore stops
+    even while the collector thread waits here.
     """
 
     cdef dsm_cluster *cluster
     cdef int sender
-    cdef public uint32_t nodes  # channels that are open, from the first on
-    cdef public bint over       # the wait is to end, and the next ones at once
-    cdef uint32_t answered      # calls that were made before the latest wait ended
+    cdef public uint32_t nodes  # the number of open channels, counted from the first
+    cdef public bint over       # ends the current wait, and all later ones at once
+    cdef uint32_t answered      # the count of wake-up calls when the last wait ended
     cdef uint32_t spin_ns
     cdef object __weakref__
 
@@ -542,20 +546,20 @@ cdef class Wakeup:
         return end
 
     def release(self):
-        """Lets go of the mapping; in a forked child, where no collector runs."""
+        """Release the mapping in a forked child, which has no collector thread."""
         cdef dsm_cluster *cluster = self.cluster
         self.cluster = NULL
         if cluster != NULL:
             dsm_cluster_unref(cluster)
 
     def changes(self):
-        """How often a node's process has come or gone, as far as was told."""
+        """The number of reported starts and exits of node processes."""
         if self.cluster == NULL:
             return 0
         return dsm_load_acquire_u32(&self.end(0).all.wakeups[self.sender].changes)
 
     def others(self):
-        """Whether other processes send tasks, too."""
+        """Whether other processes also submit tasks."""
         cdef dsm_mailboxes_shm *all
         cdef uint64_t senders
         if self.cluster == NULL:
@@ -570,7 +574,7 @@ cdef class Wakeup:
         return False
 
     def tell_progress(self, uint32_t done, uint32_t items):
-        """How far the maps of this process are, for who looks; 0 items: it runs none."""
+        """Publish the progress of this process's maps for monitoring. 0 items means no map."""
         cdef dsm_wakeup_shm *wakeup
         if self.cluster != NULL:
             wakeup = &self.end(0).all.wakeups[self.sender]
@@ -578,38 +582,38 @@ cdef class Wakeup:
             dsm_store_relaxed_u32(&wakeup.map_items, items)
 
     def lead(self):
-        """The calling thread becomes the first listener."""
+        """Make the calling thread the first listener."""
         if self.cluster != NULL:
             dsm_wakeup_lead(&self.end(0).all.wakeups[self.sender])
 
     def leave(self, uint32_t changes):
-        """… and leaves it to the second."""
+        """Stop being the first listener, so that the second one takes over."""
         cdef dsm_mailbox_end end
         if self.cluster != NULL:
             end = self.end(changes)
             dsm_wakeup_leave(&end)
 
     def listen_first(self, Handle handle, uint32_t changes, uint32_t slices):
-        """Waits for news of any node, at most `slices` times 50 ms."""
+        """Wait for input from any node, for at most `slices` times 50 ms."""
         handle_ready(handle)
         cdef dsm_mailbox_end end = self.end(changes)
         return listen(handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
 
     def wake_first(self):
-        """Makes the first listener look again."""
+        """Wake the first listener."""
         if self.cluster != NULL:
             dsm_wakeup_pass(&self.end(0).all.wakeups[self.sender])
 
     def wake_second(self):
-        """Makes the second listener look around."""
+        """Wake the second listener."""
         if self.cluster != NULL:
             dsm_wakeup_signal_second(&self.end(0).all.wakeups[self.sender])
 
     def wait(self, uint32_t changes, uint32_t slices):
-        """Waits as the second listener, at most `slices` times 50 ms.
+        """Wait as the second listener, for at most `slices` times 50 ms.
 
-        Ends at once if somebody has called since the wait before ended: there are nodes that have
-        come or go. False once the cluster has stopped.
+        The wait ends at once after a wake-up since the previous wait, such as for a node's start or
+        exit. Return False once the cluster has stopped.
         """
         cdef dsm_cluster *cluster = self.cluster
         cdef dsm_mailbox_end end
@@ -651,16 +655,16 @@ cdef object missing = MISSING
 
 
 cdef class MapResults:
-    """Takes the outcomes of a map: results by index, the first failure, how many are missing.
+    """Collects a map's results by index, its first failure, and the count of missing results.
 
-    It also tells how far ahead tasks are made: `least` are, and up to `most` while they are small.
+    It also limits how many tasks are created ahead: `least`, or up to `most` while they are small.
     """
 
-    cdef public list results        # plain values, and the Outcome of all that is to be read
+    cdef public list results        # plain values, or an Outcome that is yet to be decoded
     cdef readonly Py_ssize_t missing
     cdef readonly Outcome failure   # the first exception, or None
     cdef Py_ssize_t least, most, ahead_bytes
-    cdef set unfinished             # where it stands while any are missing
+    cdef set unfinished             # the set that lists this map while results are missing
 
     def __cinit__(self, Py_ssize_t least, Py_ssize_t most, set unfinished):
         self.unfinished = unfinished
@@ -682,7 +686,7 @@ cdef class MapResults:
             self.missing >= self.most or self.ahead_bytes >= AHEAD_BYTES)
 
     def hungry(self):
-        """Whether the nodes may soon have nothing to do."""
+        """Whether the nodes may soon run out of tasks."""
         return self.missing < self.least or (
             self.missing <= self.most // 2 and self.ahead_bytes <= AHEAD_BYTES // 2)
 
@@ -697,7 +701,7 @@ cdef class MapResults:
             outcome.outcome = entry
             entry = outcome
         if self.results[task.index] is not missing:
-            return 0  # again, after an interrupt, or because that has collected garbage
+            return 0  # a repeated delivery, after an interrupt or a garbage collection
         self.results[task.index] = entry
         if task.kind != RECORD_RESULT and self.failure is None:
             self.failure = entry
@@ -708,17 +712,17 @@ cdef class MapResults:
         return 0
 
     def _complete(self, Task task):
-        """Takes an answered task."""
+        """Record the outcome of an answered task."""
         self.take(task)
         return True
 
 
 def deliver(arrived, other):
-    """Hands what has arrived to whom it is for: `other(entry)` for all but what maps can take.
+    """Deliver received entries to their maps, and pass all others to `other(entry)`.
 
-    No code of users runs here. An entry leaves the deque once it is dealt with, so that an
-    interrupt loses none, and who waits inside a signal's handler finds it. What `other` refuses
-    stays; False if there is such.
+    No user code runs here. An entry leaves the deque only after it is handled, so an interrupt
+    loses none and a wait inside a signal handler finds it. Entries that `other` refuses stay in the
+    deque, and the result is then False.
     """
     cdef Py_ssize_t left = len(arrived)
     while left > 0 and arrived:
@@ -733,7 +737,7 @@ def deliver(arrived, other):
 
 
 cdef bint gathered(Task task) except -1:
-    # The common case of a map; False if it is another.
+    # Handles the common case of a map's result. Returns False for any other entry.
     receiver = task.receiver
     if type(receiver) is not MapResults or task.outcome_codec > PAYLOAD_PICKLE:
         return False
@@ -743,11 +747,11 @@ cdef bint gathered(Task task) except -1:
 
 
 cdef class Supply:
-    """The tasks of a map, made of its items as they are asked for.
+    """Creates the tasks of a map from its items on demand.
 
-    Each iteration is a round: it ends when the map has enough ahead, and otherwise now and then, so
-    that what is made can be sent. While few are under way, it is short: the next item may be long
-    in coming, or may even wait for what becomes of an earlier one.
+    Each iteration is one round. A round ends when the map has enough tasks ahead, and also
+    periodically so that tasks are sent. Rounds are short while few tasks are in flight, because the
+    next item may be slow or may even depend on an earlier result.
     """
 
     cdef readonly MapResults receiver

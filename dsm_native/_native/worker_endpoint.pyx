@@ -49,38 +49,38 @@ def _in_child():
 os.register_at_fork(after_in_child=_in_child)
 
 
-cdef struct TaskMessage:  # a record with where it comes from
+cdef struct TaskMessage:  # a record and its origin
     dsm_record_shm record
     uint64_t session
     int sender
 
 
 cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
-    # Functions are numbered by each sender for itself.
+    # Each sender numbers its own functions.
     return (<uint64_t>sender << 32) | function
 
 
 cdef class WorkerEndpoint(Mailbox):
-    """Receives and answers. `functions` maps keys to what is ready to be called."""
+    """Receives tasks and sends replies. `functions` maps keys to loaded callables."""
 
     cdef readonly dict functions
     cdef readonly dict defined   # key → (codec, payload, key of the initializer or 0)
-    cdef readonly dict set_up    # key of an initializer that has run → how it failed, or ""
-    cdef readonly dict settings  # sender → (codec, payload) of what it told of itself
-    cdef readonly object slow    # dsm_native.node's object for all that is not the common case
-    cdef readonly object aside   # tasks that came while a task was running
-    cdef readonly list nested    # … and tasks of tasks, that nobody has begun
+    cdef readonly dict set_up    # key of an initializer that has run → its error, or ""
+    cdef readonly dict settings  # sender → (codec, payload) of its settings
+    cdef readonly object slow    # the object of dsm_native.node that handles uncommon cases
+    cdef readonly object aside   # tasks that arrived while a task was running
+    cdef readonly list nested    # subtasks that have not started
     cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed
     cdef readonly int inside     # whether the main thread is inside a task
-    cdef readonly uint64_t task  # … the latest one's serial
-    cdef readonly int depth      # … and how many tasks wait for it
-    cdef int slot, sender        # … where its claim is
+    cdef readonly uint64_t task  # the serial of its innermost task
+    cdef readonly int depth      # the depth of that task
+    cdef int slot, sender        # the location of that task's claim
     cdef uint64_t session
     cdef uint32_t incarnation, spin_ns
-    cdef uint32_t answered       # calls, by the thread that begins tasks of tasks
-    cdef int last                # who was read from last; they take turns
-    cdef int stuck               # who had no room for an answer, or -1
-    cdef int served              # whose settings hold (slow.serve)
+    cdef uint32_t answered       # wake-up calls that the subtask thread has handled
+    cdef int last                # the sender that was read last, for round-robin
+    cdef int stuck               # the sender whose ring was full, or -1
+    cdef int served              # the sender whose settings are active (slow.serve)
 
     def __init__(self, handle, node, slow):
         handle_ready(self.handle)
@@ -111,8 +111,8 @@ cdef class WorkerEndpoint(Mailbox):
     # ---- answers -------------------------------------------------------------------------------
 
     cdef dsm_status publish(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
-        # One record, and wakes who waits for it. DSM_NOT_FOUND if there is nobody any more,
-        # DSM_TOO_MANY without room now.
+        # Appends one record and wakes its receiver. Returns DSM_NOT_FOUND if the receiver has left,
+        # and DSM_TOO_MANY if the ring is full.
         cdef dsm_record_shm record
         cdef dsm_status status
         cdef dsm_mailbox_shm *box
@@ -136,18 +136,19 @@ cdef class WorkerEndpoint(Mailbox):
             if self.stuck == to.sender:
                 self.stuck = -1
         elif status != DSM_TOO_MANY:
-            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+            raise CorruptError(f"node {self.node} cannot send a reply: its mailbox is corrupt")
         return status
 
     cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
-        # Answers; False if there is nobody any more. Who takes nothing in may be stopped, or inside
-        # a long call: then another thread goes on with it, so that he keeps nobody waiting.
+        # Sends a reply, or returns False if the receiver has left. A receiver with a full ring may
+        # be stopped or in a long call. Another thread then sends the reply, so that no other task
+        # waits.
         cdef int attempts = SPACE_POLLS
         cdef dsm_status status = self.publish(to, kind, codec, payload)
         while status == DSM_TOO_MANY:
             if not attempts or self.stuck == to.sender:
                 self.stuck = to.sender
-                # Done, so it cannot be overdue.
+                # The task is done, so it must not become overdue.
                 dsm_store_relaxed_u64(&self.box(to.sender).started_ns[to.record.slot], NEVER)
                 self.slow.answer_later(origin_of(to), kind, codec, payload)
                 return True
@@ -157,14 +158,14 @@ cdef class WorkerEndpoint(Mailbox):
         return status == DSM_OK
 
     def post(self, origin, uint8_t kind, uint8_t codec, payload):
-        """As `answer`, but None at once if there is no room."""
+        """Send a reply like `answer`, but return None at once if the ring is full."""
         cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
         cdef dsm_status status = self.publish(&to, kind, codec, payload)
         return None if status == DSM_TOO_MANY else status == DSM_OK
 
     def answer(self, origin, uint8_t kind, uint8_t codec, payload):
-        """For `slow`: answers the task that came with that origin; False if nobody wants it."""
+        """Reply to the task with this origin, for `slow`. Return False if it is not wanted."""
         cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
         self.failed = kind == RECORD_ERROR
@@ -173,8 +174,9 @@ cdef class WorkerEndpoint(Mailbox):
     # ---- tasks ---------------------------------------------------------------------------------
 
     def step(self):
-        """For the main thread between tasks: deals with the next record, and runs it if it is a
-        task; False if there is none.
+        """Handle the next record, and run it if it is a task. Return False if there is none.
+
+        Only the main thread calls this, between tasks.
         """
         cdef TaskMessage message
         handle_ready(self.handle)
@@ -193,7 +195,7 @@ cdef class WorkerEndpoint(Mailbox):
         return True
 
     def deepest(self):
-        """Takes the task of a task that stands deepest, for it others wait first; or None."""
+        """Remove and return the deepest pending subtask, which others wait for, or None."""
         cdef Py_ssize_t best = 0, index
         cdef int depth = 0
         if not self.nested:
@@ -204,10 +206,10 @@ cdef class WorkerEndpoint(Mailbox):
         return self.nested.pop(best)
 
     def receive(self):
-        """For another thread while the main one is inside a task: deals with the next record.
+        """Handle the next record in another thread, while the main thread runs a task.
 
-        False if there is none, or if the main thread reads itself. Tasks are put aside, not
-        claimed, so that their senders can still have them run elsewhere.
+        Return False if there is none, or if the main thread is reading. Tasks are deferred without
+        being claimed, so that their senders can still move them to another node.
         """
         cdef TaskMessage message
         handle_ready(self.handle)
@@ -225,8 +227,8 @@ cdef class WorkerEndpoint(Mailbox):
         return True
 
     cdef object read(self, TaskMessage *message):
-        # The payload of the next task, whose record is consumed; NOTHING; TAKEN if it was something
-        # else. That is dealt with at once: another thread may read what follows.
+        # Consumes the next record. Returns a task's payload, NOTHING, or TAKEN for any other
+        # record. Other records are handled at once, because another thread may read the next one.
         cdef const uint8_t *payload = NULL
         cdef dsm_mailbox_end end = self.end()
         cdef dsm_mailbox_shm *box
@@ -243,7 +245,7 @@ cdef class WorkerEndpoint(Mailbox):
         if status == DSM_NOT_FOUND:
             return NOTHING
         if status != DSM_OK:
-            raise CorruptError(f"the mailbox of node {self.node} is damaged")
+            raise CorruptError(f"node {self.node} cannot receive a task: its mailbox is corrupt")
         value = decoded(record.codec, payload, record.bytes)
         dsm_ring_consume(&box.to_node, at)
         key = key_of(message.sender, record.function)
@@ -266,14 +268,14 @@ cdef class WorkerEndpoint(Mailbox):
         return value
 
     cdef int forget_all(self, int sender) except -1:
-        # Another process sends in this slot from now on: functions of the former are void.
+        # A new process uses this slot, so its predecessor's functions are void.
         for known in (self.functions, self.defined, self.set_up):
             for key in [key for key in known if key >> 32 == sender]:
                 del known[key]
         return 0
 
     def run_now(self, entry):
-        """Runs a task that was put aside, in the calling thread."""
+        """Run a deferred task in the calling thread."""
         cdef TaskMessage message
         value = unpacked(&message, entry)
         self.begin(&message, value)
@@ -290,13 +292,13 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     def unwanted(self):
-        """Whether the main thread is inside a task that nobody wants any more."""
+        """Whether the main thread is running a task that was abandoned."""
         return self.orphaned() or (
             self.inside > 0 and not self.handle.closed
             and bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
 
     def orphaned(self):
-        """Whether the main thread is inside a task of a process that has left or died."""
+        """Whether the main thread is running a task whose sender has left or died."""
         return (self.inside > 0 and not self.handle.closed
                 and not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), self.sender,
                                           self.node, self.session))
@@ -306,7 +308,7 @@ cdef class WorkerEndpoint(Mailbox):
         cdef dsm_worker_shm *worker = self.worker()
         if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), message.sender, self.node,
                                  message.session):
-            return 0  # who wanted it has left while it was aside
+            return 0  # the sender left while the task was deferred
         if message.sender != self.served:
             self.served = -1  # if the claim fails, the previous sender must be admitted again
             if not self.slow.admit(message.sender):
@@ -315,7 +317,7 @@ cdef class WorkerEndpoint(Mailbox):
         if not dsm_mailbox_claim(self.box(message.sender), message.record.slot,
                                  message.record.serial,
                                  started):
-            return 0  # taken back: it runs elsewhere, or nowhere
+            return 0  # revoked: it runs on another node, or not at all
         dsm_fetch_add_relaxed_u32(&worker.running, 1)
         try:
             self.run(message, value)
@@ -329,13 +331,12 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     def call(self):
-        """Makes the thread that begins tasks of tasks look around."""
+        """Wake the thread that starts subtasks."""
         if not self.handle.closed:
             dsm_wakeup_signal_second(&self.worker().wakeup)
 
     def await_call(self, uint32_t slices):
-        """Sleeps until there may be tasks of tasks, at most `slices` times 50 ms; ClosedError once
-        the cluster stops."""
+        """Wait for subtasks, at most `slices` times 50 ms. Raises ClosedError after a stop."""
         handle_ready(self.handle)
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_wakeup_shm *wakeup = &self.worker().wakeup
@@ -347,7 +348,7 @@ cdef class WorkerEndpoint(Mailbox):
         self.answered = calls
 
     def pause(self, bint paused):
-        """A task of this node waits for other tasks, or goes on: who sends tasks is to know."""
+        """Publish to the senders whether a task of this node is waiting for other tasks."""
         if not self.handle.closed:
             dsm_fetch_add_relaxed_u32(&self.worker().running, <uint32_t>-1 if paused else 1)
 
@@ -357,7 +358,7 @@ cdef class WorkerEndpoint(Mailbox):
         if message.sender != self.served:
             try:
                 self.slow.serve(message.sender)
-            except BaseException as error:  # … and the next task tries again
+            except BaseException as error:  # the next task tries again
                 self.slow.fail(origin_of(message), error)
                 return 0
             self.served = message.sender
@@ -370,7 +371,7 @@ cdef class WorkerEndpoint(Mailbox):
                 value = loads(value)
             self.function_begins(message.sender, record.slot)
             result = function(value)
-        except BaseException as error:  # SystemExit of a task is the task's, too
+        except BaseException as error:  # includes SystemExit, which belongs to the task
             self.returned()
             self.slow.fail(origin_of(message), error)
             return 0
@@ -383,13 +384,13 @@ cdef class WorkerEndpoint(Mailbox):
         return 0
 
     cpdef int returned(self) except -1:
-        """After a task: a child that it has forked may come back here, too, and is ended."""
+        """Exit this process if it is a child that a task forked and that has returned from it."""
         if forked:
             self.slow.end_fork()
         return 0
 
     def wait(self, uint32_t slices):
-        """Waits for a record, at most `slices` times 50 ms; ClosedError once the cluster stops."""
+        """Wait for a record, at most `slices` times 50 ms. Raises ClosedError after a stop."""
         handle_ready(self.handle)
         cdef dsm_mailbox_end end = self.end()
         return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)

@@ -47,9 +47,9 @@ def test_resolvers_errors_come_through():
         resolve(rows, Policy.CUSTOM, lambda seen: 2)
     with pytest.raises(ValueError, match="none of 0 versions"):
         resolve([])
-    with pytest.raises(TypeError, match=r"a resolver goes with Policy\.CUSTOM"):
+    with pytest.raises(TypeError, match=r"needs a resolver with Policy\.CUSTOM"):
         resolve(rows, Policy.CUSTOM)
-    with pytest.raises(TypeError, match=r"a resolver goes with Policy\.CUSTOM"):
+    with pytest.raises(TypeError, match=r"needs a resolver with Policy\.CUSTOM"):
         resolve(rows, Policy.LAST_WRITE_WINS, lambda seen: 0)
 
 
@@ -152,7 +152,7 @@ def test_messages_are_input():
         DigestTree(3).respond(query)
     with pytest.raises(ValueError, match="bytes, not 3"):
         Exchange(tree).receive(b"abc")
-    with pytest.raises(ValueError, match="depth is 1 to 6, but is 7"):
+    with pytest.raises(ValueError, match="depth must be from 1 to 6, not 7"):
         DigestTree(7)
     source = random.Random(5)
     for _ in range(2000):

@@ -129,7 +129,7 @@ def test_who_has_forgotten_that_it_had_prepared_takes_the_commit():
 
 
 def test_arguments_outside_their_range_are_refused():
-    with pytest.raises(ValueError, match="0 to 63, but is 64"):
+    with pytest.raises(ValueError, match="0 to 63, not 64"):
         Coordinator(1, 0, [64], Options())
     with pytest.raises(ValueError, match="documented range"):
         Coordinator(1, 0, [], Options())

@@ -116,7 +116,7 @@ def test_many_are_decided_together(region):
 def test_many_that_time_out_are_taken_back(cluster, region):
     region["x"] = "before"
     cluster.links.partition([0], [1, 2])
-    with pytest.raises(dsm.UnreachableError, match="Some may be stored"):
+    with pytest.raises(dsm.UnreachableError, match="Some items may be stored"):
         region.at(0).put_many([("x", number) for number in range(300)], timeout=SHORT_S)
     region.at(1).put("x", "after", timeout=20)
     cluster.links.heal()

@@ -218,7 +218,7 @@ def test_a_blocking_one_waits_until_somebody_ends_it(regions):
     def waits_behind_it():
         with pytest.raises(dsm.DSMError) as caught:  # a stall may keep it from being decided
             cash.put("b", 1, timeout=0.2)
-        return caught.type is dsm.ReplicaBehindError and "will be seen" in str(caught.value)
+        return caught.type is dsm.ReplicaBehindError and "will be applied" in str(caught.value)
 
     eventually(waits_behind_it, "a change is in the log")
     bank.abort(number)
