@@ -183,7 +183,7 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
         dsm_sender_open(&call, self.node, incarnation)
-        if not self.tell(RECORD_HELLO, codec, 0, 0, payload):
+        if not self.send_record(RECORD_HELLO, codec, 0, 0, payload):
             # The previous sender's records are void, but the node has yet to consume them.
             dsm_wakeup_signal(&self.worker().wakeup)
             dsm_wakeup_signal_second(&self.worker().wakeup)
@@ -284,7 +284,7 @@ cdef class WorkerChannel(Mailbox):
         if not queue or not (<Task?>queue[0]).depth:
             return
         for task in self.tasks:
-            if task is not None and task.depth and not self.begun(task):
+            if task is not None and task.depth and not self.has_started(task):
                 return
         deferred = self.send_from(queue, self.in_flight + 1)
         dsm_wakeup_signal_second(&self.worker().wakeup)  # its first listener may be inside a task
@@ -324,7 +324,7 @@ cdef class WorkerChannel(Mailbox):
             raise CorruptError(f"cannot send a task to node {self.node}: its mailbox is corrupt")
         return deferred
 
-    def tell(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
+    def send_record(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
         """Send a record other than a task. Return False if there is no space now."""
         cdef dsm_record_shm record
         cdef dsm_status status
@@ -411,7 +411,7 @@ cdef class WorkerChannel(Mailbox):
         task.completed()
         return True
 
-    def begun(self, Task task):
+    def has_started(self, Task task):
         """Return whether the node has started the task."""
         return (task.slot >= 0 and not self.handle.closed and bool(
             dsm_load_acquire_u64(&self.box().claims[task.slot]) & DSM_CLAIM_STARTED))
@@ -423,7 +423,7 @@ cdef class WorkerChannel(Mailbox):
         seconds, it is overdue. A task outside the main thread cannot be stopped by itself.
         """
         cdef dsm_mailbox_shm *box
-        if not self.begun(task):
+        if not self.has_started(task):
             return False
         box = self.box()
         task.retries = DISOWNED
@@ -439,7 +439,7 @@ cdef class WorkerChannel(Mailbox):
         if number in self.known:
             self.known.discard(number)
             self.surplus.append(number)
-        while self.surplus and self.tell(
+        while self.surplus and self.send_record(
                 RECORD_FORGET, PAYLOAD_PICKLE, self.surplus[len(self.surplus) - 1], 0, b""):
             self.surplus.pop()
         return 0
@@ -468,14 +468,14 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_mailbox_shm *box
         handle_ready(self.handle)
         box = self.box()
-        begun, queued = [], []
+        running, queued = [], []
         for task in sorted((entry for entry in self.tasks if entry is not None), key=serial_of):
             started = dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED
-            (begun if started else queued).append(task)
+            (running if started else queued).append(task)
             task.slot = -1
         self.incarnation = 0
         self.forget_all()
-        return begun, queued
+        return running, queued
 
     def overdue(self):
         """Return a task that has exceeded its timeout, or None."""
@@ -573,7 +573,7 @@ cdef class Wakeup:
                 return True
         return False
 
-    def tell_progress(self, uint32_t done, uint32_t items):
+    def report_progress(self, uint32_t done, uint32_t items):
         """Publish the progress of this process's maps for monitoring. 0 items means no map."""
         cdef dsm_wakeup_shm *wakeup
         if self.cluster != NULL:

@@ -49,7 +49,7 @@ class RunningMaps:
 
     def _publish(self) -> None:
         running = list(self._running.values())
-        self._wakeup.tell_progress(
+        self._wakeup.report_progress(
             sum(done for done, _ in running), sum(all_ for _, all_ in running)
         )
 

@@ -224,7 +224,7 @@ class Scheduler:
 
     def running(self, task: Task) -> bool:
         """Return whether a node has started the task."""
-        return self.channels[task.channel].begun(task)
+        return self.channels[task.channel].has_started(task)
 
     # ---- receiving -------------------------------------------------------------------------------
 
@@ -273,7 +273,7 @@ class Scheduler:
 
     def _send_settings(self, channel: WorkerChannel, environment: NodeEnvironment) -> bool:
         payload, codec = self._encode_settings(environment)
-        return channel.tell(SETTING, codec, 0, 0, payload)
+        return channel.send_record(SETTING, codec, 0, 0, payload)
 
     def follow(self, function: Function) -> None:
         """Before a function is used, send changed definitions and settings to the nodes."""
