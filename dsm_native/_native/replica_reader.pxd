@@ -7,8 +7,8 @@ from dsm_native._native.reader cimport RegionReader
 
 cdef class ReplicaReader(RegionReader):
     cdef dsm_group group
-    cdef unsigned replica  # whose copy this handle reads: its home
-    # what the home must have before the next call, by stamps of logs
+    cdef unsigned replica  # the index of the home replica, which this handle reads
+    # The timestamp in each log that the home replica must reach before the next call.
     cdef uint64_t required_clock[5]
     cdef bint must_catch_up               # whether the home replica may be behind `required_clock`
 

@@ -84,7 +84,7 @@ cdef class Task(Outcome):
     """
 
     cdef public Function function
-    cdef public object receiver       # ._complete(task) takes it, answered; None: nobody wants it
+    cdef public object receiver  # gets ._complete(task) when answered; None if abandoned
     cdef public Py_ssize_t index  # the receiver's; how many there were here, if it has none
     cdef public object body       # bytes, or with codec 0 the plain argument itself
     cdef public uint8_t codec
