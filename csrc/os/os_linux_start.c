@@ -11,6 +11,7 @@
 #include <spawn.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/resource.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -23,6 +24,7 @@
 #ifndef SYS_close_range
 #define SYS_close_range 436
 #endif
+#define CLOSED_ONE_BY_ONE_MAX 65536u /* the limit can be a billion */
 
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
   static const int numbers[] = {[DSM_OS_SIGNAL_KILL] = SIGKILL,
@@ -97,11 +99,20 @@ dsm_status dsm_os_process_start(char *const *command, char *const *environment,
   return DSM_OK;
 }
 
+/* Before Linux 5.9, and in some sandboxes, descriptors are closed one by one. */
+static void close_between(unsigned first, unsigned last) {
+  if (syscall(SYS_close_range, first, last, 0u) == 0) return;
+  struct rlimit limit;
+  unsigned end = CLOSED_ONE_BY_ONE_MAX;
+  if (getrlimit(RLIMIT_NOFILE, &limit) == 0 && limit.rlim_max < end) end = (unsigned)limit.rlim_max;
+  for (unsigned descriptor = first; descriptor <= last && descriptor < end; descriptor++)
+    close((int)descriptor);
+}
+
 /* Closes all but one, so that a process without free descriptors has room here as well. */
 static void close_others(unsigned kept) {
-  if (kept > DSM_OS_LOCK_DESCRIPTOR)
-    syscall(SYS_close_range, (unsigned)DSM_OS_LOCK_DESCRIPTOR, kept - 1, 0u);
-  syscall(SYS_close_range, kept + 1, ~0u, 0u);
+  if (kept > DSM_OS_LOCK_DESCRIPTOR) close_between(DSM_OS_LOCK_DESCRIPTOR, kept - 1);
+  close_between(kept + 1, ~0u);
 }
 
 /* In a copy of our process that has one thread: nothing but system calls. Its exit status. */

@@ -6,6 +6,7 @@ from typing_extensions import disjoint_base
 
 VISITOR: int
 FOREVER_MS: int
+ON_REJOIN: str
 
 class _Participant(TypedDict):
     index: int

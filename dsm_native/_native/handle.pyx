@@ -77,6 +77,7 @@ cdef double LOOK_S = 0.001
 VISITOR = DSM_VISITOR
 FOREVER_MS = DSM_LINGER_FOREVER
 cdef str FORK_HOLDS = ForkHolds.KEY
+ON_REJOIN = "on rejoin"  # in `Handle.kept`: a forked child calls it with the handle
 
 
 def end_with_interpreter():
@@ -273,6 +274,8 @@ cdef class Handle:
         if FORK_HOLDS in self.kept:
             self.kept.pop(FORK_HOLDS).close()
         announce_exits_of(self)
+        if ON_REJOIN in self.kept:
+            self.kept[ON_REJOIN](self)
 
     def prepare_fork(self):
         if self.cluster == NULL:

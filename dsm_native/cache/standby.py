@@ -5,8 +5,8 @@ The owner therefore starts this program, which inherits a lock that keeps the cl
 sleeps until the owner exits. Only then does it import the package, unpickle the backing store, save
 and leave. An owner that closes the cluster saves by itself and kills the program.
 
-Its arguments are the descriptors of that lock, of the owner's process and of the pickle, followed
-by the names of the cluster and the cache.
+Its arguments are the descriptor of that lock, the owner's pid, its pidfd or -1, the descriptor of
+the pickle, and the names of the cluster and the cache.
 """
 
 from __future__ import annotations
@@ -15,12 +15,23 @@ import os
 import select
 import sys
 
+POLL_MS = 100  # without a pidfd
 
-def main(file_lock: str, owner: str, settings: str, cluster_name: str, name: str) -> None:
-    """Wait for the owner to exit, then save."""
+
+def wait_for_parent(pid: int, pidfd: int) -> None:
+    """Sleep until the parent has exited, which gives this process another parent."""
     poller = select.poll()
-    poller.register(int(owner))
-    poller.poll()
+    if pidfd >= 0:
+        poller.register(pidfd)
+    while os.getppid() == pid:
+        poller.poll(None if pidfd >= 0 else POLL_MS)
+
+
+def main(
+    file_lock: str, owner: str, pidfd: str, settings: str, cluster_name: str, name: str
+) -> None:
+    """Wait for the owner to exit, then save."""
+    wait_for_parent(int(owner), int(pidfd))
     import importlib
     import pickle
 

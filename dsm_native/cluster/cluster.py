@@ -41,6 +41,7 @@ from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
 from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, RECOVER_FROM, THREADS_PER_NODE, revive
@@ -234,6 +235,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         self._caches = {}
         self._dashboard: Dashboard | None = None
         self._subscriptions = weakref.WeakSet()
+        unlinking.watch_in_children(handle)
         attached.add(self)
         try:
             self.default = self.region(DEFAULT_REGION)
@@ -433,7 +435,9 @@ def attach(name: str | Cluster, *, lock_timeout: float = 10.0) -> Cluster:
         return own
     handle = Handle.attach(name)
     revive(handle)
-    return Cluster._of(handle, lock_timeout)
+    cluster = Cluster._of(handle, lock_timeout)
+    unlinking.watch(handle)
+    return cluster
 
 
 if TYPE_CHECKING:

@@ -14,12 +14,13 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.stale_segments import control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription
+from dsm_native.health.unlinking import report_unlinked
 
 if TYPE_CHECKING:
     import logging
@@ -30,11 +31,6 @@ if TYPE_CHECKING:
 INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`, which is slow to import
 _LOCK = OWN_REGIONS + "log"
 HANDOVER_S = 5.0  # a dead holder's lock is released much sooner
-_UNLINKED = (
-    "cluster %r: its files in %s were unlinked while it is in use, so processes that start now "
-    "get a separate, empty cluster. Restart all its processes. If systemd removed the files at a "
-    "logout, set RemoveIPC=no in logind.conf or run the service as a system user"
-)
 
 _MESSAGES = {
     "dead": (WARNING, "node {0.node} (pid {0.pid}) died, detected by {0.detected_by}"),
@@ -90,10 +86,7 @@ class _LogSubscription(Subscription):
             return reader.wait()
         running = reader.wait(self._control)
         if running and reader.unlinked:  # an orderly stop comes before the unlinking
-            with importing:
-                import logging
-            # Without a handler, `logging` prints this to standard error.
-            logging.getLogger("dsm_native").error(_UNLINKED, self._name, FOLDER)
+            report_unlinked(self._name)
         return running
 
     def _import_event_types(self) -> None:

@@ -7,6 +7,7 @@ outlives the process and need not be reaped by it.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import threading
@@ -36,22 +37,22 @@ from dsm_native.nodes.preparation import command, environment, interpreter
 if TYPE_CHECKING:
     import subprocess
 
-FAILED_STARTS_MAX = 8  # starts in a row that came to nothing
+FAILED_STARTS_MAX = 8  # consecutive starts in which no node became ready
 PROMPT_TRIES = 3
 BACK_OFF_S = 0.05
-LINGER_MAX_S = 1e9  # beyond thirty years it is for ever
-THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: as this process was asked
+LINGER_MAX_S = 1e9  # more than thirty years counts as forever
+THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: the value that this process was given
 RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
 
 
 class _Starts:
-    """What came of this process's starts for one cluster."""
+    """This process's attempts to start the first node of one cluster."""
 
     failed = 0
     next_at = 0.0
 
 
-_starting = threading.RLock()  # a signal's handler may need a node, too
+_starting = threading.RLock()  # a signal handler may also start a node
 _starts: weakref.WeakKeyDictionary[Handle, _Starts] = weakref.WeakKeyDictionary()
 
 
@@ -161,26 +162,30 @@ def start_standby(
 ) -> subprocess.Popen[bytes]:
     """Start a Python file that keeps the cluster alive from now on, without attaching.
 
-    The program receives the descriptors of the file lock, of this process and of a file that holds
-    `data`, followed by the cluster's name and `words`.
+    The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
+    descriptor of a file that holds `data`, the cluster's name and `words`.
     """
     import subprocess  # here, so that a node starts without it
 
     with (
         open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
-        open(pidfd_open(os.getpid()), "rb") as process,
         open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
+        contextlib.ExitStack() as optional,
     ):
         file_lock(control.fileno(), F_OFD_SETLKW, fcntl.F_RDLCK)
         file.write(data)
         file.flush()
         file.seek(0)
-        passed = [control.fileno(), process.fileno(), file.fileno()]
+        pidfd = -1
+        with contextlib.suppress(OSError):  # a sandbox may refuse the call
+            pidfd = pidfd_open(os.getpid())
+            optional.callback(os.close, pidfd)
+        numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
         return subprocess.Popen(
-            [interpreter(), "-P", program, *map(str, passed), handle.name, *words],
+            [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
             env=environment(handle.name, 1),
             stdin=subprocess.DEVNULL,
-            pass_fds=passed,
+            pass_fds=[one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
             start_new_session=True,
         )
 

@@ -136,13 +136,13 @@ def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
 
 
 def test_who_gets_no_standby_is_told(shared, monkeypatch):
-    def refuse(_name):
+    def refuse(*_arguments):
         raise OSError(errno.EMFILE, "Too many open files")
 
     local = threading.Lock()
     with pytest.warns(RuntimeWarning, match="no process saves.*picklable backing store"):
         shared.cache("unpicklable", save=lambda *_: local, write="back")
-    monkeypatch.setattr("dsm_native.nodes.lifetimes.pidfd_open", refuse)
+    monkeypatch.setattr("dsm_native.nodes.lifetimes.file_lock", refuse)
     with pytest.warns(RuntimeWarning, match="no process saves.*Too many open files"):
         shared.cache("no descriptors", save=print, write="back")
 

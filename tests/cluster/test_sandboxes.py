@@ -7,8 +7,11 @@ import os
 import stat
 import subprocess
 import sys
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
+from children import Child
 from processes import environment, eventually, run
 
 import dsm_native as dsm
@@ -100,21 +103,49 @@ with dsm.open(sys.argv[1], stripes=16) as cluster:
     assert run_with_own_mounts(shell, source, name) == ["False", "False", "True"]
 
 
-def test_a_task_timeout_ends_the_task_without_pidfd(name):
-    source = """
-import ctypes, errno, struct, sys, time, dsm_native as dsm
-LOAD_NUMBER, JUMP_IF, RETURN, PIDFD_OPEN, PIDFD_SEND_SIGNAL = 0x20, 0x15, 6, 434, 424
-program = [(LOAD_NUMBER, 0, 0, 0), (JUMP_IF, 1, 0, PIDFD_OPEN), (JUMP_IF, 0, 1, PIDFD_SEND_SIGNAL),
+WITHOUT_NEW_CALLS = """
+import ctypes, errno, os, struct, sys, time, dsm_native as dsm
+LOAD_NUMBER, JUMP_IF_AT_LEAST, RETURN, FIRST_CALL_OF_LINUX_5_1 = 0x20, 0x35, 6, 424
+program = [(LOAD_NUMBER, 0, 0, 0), (JUMP_IF_AT_LEAST, 0, 1, FIRST_CALL_OF_LINUX_5_1),
            (RETURN, 0, 0, 0x50000 | errno.ENOSYS), (RETURN, 0, 0, 0x7FFF0000)]
 code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in program))
 prctl = ctypes.CDLL(None).prctl
 prctl(38, 1, 0, 0, 0)  # PR_SET_NO_NEW_PRIVS, then PR_SET_SECCOMP with the filter
 assert prctl(22, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0) == 0
+"""
+
+
+def test_the_standby_saves_without_pidfd(name, tmp_path):
+    source = """
+cluster = dsm.Cluster(nodes=1, name=sys.argv[1], stripes=16)
+store = dsm.stores.SQLite(sys.argv[2])
+cluster.cache("orders", store=store, write="back", flush_delay=3600)["order"] = 1
+os.kill(os.getpid(), 9)
+"""
+    path = str(tmp_path / "orders.db")
+    result = run(WITHOUT_NEW_CALLS + source, name, path)  # the standby holds the output pipes
+    assert (result.stderr, dict(dsm.stores.SQLite(path))) == ("", {"order": 1})
+
+
+def test_background_processes_inherit_no_descriptor_without_close_range(name):
+    source = """
+reader, writer = os.pipe()
+os.dup2(writer, 200)  # inheritable, like the listening socket of a server
+with dsm.open(sys.argv[1], stripes=16):
+    os.close(writer)
+    os.close(200)
+    print(os.read(reader, 1))
+"""
+    assert run(WITHOUT_NEW_CALLS + source, name).stdout == "b''\n"
+
+
+def test_a_task_timeout_ends_the_task_without_pidfd(name):
+    source = """
 with dsm.Cluster(nodes=1, name=sys.argv[1], stripes=16) as cluster:
     error = cluster.executor(task_timeout=0.2, retries=0).submit(time.sleep, 3600).exception(30)
     print(isinstance(error, dsm.DSMError), cluster.submit(abs, -1).result(30))
 """
-    result = run(source, name)
+    result = run(WITHOUT_NEW_CALLS + source, name)
     assert result.stdout == "True 1\n", result.stderr
 
 
@@ -135,13 +166,23 @@ with dsm.open(sys.argv[1], stripes=16) as cluster:
     assert result.stdout == "300\n", result.stderr
 
 
-def test_unlinked_segments_are_logged_once(name, caplog):
-    with dsm.open(name, stripes=16) as cluster:
+def test_each_process_logs_unlinked_segments_once(name, caplog):
+    def await_error(use, say):
+        used = use()
+        say(used["token"])
+        eventually(lambda: "RemoveIPC" in caplog.text, "the child logs the loss of the name")
+        say(caplog.text.count("RemoveIPC"))
+
+    with dsm.open(name, stripes=16) as cluster, ExitStack() as stack:
         cluster["token"] = 1
+        uses = lambda: cluster, lambda: dsm.attach(name)
+        children = [stack.enter_context(Child(partial(await_error, use))) for use in uses]
+        assert [child.hears() for child in children] == [1, 1]
         for segment in stale_segments.segments():
             if stale_segments.belongs(segment, [name]):
                 os.unlink(f"{stale_segments.FOLDER}/{segment}")
         eventually(lambda: "RemoveIPC" in caplog.text, "the loss of the name is logged")
+        assert [child.hears() for child in children] == [1, 1]
         assert cluster["token"] == 1
     assert caplog.text.count("RemoveIPC") == 1
 
