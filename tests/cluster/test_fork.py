@@ -103,7 +103,7 @@ def test_what_was_submitted_before_the_fork_is_the_parents(cluster):
     pool, asked = cluster.executor(), cluster.submit(go.wait)
 
     def work():
-        with pytest.raises(dsm.ForkedError, match="forked"):
+        with pytest.raises(dsm.ForkedError, match="before the fork"):
             asked.result()
         with pool:  # with --preload, a web server forks what its module has made
             assert pool.submit(abs, -1).result(10) == 1
