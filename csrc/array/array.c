@@ -47,7 +47,7 @@ bool dsm_array_lay_out(dsm_array *array, uint64_t *bytes) {
 }
 
 static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) {
-  return dsm_fail_if_full(call, status, "no room for the array's elements", -1, bytes);
+  return dsm_fail_if_full(call, status, "no space for the array's elements", -1, bytes);
 }
 
 static void fill_header(dsm_array *array, uint32_t copy, const char *description) {
@@ -103,8 +103,9 @@ dsm_status dsm_array_create(dsm_call *call, const dsm_array_geometry_shm *geomet
   if (created->tile_bytes)
     created->tile_count = (created->data_bytes + created->tile_bytes - 1) / created->tile_bytes;
   if (!dsm_array_lay_out(out, &bytes))
-    return dsm_fail(call, DSM_USAGE, "bytes of an array", -1, -1, created->data_bytes,
-                    DSM_ARRAY_BYTES_MAX);
+    return dsm_fail(call, DSM_USAGE,
+                    "the array would have {left:,} bytes, but at most {right:,} are possible", -1,
+                    -1, created->data_bytes, DSM_ARRAY_BYTES_MAX);
   dsm_status status = DSM_OK;
   for (uint32_t copy = 0; copy < created->copies && status == DSM_OK; copy++)
     status = dsm_array_create_copy(call, out, copy, description);
@@ -116,15 +117,16 @@ dsm_status dsm_array_create(dsm_call *call, const dsm_array_geometry_shm *geomet
 dsm_status dsm_array_valid(dsm_call *call, const dsm_array *array, uint32_t copy) {
   const dsm_array_header_shm *header = dsm_array_header(array, copy);
   if (dsm_os_segment_truncated(&array->segments[copy]))
-    return dsm_fail(call, DSM_CORRUPT, "segment of an array was cut", -1, -1, copy,
+    return dsm_fail(call, DSM_CORRUPT, "the array's segment is truncated", -1, -1, copy,
                     array->segments[copy].bytes);
   if (header->magic != DSM_ARRAY_MAGIC || header->layout_version != DSM_LAYOUT_VERSION)
-    return dsm_fail(call, DSM_CORRUPT, "magic of an array's segment", -1, -1, header->magic,
-                    DSM_ARRAY_MAGIC);
+    return dsm_fail(call, DSM_CORRUPT,
+                    "the array's segment has the wrong magic number or layout version", -1, -1,
+                    header->magic, DSM_ARRAY_MAGIC);
   uint64_t described = header->geometry.description_bytes;
   if (described > array->segments[copy].bytes - sizeof *header || header->copy != copy ||
       header->check != dsm_array_header_check(header, copy))
-    return dsm_fail(call, DSM_CORRUPT, "header of an array does not verify", -1, -1, copy,
+    return dsm_fail(call, DSM_CORRUPT, "the array's header is corrupt", -1, -1, copy,
                     header->check);
   return DSM_OK;
 }

@@ -41,8 +41,7 @@ dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_n
   sweep_locked(space, entry);
   uint64_t unused = ~dsm_load_acquire_u64(bits_of(space, entry));
   if (!unused)
-    return dsm_fail(call, DSM_TOO_MANY, "notifiers of an array", -1, -1, DSM_ARRAY_NOTIFIERS_MAX,
-                    0);
+    return dsm_fail(call, DSM_TOO_MANY, "notifiers per array", -1, -1, DSM_ARRAY_NOTIFIERS_MAX, 0);
   out->entry = entry;
   format_name(out->file_name, space, entry, unused);
   dsm_fetch_or_acq_rel_u64(bits_of(space, entry), unused & -unused);
@@ -51,7 +50,7 @@ dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_n
   dsm_os_segment_unlink(out->file_name); /* exists only if its bit was corrupted */
   dsm_status status = dsm_os_named_semaphore_create(out->file_name, &out->file);
   if (status == DSM_OK) dsm_user_share(space, &out->file);
-  return dsm_fail_if_full(call, status, "no room for a notifier", -1, DSM_PAGE_BYTES);
+  return dsm_fail_if_full(call, status, "no space for a notifier", -1, DSM_PAGE_BYTES);
 }
 
 void dsm_array_notifier_close(dsm_call *call, dsm_array_notifier *notifier) {

@@ -66,7 +66,7 @@ dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) {
       .temporary = value >> STATE_BITS & 1,
   };
   if (DSM_LIKELY(ok && out->state <= DSM_NODE_LEAVING)) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "entry of the node table does not verify", (int)node, -1, word,
+  return dsm_fail(call, DSM_CORRUPT, "an entry of the node table is corrupt", (int)node, -1, word,
                   0);
 }
 
@@ -121,16 +121,16 @@ static dsm_status verify_segment(dsm_call *call, const dsm_os_segment *segment, 
                                  uint32_t segment_number) {
   dsm_node_shm *header = (dsm_node_shm *)(void *)segment->base;
   if (segment->bytes != call->space->layout.node_bytes)
-    return dsm_fail(call, DSM_CORRUPT, "size of the node segment", (int)node, -1, segment->bytes,
-                    call->space->layout.node_bytes);
+    return dsm_fail(call, DSM_CORRUPT, "the node's segment has the wrong size", (int)node, -1,
+                    segment->bytes, call->space->layout.node_bytes);
   if (!dsm_headers_node_valid(call->space, header, node) &&
       !dsm_headers_node_restore(call->space, header, node, segment_number))
-    return dsm_fail(call, DSM_CORRUPT, "node segment is not this cluster's", (int)node, -1,
-                    header->magic, DSM_NODE_MAGIC);
+    return dsm_fail(call, DSM_CORRUPT, "the node's segment does not belong to this cluster",
+                    (int)node, -1, header->magic, DSM_NODE_MAGIC);
   uint32_t found = dsm_headers_segment_number_read(header, segment_number);
   if (found != segment_number) /* the table will name it, or another */
-    return dsm_fail(call, DSM_RETRY, "node segment is another build's", (int)node, -1, found,
-                    segment_number);
+    return dsm_fail(call, DSM_RETRY, "the node's segment has an unexpected segment number",
+                    (int)node, -1, found, segment_number);
   return DSM_OK;
 }
 
@@ -160,10 +160,10 @@ static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
   dsm_status status = dsm_os_segment_open(name, out);
   if (status != DSM_OK)
     return dsm_fail(call, status == DSM_NO_CLUSTER ? DSM_RETRY : status,
-                    "node segment cannot be opened", (int)node, -1, 0, 0);
-  status = is_being_created(out)
-               ? dsm_fail(call, DSM_RETRY, "node segment is being made", (int)node, -1, 0, 0)
-               : verify_segment(call, out, node, segment_number);
+                    "cannot open the node's segment", (int)node, -1, 0, 0);
+  status = is_being_created(out) ? dsm_fail(call, DSM_RETRY, "the node's segment is being created",
+                                            (int)node, -1, 0, 0)
+                                 : verify_segment(call, out, node, segment_number);
   if (status != DSM_OK) dsm_os_segment_close(out);
   return status;
 }

@@ -305,7 +305,7 @@ static inline dsm_status dsm_sealed_read(dsm_call *call, unsigned segment,
   bool ok;
   *value = dsm_sealed_load(call->space, segment, word, &ok);
   if (DSM_LIKELY(ok)) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "sealed word does not verify", (int)segment - 1, -1,
+  return dsm_fail(call, DSM_CORRUPT, "checksum mismatch in a metadata word", (int)segment - 1, -1,
                   dsm_load_relaxed_u64(word), 0);
 }
 

@@ -41,21 +41,24 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   uint64_t magic = dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic);
   if (magic != DSM_CONTROL_MAGIC)
     return dsm_fail(call, magic == DSM_MAKING_MAGIC ? DSM_NO_CLUSTER : DSM_CORRUPT,
-                    "magic of the control segment", -1, -1, magic, DSM_CONTROL_MAGIC);
+                    "the control segment has the wrong magic number", -1, -1, magic,
+                    DSM_CONTROL_MAGIC);
   if (control->layout_version != DSM_LAYOUT_VERSION || control->word_bytes != sizeof(void *))
-    return dsm_fail(call, DSM_LAYOUT, "layout version", -1, -1, control->layout_version,
-                    DSM_LAYOUT_VERSION);
+    return dsm_fail(call, DSM_LAYOUT, "the layout version is incompatible", -1, -1,
+                    control->layout_version, DSM_LAYOUT_VERSION);
   dsm_config_shm config = control->config;
   if (dsm_config_checksum(&config) != control->config_check ||
       dsm_layout_compute(&config, &space->layout) != DSM_OK)
-    return dsm_fail(call, DSM_CORRUPT, "configuration does not verify", -1, -1,
+    return dsm_fail(call, DSM_CORRUPT, "the cluster's configuration is corrupt", -1, -1,
                     control->config_check, 0);
   if (space->control.bytes != space->layout.control_bytes)
-    return dsm_fail(call, DSM_CORRUPT, "size of the control segment", -1, -1, space->control.bytes,
-                    space->layout.control_bytes);
+    return dsm_fail(call, DSM_CORRUPT, "the control segment has the wrong size", -1, -1,
+                    space->control.bytes, space->layout.control_bytes);
   if (config.pid_namespace != dsm_os_pid_namespace())
-    return dsm_fail(call, DSM_USAGE, "pid namespace", -1, -1, dsm_os_pid_namespace(),
-                    config.pid_namespace);
+    return dsm_fail(call, DSM_USAGE,
+                    "this process is in PID namespace {left}, but the cluster is in {right}; share "
+                    "one PID namespace",
+                    -1, -1, dsm_os_pid_namespace(), config.pid_namespace);
   dsm__cluster_configure(cluster, &config);
   return DSM_OK;
 }
@@ -94,7 +97,7 @@ static dsm_status follow_patiently(dsm_call *call) {
 static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, 0))
-    return dsm_fail(call, DSM_RETRY, "the cluster is being made", -1, -1, 0, 0);
+    return dsm_fail(call, DSM_RETRY, "the cluster is being created", -1, -1, 0, 0);
   return status;
 }
 
@@ -105,7 +108,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   dsm_user_tend(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
-    return dsm_fail(call, DSM_NO_CLUSTER, "cluster is stopping", -1, -1, 0, 0);
+    return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
   DSM_TRY(follow_patiently(call));
   if (dsm_lifetime_orphaned(cluster)) {
     dsm_cluster_stop(cluster);
@@ -114,11 +117,12 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   }
   if (state != DSM_STATE_RUNNING && state != DSM_STATE_STARTING) {
     if (dsm_spawner_due(call->space))
-      return dsm_fail(call, DSM_CORRUPT, "state of the cluster", -1, -1, state, DSM_STATE_RUNNING);
+      return dsm_fail(call, DSM_CORRUPT, "the cluster's state word is invalid", -1, -1, state,
+                      DSM_STATE_RUNNING);
     dsm_header_guard_state(&cluster->guard, call->space);
   }
   if (node >= (int)DSM_NODES_MAX || (node >= 0 && !dsm_space_present(call->space, (unsigned)node)))
-    return dsm_fail(call, DSM_USAGE, "there is no such node", node, -1, 0, 0);
+    return dsm_fail(call, DSM_USAGE, "the node does not exist", node, -1, 0, 0);
   dsm_participant_kind kind = node < 0 ? DSM_PARTICIPANT_CLIENT : DSM_PARTICIPANT_NODE;
   uint32_t participant;
   DSM_TRY(join(call, kind, node, &participant));
@@ -143,7 +147,8 @@ dsm_status dsm_cluster_attach(const char *name, int node, dsm_cluster **out, dsm
     status = cluster->fork_flag ? attach(&call, cluster, name, node) : DSM_OS;
   }
   if (status == DSM_CORRUPT && !call.fault.what)
-    dsm_fail(&call, status, "size of the control segment", -1, -1, cluster->space.control.bytes, 0);
+    dsm_fail(&call, status, "the control segment has the wrong size", -1, -1,
+             cluster->space.control.bytes, 0);
   if (status != DSM_OK) {
     *fault = call.fault;
     dsm__cluster_free(cluster);

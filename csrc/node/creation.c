@@ -22,7 +22,7 @@
 #define TIMEOUT_MS 3000u
 
 static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) {
-  return dsm_fail_if_full(call, status, "no room for the cluster's tables", -1, bytes);
+  return dsm_fail_if_full(call, status, "no space for the cluster's tables", -1, bytes);
 }
 
 static dsm_status back(dsm_call *call, uint64_t offset, uint64_t bytes) {
@@ -81,7 +81,9 @@ static dsm_status sweep_nodes(dsm_call *call, const char *cluster) {
     bool alone, removed = false;
     dsm_segment_name(name, cluster, node);
     while (!removed && dsm_os_segment_alone(name, &alone) != DSM_NO_CLUSTER) {
-      if (!alone) return dsm_fail(call, DSM_EXISTS, "presence lock is held", node, -1, 0, 0);
+      if (!alone)
+        return dsm_fail(call, DSM_EXISTS, "another process is using a segment of that name", node,
+                        -1, 0, 0);
       dsm_os_segment_sweep(name, &removed);
     }
     DSM_CRASH_POINT("create.swept");
@@ -95,8 +97,10 @@ static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_
   dsm_space *space = call->space;
   dsm_status status = dsm_layout_compute(config, &space->layout);
   if (status != DSM_OK)
-    return dsm_fail(call, status, "sizes of the cluster", -1, -1, config->node_segment_bytes,
-                    config->stripe_count);
+    return dsm_fail(call, status,
+                    "the sizes of the cluster are invalid (segment_bytes={left}, stripes={right}); "
+                    "use larger segments or fewer stripes",
+                    -1, -1, config->node_segment_bytes, config->stripe_count);
   dsm__cluster_configure(cluster, config);
   space->node_count = config->node_count;
   space->user = dsm_os_user();
@@ -169,7 +173,8 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
   dsm_config_shm config;
   configure(&config, options);
   dsm_status status = dsm_cluster_clear(config.name, DSM_CLEAR_UNUSED);
-  if (status == DSM_EXISTS) dsm_fail(&call, status, "presence lock is held", -1, -1, 0, 0);
+  if (status == DSM_EXISTS)
+    dsm_fail(&call, status, "another process is using a segment of that name", -1, -1, 0, 0);
   if (status == DSM_OK || status == DSM_NO_CLUSTER) {
     cluster->fork_flag = dsm_os_fork_flag_open();
     status = cluster->fork_flag ? create(&call, cluster, &config, options) : DSM_OS;

@@ -19,7 +19,7 @@
 #include "../object/stripe_lock.h"
 
 static dsm_status store_full(dsm_call *call, dsm_status status, unsigned node, uint64_t bytes) {
-  return dsm_fail_if_full(call, status, "no room for the node's tables", (int)node, bytes);
+  return dsm_fail_if_full(call, status, "no space for the node's tables", (int)node, bytes);
 }
 
 static dsm_status fill(dsm_call *call, unsigned node, uint32_t segment_number) {
@@ -65,7 +65,7 @@ static dsm_status find_free(dsm_call *call, unsigned *node, dsm_node_entry *entr
     if (entry->state == DSM_NODE_FREE && entry->segment_number < DSM_SEGMENT_NUMBERS_MAX)
       return DSM_OK;
   }
-  return dsm_fail(call, DSM_TOO_MANY, "nodes of a cluster", -1, -1, DSM_NODES_MAX, 0);
+  return dsm_fail(call, DSM_TOO_MANY, "nodes per cluster", -1, -1, DSM_NODES_MAX, 0);
 }
 
 /* The id's next segment, made whole before the table names it by `entry`. In a space of its own:
@@ -116,7 +116,9 @@ static dsm_status add_locked(dsm_call *call, uint32_t weight, bool temporary, un
 
 static dsm_status check_weight(dsm_call *call, uint32_t weight) {
   if (weight >= 1 && weight <= DSM_NODE_WEIGHT_MAX) return DSM_OK;
-  return dsm_fail(call, DSM_USAGE, "weight of a node", -1, -1, weight, DSM_NODE_WEIGHT_MAX);
+  return dsm_fail(call, DSM_USAGE,
+                  "the node's weight is {left} thousandths, but must be between 1 and {right}", -1,
+                  -1, weight, DSM_NODE_WEIGHT_MAX);
 }
 
 static dsm_status add(dsm_call *call, uint32_t weight, bool temporary, unsigned *node) {
@@ -136,7 +138,7 @@ dsm_status dsm_node_add_temporary(dsm_call *call, unsigned *node) {
 }
 
 static dsm_status no_such_node(dsm_call *call, unsigned node) {
-  return dsm_fail(call, DSM_USAGE, "there is no such node", (int)node, -1, 0, 0);
+  return dsm_fail(call, DSM_USAGE, "the node does not exist", (int)node, -1, 0, 0);
 }
 
 static dsm_status read_entry(dsm_call *call, unsigned node, dsm_node_entry *entry) {
@@ -164,8 +166,10 @@ static dsm_status drain_locked(dsm_call *call, unsigned node) {
   if (entry.state != DSM_NODE_UP) return no_such_node(call, node);
   DSM_TRY(count_up(call, &up));
   if (up <= call->space->replicas)
-    return dsm_fail(call, DSM_USAGE, "too few nodes would be left", (int)node, -1, up - 1,
-                    call->space->replicas);
+    return dsm_fail(call, DSM_USAGE,
+                    "cannot remove the node: {left} would remain, but replication_factor is "
+                    "{right}; add a node first",
+                    (int)node, -1, up - 1, call->space->replicas);
   entry.state = DSM_NODE_DRAINING;
   dsm_nodes_write(call->space, node, &entry);
   return DSM_OK;
@@ -232,7 +236,7 @@ static dsm_status unnamed(dsm_call *call, unsigned node) {
     DSM_TRY(dsm_stripe_take_as_mover(call, stripe, 0, &route));
     dsm_stripe_drop(call, stripe, &route);
     if (dsm_route_names(&route, node))
-      return dsm_fail(call, DSM_RETRY, "a route still names the node", (int)node, stripe,
+      return dsm_fail(call, DSM_RETRY, "a stripe is still routed to the node", (int)node, stripe,
                       route.word, 0);
   }
   return DSM_OK;
@@ -245,7 +249,7 @@ static dsm_status leave_locked(dsm_call *call, unsigned node) {
   if (entry.state == DSM_NODE_LEAVING) return DSM_OK;
   if (entry.state != DSM_NODE_DRAINING) return no_such_node(call, node);
   if (dsm_load_acquire_u64(&dsm_space_control(call->space)->snapshot))
-    return dsm_fail(call, DSM_RETRY, "a checkpoint runs", (int)node, -1, 0, 0);
+    return dsm_fail(call, DSM_RETRY, "a checkpoint is in progress", (int)node, -1, 0, 0);
   /* Nobody works in its arena, and nothing is left to finish there. */
   DSM_TRY(dsm_arena_repair(call, node));
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
@@ -303,10 +307,10 @@ static dsm_status remove_locked(dsm_call *call, unsigned node) {
   if (entry.state == DSM_NODE_FREE) return DSM_OK;
   if (entry.state != DSM_NODE_LEAVING) return no_such_node(call, node);
   if (has_process(space, node))
-    return dsm_fail(call, DSM_RETRY, "the node's process is alive", (int)node, -1, 0, 0);
+    return dsm_fail(call, DSM_RETRY, "the node's process is still running", (int)node, -1, 0, 0);
   /* Its runs may be what writers keep for the checkpoint. */
   if (dsm_load_acquire_u64(&dsm_space_control(space)->snapshot))
-    return dsm_fail(call, DSM_RETRY, "a checkpoint is being taken", (int)node, -1, 0, 0);
+    return dsm_fail(call, DSM_RETRY, "a checkpoint is in progress", (int)node, -1, 0, 0);
   dsm_space_segment_name(name, space, (int)node);
   dsm_os_segment_unlink(name);
   DSM_CRASH_POINT("remove.unlinked");
@@ -357,7 +361,7 @@ static dsm_status replace_locked(dsm_call *call, unsigned node, dsm_os_segment *
   if (entry.state != DSM_NODE_UP || entry.segment_number >= DSM_SEGMENT_NUMBERS_MAX)
     return no_such_node(call, node);
   if (dsm_load_acquire_u64(&dsm_space_control(space)->snapshot))
-    return dsm_fail(call, DSM_RETRY, "a checkpoint is being taken", (int)node, -1, 0, 0);
+    return dsm_fail(call, DSM_RETRY, "a checkpoint is in progress", (int)node, -1, 0, 0);
   DSM_TRY(clear_arena(call, node));
   entry.segment_number++;
   *old = space->nodes[node];

@@ -78,7 +78,7 @@ static dsm_status route_of(dsm_call *call, uint32_t stripe, dsm_route *route) {
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
   return dsm_route_decode(word, stripe, route)
              ? DSM_OK
-             : dsm_fail(call, DSM_CORRUPT, "route does not verify", -1, stripe, word, 0);
+             : dsm_fail(call, DSM_CORRUPT, "the stripe's route is corrupt", -1, stripe, word, 0);
 }
 
 /* Moves one stripe off the node, if it is there. `lost`: nodes that are no source. */
@@ -91,7 +91,7 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
   if (!dsm_route_names(&route, node)) return DSM_OK;
   uint32_t count = choose(call, &route, lost | 1ull << node, stripe, nodes, &survivors);
   if (count == 0)
-    return dsm_fail(call, DSM_STORE_FULL, "there is no other node", (int)node, stripe, 0, 0);
+    return dsm_fail(call, DSM_STORE_FULL, "no other node is available", (int)node, stripe, 0, 0);
   if (loss != DSM_LOSS_UNNAMED && (survivors == 0 || loss == DSM_LOSS_ASKED)) {
     /* What can be found there is; the loss of the rest is noted. */
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);

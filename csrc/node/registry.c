@@ -77,7 +77,8 @@ static dsm_status take_over(dsm_call *call, uint32_t participant, int node) {
   dsm_os_process process = dsm_participant_process(slot);
   if (kind == DSM_PARTICIPANT_FREE) return DSM_OK;
   if (kind != DSM_PARTICIPANT_DEAD && dsm_os_process_alive(&process))
-    return dsm_fail(call, DSM_USAGE, "node has a living process", node, -1, process.pid, 0);
+    return dsm_fail(call, DSM_USAGE, "the node already has a running process (pid {left})", node,
+                    -1, process.pid, 0);
   dsm_report_death(call, participant, dsm_load_relaxed_u32(&slot->incarnation), 0);
   dsm_mailboxes_forget(dsm_space_mailboxes(call->space), participant);
   DSM_CRASH_POINT("registry.taking");

@@ -31,7 +31,7 @@ dsm_status dsm_sync_block_next(dsm_call *call, const dsm_sync *sync, uint32_t bl
                                uint32_t *next) {
   bool ok;
   if (!dsm_sync_block_ours(call->space, sync, block))
-    return dsm_sync_fail_corrupt(call, sync, "chain of a queue");
+    return dsm_sync_fail_corrupt(call, sync, "the queue's block chain is corrupt");
   *next = dsm_sync_get(call->space, word_of(call->space, block), &ok) & NEXT_MASK;
   return DSM_OK;
 }
@@ -93,7 +93,7 @@ static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
   uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
   uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
   dsm_status status = dsm_backing_acquire(call, &space->control, offset, bytes);
-  return dsm_fail_if_full(call, status, "no room for the items of a queue", -1, bytes);
+  return dsm_fail_if_full(call, status, "no space for the queue's items", -1, bytes);
 }
 
 /* Near the end of memory less than was asked for may do. What has got none is free again by its

@@ -57,7 +57,7 @@ dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t 
   dsm_sync_shm *record = sync->record;
   uint64_t now = dsm_load_relaxed_u64(&record->words[OWNER]);
   if (now != word_of(call->space, thread))
-    return dsm_fail(call, DSM_NOT_OWNER, "lock is not held by this thread", -1, -1, now, thread);
+    return dsm_fail(call, DSM_NOT_OWNER, "this thread does not hold the lock", -1, -1, now, thread);
   uint64_t depth = dsm_load_relaxed_u64(&record->words[DEPTH]);
   if (depth > 1) {
     dsm_store_relaxed_u64(&record->words[DEPTH], depth - 1);
@@ -104,7 +104,7 @@ dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t pa
   dsm_sync_party party = (uint32_t)now & PARTY_MASK;
   if (now == 0 || now & ABANDONED) return DSM_OK;
   if (dsm_sync_party_participant(party) >= DSM_PARTICIPANTS_MAX)
-    return dsm_sync_fail_corrupt(call, sync, "owner of a lock");
+    return dsm_sync_fail_corrupt(call, sync, "the lock's owner is invalid");
   if (dsm_sync_party_participant(party) != participant ||
       !dsm_sync_up_to(party >> 9, incarnation, DSM_SYNC_INCARNATION_BITS))
     return DSM_OK;

@@ -383,8 +383,8 @@ static dsm_status open_locked(dsm_call *call, const dsm_sync_request *request, u
 
 dsm_status dsm_sync_open(dsm_call *call, const dsm_sync_request *request, dsm_sync *out) {
   if (request->name_bytes == 0 || request->name_bytes > DSM_SYNC_NAME_BYTES)
-    return dsm_fail(call, DSM_USAGE, "bytes of the name", -1, -1, request->name_bytes,
-                    DSM_SYNC_NAME_BYTES);
+    return dsm_fail(call, DSM_USAGE, "the name has {left} bytes; use a name of 1 to {right} bytes",
+                    -1, -1, request->name_bytes, DSM_SYNC_NAME_BYTES);
   uint32_t count;
   DSM_TRY(lock_names(call, &count));
   dsm_status status = open_locked(call, request, count, out);

@@ -197,7 +197,8 @@ static dsm_status done_locked(dsm_call *call, const dsm_sync *sync, uint64_t *le
   DSM_TRY(count_put(call, sync, &put));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_DONE], &done));
   *left = (put - done) & POSITION_MASK;
-  if (*left == 0) return dsm_fail(call, DSM_USAGE, "items put and not done", -1, -1, 1, 0);
+  if (*left == 0)
+    return dsm_fail(call, DSM_USAGE, "task_done() was called too many times", -1, -1, 1, 0);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_DONE], done + 1);
   --*left;
   return DSM_OK;

@@ -24,7 +24,7 @@ static dsm_status slot_of(dsm_call *call, const dsm_sync *sync, uint64_t end, ui
                           dsm_sync_slot_shm **slot) {
   uint64_t block = end >> TURN_BITS;
   if (DSM_UNLIKELY(block == 0 || block > call->space->layout.sync_block_count))
-    return dsm_sync_fail_corrupt(call, sync, "end of a queue");
+    return dsm_sync_fail_corrupt(call, sync, "the queue's head or tail is corrupt");
   *slot =
       (dsm_sync_slot_shm *)(void *)dsm_sync_block(call->space, (uint32_t)block) + position % SLOTS;
   return DSM_OK;
@@ -92,7 +92,7 @@ static dsm_status leave_first(dsm_call *call, const dsm_sync *sync, uint64_t hea
   dsm_atomic_u64 *note = &sync->record->far_words[DSM__QUEUE_NOTE];
   uint32_t old = (uint32_t)(*end >> TURN_BITS), next;
   DSM_TRY(dsm_sync_block_next(call, sync, old, &next));
-  if (next == 0) return dsm_sync_fail_corrupt(call, sync, "chain of a queue");
+  if (next == 0) return dsm_sync_fail_corrupt(call, sync, "the queue's block chain is corrupt");
   dsm_sync_set(space, note, dsm_sync_note_make(old, 1));
   DSM_CRASH_POINT("sync.queue.leaving");
   *end = end_of(next, head);
@@ -240,7 +240,7 @@ dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t 
     DSM_TRY(dsm_sync_block_next(call, sync, block, &block));
   }
   if (block && !dsm_sync_block_ours(call->space, sync, block))
-    return dsm_sync_fail_corrupt(call, sync, "places of a queue");
+    return dsm_sync_fail_corrupt(call, sync, "the queue's delivery table is corrupt");
   *place = block << DSM__PLACE_BITS;
   return DSM_OK;
 }

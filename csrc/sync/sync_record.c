@@ -103,7 +103,8 @@ dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
                  ? dsm_fail(call, DSM_NOT_FOUND, "record is unused", -1, -1, index, 0)
                  : DSM_OK;
     if (dsm_sync_get(space, &dsm_space_control(space)->sync_naming, &ok) == index + 1)
-      return dsm_fail(call, DSM_NOT_FOUND, "record is being named", -1, -1, index, 0);
+      return dsm_fail(call, DSM_NOT_FOUND, "the synchronization primitive is being created", -1, -1,
+                      index, 0);
   }
   return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index, 0);
 }

@@ -35,8 +35,10 @@ static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
     held += dsm_sync_get(call->space, &cells[i], &ok) & SEMAPHORE_COUNT_MASK;
   uint64_t available = dsm_sync_get(call->space, &sync->record->words[1], &ok);
-  return held + available == total ? DSM_OK
-                                   : dsm_sync_fail_corrupt(call, sync, "permits do not add up");
+  return held + available == total
+             ? DSM_OK
+             : dsm_sync_fail_corrupt(call, sync,
+                                     "the held and available permits do not add up to the total");
 }
 
 static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
@@ -45,9 +47,9 @@ static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
     DSM_TRY(dsm__queue_place_next(call, sync, &place));
     if (place == 0) return DSM_OK;
     const dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
-    DSM_TRY(verify(call, sync, &at->state, 1, "place of a queue"));
-    DSM_TRY(verify(call, sync, &at->position, 1, "place of a queue"));
-    DSM_TRY(verify(call, sync, &at->times, 1, "place of a queue"));
+    DSM_TRY(verify(call, sync, &at->state, 1, "a delivery entry of the queue is corrupt"));
+    DSM_TRY(verify(call, sync, &at->position, 1, "a delivery entry of the queue is corrupt"));
+    DSM_TRY(verify(call, sync, &at->times, 1, "a delivery entry of the queue is corrupt"));
   }
 }
 
@@ -67,7 +69,8 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
   uint64_t items, slots = (tail - head) & DSM_SEAL_VALUE_MASK;
   DSM_TRY(dsm__queue_length(call, sync, head, tail, &items));
-  if (maxsize && items > maxsize) return dsm_sync_fail_corrupt(call, sync, "ends of a queue");
+  if (maxsize && items > maxsize)
+    return dsm_sync_fail_corrupt(call, sync, "the queue holds more items than its maxsize");
   if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
   /* While the item before the next one waits, its block is where it was. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
@@ -88,12 +91,12 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
 static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {
   const dsm_sync_shm *record = sync->record;
   uint32_t heap_words = sealed[sync->kind].heap_words;
-  DSM_TRY(verify(call, sync, record->words, sealed[sync->kind].words, "word of the record"));
+  DSM_TRY(verify(call, sync, record->words, sealed[sync->kind].words, "a state word is corrupt"));
   DSM_TRY(verify(call, sync, record->far_words, sealed[sync->kind].far_words,
-                 "far word of the record"));
+                 "a secondary state word is corrupt"));
   if (heap_words)
     DSM_TRY(verify(call, sync, (const dsm_atomic_u64 *)(void *)sync->heap, heap_words,
-                   "what a process has of it"));
+                   "the per-process state is corrupt"));
   if (sync->kind == DSM_SYNC_SEMAPHORE) return permits_add_up(call, sync);
   return sync->kind == DSM_SYNC_QUEUE ? items_hold(call, sync, at) : DSM_OK;
 }
