@@ -79,7 +79,7 @@ dsm_status dsm_array_create_copy(dsm_call *call, dsm_array *array, uint32_t copy
   dsm_user_share(call->space, &array->segments[copy]);
   DSM_CRASH_POINT("array.segment");
   const dsm_os_segment *segment = &array->segments[copy];
-  /* Backups have no words of tiles; an undo image gets memory tile by tile. */
+  /* Backups have no tile words. An undo image is backed tile by tile. */
   bool only_image = copy >= array->geometry.replicas;
   uint64_t head = copy == 0 ? array->data : only_image ? array->sessions : array->tiles;
   DSM_TRY(store_full(call, dsm_backing_acquire(call, segment, 0, head), head));

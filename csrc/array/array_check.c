@@ -26,7 +26,7 @@ static void report_repair(const check *self, const char *what) {
   self->on_fault(self->context, &finding);
 }
 
-/* False if the primary is not to be looked at. */
+/* Returns false if the primary must not be accessed. */
 static bool check_files(const check *self) {
   const dsm_array *array = self->array;
   for (uint32_t copy = 0; copy < array->geometry.copies; copy++) {
@@ -45,7 +45,7 @@ static bool check_files(const check *self) {
   return dsm_array_usable(array, 0) && dsm_array_valid(self->call, array, 0) == DSM_OK;
 }
 
-/* What a session without a readable phase was doing is unknown: the primary is kept. */
+/* The state of a session with a corrupt phase is unknown, so the primary's contents win. */
 static void repair_session(const check *self, uint32_t session) {
   const dsm_array *array = self->array;
   dsm_array_replicate(array);
@@ -99,7 +99,7 @@ static bool is_equal(const dsm_array *array, uint32_t one, uint32_t other, uint6
                              bytes) == 0;
 }
 
-/* The copy that counts: one that another agrees with, or else the primary. */
+/* The authoritative copy: one that another copy agrees with, or else the primary. */
 static uint32_t find_right(const dsm_array *array, uint64_t low, uint64_t bytes) {
   for (uint32_t one = 0; one < array->geometry.replicas; one++)
     for (uint32_t other = one + 1; other < array->geometry.replicas; other++)

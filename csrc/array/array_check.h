@@ -11,8 +11,8 @@
 #include "../mem/check_report.h"
 #include "array.h"
 
-/* The array may be one of dsm_array_inspect. Adds to report->problems and report->repaired. DSM_OK
- * if the check ran, whatever it found. */
+/* The array may come from dsm_array_inspect. Adds to report->problems and report->repaired. Returns
+ * DSM_OK if the check ran, even if it found problems. */
 dsm_status dsm_array_check(dsm_call *call, const dsm_array *array, bool repair,
                            dsm_check_callback *on_fault, void *context, dsm_check_report *report);
 

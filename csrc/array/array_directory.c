@@ -75,7 +75,7 @@ static dsm_status fail_corrupt(dsm_call *call, uint32_t entry) {
                   0);
 }
 
-/* Throws away what is not meant. Doing it twice, or being killed within, is harmless. */
+/* Unlinks the obsolete segments. It is idempotent and may be killed anywhere. */
 static dsm_status complete_locked(dsm_call *call, uint32_t index) {
   const dsm_space *space = call->space;
   dsm_array_entry_shm *entry = entry_of(space, index);
@@ -97,7 +97,7 @@ static dsm_status complete_locked(dsm_call *call, uint32_t index) {
   return DSM_OK;
 }
 
-/* True if a living process works on the entry; otherwise it is completed. */
+/* Sets *busy if a live process is working on the entry. Otherwise completes the entry. */
 static dsm_status complete_if_dead(dsm_call *call, uint32_t index, bool *busy) {
   dsm_array_entry_shm *entry = entry_of(call->space, index);
   dsm_os_process process = {0};
@@ -140,7 +140,7 @@ static dsm_status find_locked(dsm_call *call, const char *name, uint32_t name_by
   for (uint32_t i = 0; i < high; i++) {
     const dsm_array_entry_shm *candidate = entry_of(call->space, i);
     if (candidate->name_bytes == 0)
-      return fail_corrupt(call, i); /* one that was ever used keeps it */
+      return fail_corrupt(call, i); /* an entry that was ever used keeps a name */
     if (!in_use(candidate)) {
       if (*entry == high) *entry = i;
       continue;
@@ -202,7 +202,7 @@ static dsm_status reserve_new_locked(dsm_call *call, const char *name, uint32_t 
   dsm_status status = look_up(call, name, name_bytes, entry, segment_number);
   if (status == DSM_OK) return DSM_RETRY;
   if (status != DSM_NOT_FOUND) return status;
-  /* A completed entry of the same name is free by now, so the look finds the first free one. */
+  /* A completed entry of the same name is now free, so the search returns the first free entry. */
   status = find_locked(call, name, name_bytes, entry);
   if (status != DSM_NOT_FOUND) return status == DSM_OK ? fail_corrupt(call, *entry) : status;
   if (*entry >= DSM_ARRAYS_MAX)

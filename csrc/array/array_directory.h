@@ -23,50 +23,51 @@
 
 #include "array.h"
 
-/* The entry and segment number of a name. DSM_NOT_FOUND; DSM_LOCK_TIMEOUT while it is being
- * made. */
+/* Looks up a name's entry and segment number. Returns DSM_NOT_FOUND, or DSM_LOCK_TIMEOUT while the
+ * array is being created. */
 dsm_status dsm_array_find(dsm_call *call, const char *name, uint32_t name_bytes, uint32_t *entry,
                           uint64_t *segment_number);
-/* Becomes the worker of a new name and gets a number: DSM_RETRY if the name exists by now. */
+/* Makes the caller the worker for a new name, and issues a number. DSM_RETRY if the name exists. */
 dsm_status dsm_array_reserve_new(dsm_call *call, const char *name, uint32_t name_bytes,
                                  uint32_t *entry, uint64_t *segment_number);
-/* Becomes the worker of an entry that means `current`: DSM_RETRY if it no longer does. */
+/* Makes the caller the worker of an entry. Returns DSM_RETRY if its number is no longer
+ * `current`. */
 dsm_status dsm_array_reserve(dsm_call *call, uint32_t entry, uint64_t current,
                              uint64_t *segment_number);
-/* As the worker: from now on the name means the segment number; 0: it means nothing. */
+/* For the worker: points the name at the segment number. A number of 0 removes the name. */
 dsm_status dsm_array_publish(dsm_call *call, uint32_t entry, uint64_t segment_number);
-/* As the worker: removes what is not meant, and is the worker no longer. */
+/* For the worker: unlinks the obsolete segments and releases the entry. */
 dsm_status dsm_array_complete(dsm_call *call, uint32_t entry);
 
-/* The segment number that an entry means now; 0 if none, or if the word is damaged. */
+/* The entry's current segment number, or 0 if it has none or the word is corrupt. */
 uint64_t dsm_array_current(const dsm_space *space, uint32_t entry);
-/* Whether the entry still means what was mapped, or the mapping is of none. */
+/* True if the entry still refers to the mapped array, or if the mapping has no entry. */
 static inline bool dsm_array_meant(const dsm_space *space, const dsm_array *array) {
   return array->entry >= DSM_ARRAYS_MAX || dsm_array_current(space, array->entry) == array->number;
 }
-/* The name of an entry that means a segment number; false if it means none or is damaged. */
+/* Reads an entry's name. False if the entry has no array or is corrupt. */
 bool dsm_array_entry_name(const dsm_space *space, uint32_t entry, char *name, uint32_t *name_bytes);
-/* For a new cluster; from then on a directory that was zeroed is none that was never used. */
+/* Initializes the directory of a new cluster, so that a zeroed one is distinguishable from
+ * unused. */
 void dsm_array_directory_init(const dsm_space *space);
 bool dsm_array_directory_valid(const dsm_space *space);
-/* Number of entries to look at. */
+/* The number of entries that may be in use. */
 uint32_t dsm_array_entries(const dsm_space *space);
-/* A number that differs when any name means another segment number; with the registry lock, at one
- * instant.
- */
+/* A checksum that changes when any name's segment number changes. It is an atomic snapshot if the
+ * registry lock is held. */
 uint64_t dsm_array_directory_sum(const dsm_space *space);
-/* Removes what dead workers left. */
+/* Removes the files that dead workers left. */
 dsm_status dsm_array_clean_up_dead(dsm_call *call);
-/* Removes the names of all segments of all arrays; for the end of a cluster. */
+/* Unlinks the segments of all arrays, when the cluster ends. */
 void dsm_array_unlink_all(const dsm_space *space);
 
-/* Counts an array of which no copy is left, once; and copies that were made anew. */
+/* Count a lost array, once per number, and recreated copies. */
 void dsm_array_note_lost(const dsm_space *space, uint32_t entry, uint64_t number);
 void dsm_array_note_repaired(const dsm_space *space, uint64_t copies);
 
-/* A process as it stands in shared words: participant + 1 | incarnation << 32. */
+/* This process's identity in shared words: participant + 1 | incarnation << 32. */
 uint64_t dsm_array_self(const dsm_space *space);
-/* False if that process is gone; *process tells who it is, if known. */
+/* False if that process has exited. *process receives its identity, if known. */
 bool dsm_array_alive(const dsm_space *space, uint64_t self, dsm_os_process *process);
 
 #endif

@@ -25,8 +25,8 @@ typedef struct dsm_array_notifier {
   char file_name[DSM_ARRAY_SEGMENT_NAME_BYTES]; /* "/sem." and the semaphore's name */
 } dsm_array_notifier;
 
-/* Creates a notifier. Returns DSM_RETRY if the entry no longer means this mapping, DSM_TOO_MANY,
- * DSM_CLOSED, DSM_STORE_FULL, DSM_LOCK_TIMEOUT or DSM_OS. */
+/* Creates a notifier. Returns DSM_RETRY if the entry no longer refers to this mapping. Can also
+ * fail with DSM_TOO_MANY, DSM_CLOSED, DSM_STORE_FULL, DSM_LOCK_TIMEOUT or DSM_OS. */
 dsm_status dsm_array_notifier_open(dsm_call *call, const dsm_array *array, dsm_array_notifier *out);
 /* The part of dsm_array_notifier_open (array_open.c) that runs under the registry lock. */
 dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_notifier *out);

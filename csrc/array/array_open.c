@@ -11,9 +11,9 @@ static dsm_status unopened(dsm_call *call, dsm_status status, const dsm_array *a
   return dsm_fail(call, status, "cannot open the array's segment", -1, -1, array->number, copy);
 }
 
-/* Maps a copy whose name is gone from a participant that has it open. DSM_NOT_FOUND if nobody has;
- * DSM_LOCK_TIMEOUT if there is one whose files we may not see: it may be writing there, so nobody
- * may do without its copy. */
+/* Maps an unlinked copy through a participant that has it open. Returns DSM_NOT_FOUND if none has.
+ * Returns DSM_LOCK_TIMEOUT if a participant denies access to its files. It may be writing to that
+ * copy, so the copy must not be treated as lost. */
 static dsm_status borrow(dsm_call *call, dsm_array *out, uint32_t copy) {
   const dsm_space *space = call->space;
   char name[DSM_ARRAY_SEGMENT_NAME_BYTES];
@@ -46,10 +46,11 @@ static dsm_status map_copy(dsm_call *call, dsm_array *out, uint32_t copy) {
   if (out->segments[copy].base) return DSM_OK;
   dsm_array_segment_name(name, call->space, out->number, copy);
   dsm_status status = dsm_os_segment_open(name, &out->segments[copy]);
-  return status == DSM_CORRUPT ? DSM_OK : status; /* cut to nothing: lost, but not gone */
+  return status == DSM_CORRUPT ? DSM_OK : status; /* truncated to zero: lost, but the file exists */
 }
 
-/* A verified header of this array; the geometry is taken from the first. */
+/* True if the copy has a valid header of this array. The first such header supplies the
+ * geometry. */
 static bool has_valid_header(dsm_call *call, dsm_array *out, uint32_t copy, bool *has_geometry,
                              uint64_t *bytes) {
   if (!out->segments[copy].base || dsm_array_valid(call, out, copy) != DSM_OK) return false;
@@ -93,7 +94,7 @@ static dsm_status map_copies(dsm_call *call, dsm_array *out) {
                     out->number, 0);
   for (uint32_t copy = 0; copy < copies; copy++)
     if (!has_valid_header(call, out, copy, &has_geometry, &bytes)) out->lost |= 1u << copy;
-  for (uint32_t copy = 0; copy < copies; copy++) /* nothing beyond a file's end is ever touched */
+  for (uint32_t copy = 0; copy < copies; copy++) /* never access beyond the end of a file */
     if (out->segments[copy].base && out->segments[copy].bytes != bytes)
       dsm_os_segment_close(&out->segments[copy]);
   return DSM_OK;

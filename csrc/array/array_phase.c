@@ -74,7 +74,7 @@ dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t
   return DSM_OK;
 }
 
-/* Memory for the tiles' image, where there is only an image. */
+/* Backs the tiles' undo image, for an array without backups. */
 static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
@@ -91,8 +91,8 @@ static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_a
   return DSM_OK;
 }
 
-/* Backups equal the primary as long as everybody writes through sessions; once somebody may write
- * beside them, or where copy 1 is only an image, it is made true before the first store. */
+/* Backups equal the primary as long as all writes use sessions. If the array may be written outside
+ * sessions, or if copy 1 is only an undo image, the image is updated before the first store. */
 dsm_status dsm_array_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   bool only_image = geometry->replicas == 1;
@@ -199,7 +199,7 @@ static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
     dsm_store_release_u32(&dsm_array_tile(array, tile)->torn, 0);
 }
 
-/* Without an image nobody knows what the dead writer had stored. */
+/* Without an undo image, the dead writer's partial changes cannot be undone. */
 static void mark_torn(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   uint32_t pid = dsm_load_relaxed_u32(&dsm_array_session(array, session)->pid);
   for (uint64_t tile = first; tile <= last; tile++) {
@@ -209,8 +209,8 @@ static void mark_torn(const dsm_array *array, uint32_t session, uint64_t first, 
   }
 }
 
-/* The primary may have been damaged, or even replaced, while the block was open. Then nothing of it
- * may reach the copies, and its writer is told. */
+/* The primary may have been corrupted or replaced while the block was open. Its contents must then
+ * not reach the copies, and the writer gets an error. */
 static bool may_publish(const dsm_call *call, const dsm_array *array,
                         const dsm_array_block *block) {
   uint64_t state;
@@ -273,7 +273,7 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   dsm_array_phase phase = dsm_array_phase_read(array, session, &state);
   uint64_t first = dsm_load_relaxed_u64(&words->first), last = dsm_load_relaxed_u64(&words->last);
   uint64_t low = dsm_load_relaxed_u64(&words->low), high = dsm_load_relaxed_u64(&words->high);
-  /* FREE: killed before it had begun or after it had ended; its words may be the former owner's. */
+  /* FREE: killed before it started or after it ended. Its words may be the previous owner's. */
   if (phase == DSM_ARRAY_FREE) last = (first = 1) - 1;
   bool sound = phase == DSM_ARRAY_FREE || (last < geometry->tile_count && first <= last &&
                                            low <= high && high <= geometry->data_bytes);
@@ -285,7 +285,7 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   bool intact = !writing || (restorable && dsm_array_copy_back(array, low, high));
   if (phase == DSM_ARRAY_IMAGING) dsm_array_copy_out(array, low, high);
   if (phase == DSM_ARRAY_PUBLISHING) dsm_array_publish_out(array, session);
-  /* Half of what a doubted primary published is in the copies, and nobody knows the other half. */
+  /* The copies have only part of an untrusted primary's publication, and the rest is unknown. */
   if (phase == DSM_ARRAY_PUBLISHING && !dsm_array_trusted(array)) intact = false;
   if (!intact) mark_torn(array, session, first, last);
   DSM_CRASH_POINT("array.recovered");
@@ -304,8 +304,8 @@ dsm_status dsm_array_replay(dsm_call *call, const dsm_array *array, uint32_t ses
   if (!dsm_cas_acq_rel_u64(owner, &seen, dsm_array_self(call->space))) return DSM_OK;
   DSM_CRASH_POINT("session.inherited");
   if (dsm_array_meant(call->space, array)) return finish(call, array, session);
-  /* The array was repaired since we mapped it: our copies are not its copies. While a dead one's
-   * tiles were held it could not be, so nothing is lost by leaving this to others. */
+  /* The array was repaired after it was mapped here, so these copies are outdated. No repair was
+   * possible while a dead process held tiles, so it is safe to leave this session to others. */
   uint64_t mine = dsm_array_self(call->space);
   dsm_cas_acq_rel_u64(owner, &mine, seen);
   return DSM_RETRY;
@@ -328,7 +328,7 @@ dsm_status dsm_array_release_dead(dsm_call *call) {
     uint64_t segment_number = dsm_array_current(call->space, i);
     dsm_array array;
     dsm_array_notifiers_sweep(call, i);
-    /* One that goes meanwhile, or cannot be mapped, has nobody to be released for. */
+    /* An array that is removed meanwhile, or cannot be mapped, needs no recovery. */
     if (!segment_number || dsm_array_inspect(call, i, segment_number, &array) != DSM_OK) continue;
     dsm_status status = dsm_array_usable(&array, 0) ? dsm_array_replay_all(call, &array) : DSM_OK;
     if (first == DSM_OK) first = status;

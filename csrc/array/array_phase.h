@@ -8,36 +8,37 @@
 
 #include "array_session.h"
 
-/* FREE or damaged → CLAIMED with a new serial; by the owner only. */
+/* Moves a FREE or corrupt session to CLAIMED with a new serial. Only its owner may call this. */
 void dsm_array_phase_next(const dsm_array *array, uint32_t session);
-/* Another phase of the same serial; a full fence. */
+/* Changes the phase and keeps the serial. It is a full fence. */
 void dsm_array_phase_set(const dsm_array *array, uint32_t session, dsm_array_phase phase);
 /* Wakes writers that wait for a reader to leave. */
 void dsm_array_session_wake(const dsm_array *array, uint32_t session);
 
-/* The next odd (held) or even stamp. False if it does not verify: then it stays as it is. */
+/* Advances the tile's sequence number to the next odd (held) or even value. If it is corrupt,
+ * returns false and leaves it unchanged. */
 bool dsm_array_sequence_advance(const dsm_array *array, uint64_t tile, bool held);
 
-/* The greatest of the stamps that verify. */
+/* The greatest valid sequence number of all tiles. */
 uint64_t dsm_array_sequence_max(const dsm_array *array);
-/* DSM_TORN, with tile and pid, if one of these tiles is. */
+/* Returns DSM_TORN, with the tile and the pid in the fault, if a tile in the range is torn. */
 dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t first,
                                 uint64_t last);
 
-/* Makes the image of the block if it needs one, then enters WRITING. DSM_STORE_FULL. */
+/* Updates the block's undo image if needed, then enters WRITING. Can fail with DSM_STORE_FULL. */
 dsm_status dsm_array_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block);
-/* Primary to all copies that replicate, or only to the image; [low, high). Pages copied: none from
- * a primary that is not trusted. */
+/* Copies [low, high) from the primary to all backups, or only to the undo image. Returns the number
+ * of pages copied. Copies nothing from an untrusted primary. */
 uint64_t dsm_array_copy_out(const dsm_array *array, uint64_t low, uint64_t high);
-/* The same of a session's block for its publication, with a mark in each copy as long as it takes.
- */
+/* Like dsm_array_copy_out, for publishing a session's block. Each copy is marked during its
+ * update. */
 uint64_t dsm_array_publish_out(const dsm_array *array, uint32_t session);
-/* Whether the session was publishing to that copy, and which tiles. */
+/* True if the session was publishing to that copy. Also returns its tile range. */
 bool dsm_array_marked(const dsm_array *array, uint32_t copy, uint32_t session, uint64_t *first,
                       uint64_t *last);
-/* The image to the primary; false if there is none. */
+/* Copies the undo image to the primary. False if there is no image. */
 bool dsm_array_copy_back(const dsm_array *array, uint64_t low, uint64_t high);
-/* Frees the lock of a tile, and leaves its stamp alone. */
+/* Unlocks a tile without changing its sequence number. */
 void dsm_array_unlock(const dsm_array *array, uint64_t tile);
 /* Frees the tiles that the session holds, then the session. */
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last);

@@ -27,7 +27,7 @@ static bool same(seen left, seen right) {
          left.state == right.state;
 }
 
-/* Bytes of the tile that must come from the image, a copy: [*from, *to), empty if none. */
+/* Finds the tile's bytes that must be read from the undo image: [*from, *to), possibly empty. */
 static dsm_status image_range(dsm_call *call, const dsm_array *array, uint64_t tile, seen found,
                               uint32_t *image, uint64_t *from, uint64_t *to) {
   uint64_t state;
@@ -59,7 +59,8 @@ static uint64_t most(uint64_t left, uint64_t right) {
   return left > right ? left : right;
 }
 
-/* Copies the tile's part of [low, high): the image where it counts, the primary around it. */
+/* Copies the tile's part of [low, high): [from, to) from the image, and the rest from the
+ * primary. */
 static void copy_tile(const dsm_array *array, uint64_t low, uint64_t high, uint32_t copy,
                       uint64_t from, uint64_t to, uint8_t *target) {
   const uint8_t *primary = dsm_array_data(array, 0), *image = dsm_array_data(array, copy);
@@ -84,8 +85,8 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
   return DSM_OK;
 }
 
-/* What was copied is the array's, from copies that were its own all the time: numbers never repeat,
- * and a primary that was lost has no magic, or none of its words. */
+/* Checks that the copies belonged to the array throughout the read. Numbers never repeat, and a
+ * lost primary has lost its magic or its words. */
 static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t first,
                                 uint64_t last) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;

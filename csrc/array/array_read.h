@@ -1,10 +1,10 @@
 /* Takes a consistent copy of an array's bytes without a lock.
  *
- * Three words determine the state of a tile: its lock, which names a session, its stamp, and that
- * session's phase. The reader collects these words, copies the bytes, and collects the words again.
- * It copies from the primary, or from the image where a block is being written. If no word changed,
- * the copy matches all tiles at every instant between the two collections. The tiles of a block
- * change together, because its phase is one word.
+ * Three words determine the state of a tile: its lock, which names a session, its sequence number,
+ * and that session's phase. The reader collects these words, copies the bytes, and collects the
+ * words again. It copies from the primary, or from the image where a block is being written. If no
+ * word changed, the copy matches all tiles at every instant between the two collections. The tiles
+ * of a block change together, because its phase is one word.
  *
  * Never waits for another process, dead or alive, and makes no system call. May be killed anywhere.
  */
@@ -13,18 +13,19 @@
 
 #include "array_session.h"
 
-/* Copies [low, high) to the target. DSM_RETRY if something changed meanwhile; DSM_LOCK_TIMEOUT if a
- * tile is being written and has no image; DSM_TORN with tile and pid; DSM_CORRUPT; DSM_OS. */
+/* Copies [low, high) to the target. Returns DSM_RETRY if the array changed meanwhile, or
+ * DSM_LOCK_TIMEOUT if a tile is being written and has no undo image. Can also fail with DSM_TORN
+ * (with the tile and pid in the fault), DSM_CORRUPT or DSM_OS. */
 dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,
                                   uint64_t high, void *target);
-/* Copies the bytes of an open reading block. Writers that queue behind it change the tiles' words
- * but no element. DSM_RETRY if the array has another number by now; DSM_CORRUPT. */
+/* Copies the bytes of an open reading block. Writers that wait for it change the tiles' words, but
+ * no element. Returns DSM_RETRY if the array now has another number, or DSM_CORRUPT. */
 dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
                                    const dsm_array_block *block, void *target);
-/* Version of a tile: grows with every block that wrote to it, published or restored. */
+/* A tile's version. It grows with every block that wrote to the tile, even a restored one. */
 uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile);
 
-/* Pid of who left the tile torn, or 0. */
+/* The pid of the process that left the tile torn, or 0. */
 static inline uint32_t dsm_array_tile_torn(const dsm_array *array, uint64_t tile) {
   return dsm_load_acquire_u32(&dsm_array_tile(array, tile)->torn);
 }

@@ -15,13 +15,13 @@ typedef struct repair {
   dsm_array old, new;
   uint64_t bytes;  /* of each file */
   uint32_t fresh;  /* bit per copy that gets a new file */
-  uint32_t source; /* copy of `old` whose elements are taken */
+  uint32_t source; /* the copy of `old` that supplies the elements */
   bool holds;      /* the old primary's words can be read, so tiles can be held */
   dsm_array_block block;
   dsm_array_repaired *done;
 } repair;
 
-/* Stamps that do not verify, and of those the ones that are zero. */
+/* Counts the corrupt sequence numbers. *zero is the number of those that are zero. */
 static uint64_t sequences_invalid(const dsm_array *array, uint64_t *zero) {
   uint64_t unsound = 0;
   *zero = 0;
@@ -43,7 +43,7 @@ bool dsm_array_words_valid(const dsm_array *array) {
   return hold;
 }
 
-/* Of what the checksum does not cover, what cannot be known is set to what is safe. */
+/* Rewrites the header. Unknown fields outside the checksum get their safe values. */
 static void repair_header(const repair *self) {
   const dsm_array *array = &self->old;
   dsm_array_header_shm *header = dsm_array_header(array, 0);
@@ -59,8 +59,8 @@ static void repair_header(const repair *self) {
   self->done->copies++;
 }
 
-/* The primary's own name, magic and size: from here on nobody publishes from it. DSM_OS if that
- * cannot be brought about. */
+/* Marks the primary as untrusted, so that no process publishes from it. A truncated file is
+ * regrown. Returns DSM_OS if a local failure prevents this. */
 static dsm_status doubt(repair *self) {
   char name[DSM_ARRAY_SEGMENT_NAME_BYTES];
   dsm_os_segment *segment = &self->old.segments[0], part = {.handle = -1};
@@ -79,7 +79,7 @@ static dsm_status doubt(repair *self) {
   return status == DSM_OS ? status : DSM_OK;
 }
 
-/* Whether the primary is to be used, and whether at least its words can be. */
+/* Determines whether the primary is usable, or at least its words. */
 static dsm_status check_primary(repair *self) {
   dsm_array *array = &self->old;
   bool there = array->segments[0].base != NULL;
@@ -108,7 +108,7 @@ static dsm_status assess_copies(repair *self) {
                   array->number, array->geometry.replicas);
 }
 
-/* With the tiles held: stamps that do not verify go on above all others. */
+/* With the tiles held: restarts corrupt sequence numbers above all others. */
 static void repair_sequences(const repair *self) {
   const dsm_array *array = &self->old;
   if (!self->holds || dsm_array_words_valid(array)) return;
@@ -128,7 +128,7 @@ static uint8_t *elements(const repair *self, uint32_t copy) {
   return dsm_array_data(fresh ? &self->new : &self->old, copy);
 }
 
-/* Whether the copy is to be made equal to the source. */
+/* Whether the copy must be filled from the source. */
 static bool filled(const repair *self, uint32_t copy) {
   return copy < self->old.geometry.replicas &&
          ((self->fresh >> copy & 1) || (self->source > 0 && copy != self->source));
@@ -141,7 +141,7 @@ static dsm_status make_files(repair *self) {
     dsm_array_segment_name(name, self->call->space, new->number, copy);
     if (!(self->fresh >> copy & 1)) {
       dsm_status status = dsm_os_segment_link(&self->old.segments[copy], name);
-      /* It lost its name since we looked: begin again. */
+      /* The file was unlinked since the check, so restart. */
       if (status == DSM_NO_CLUSTER) return DSM_RETRY;
       DSM_TRY(status);
       DSM_CRASH_POINT("repair.linked");
@@ -166,7 +166,7 @@ static void fill(repair *self, uint32_t copies) {
     }
 }
 
-/* A copy in which no publication of any of these tiles was cut off; the source if there is none. */
+/* Returns a copy with no interrupted publication of these tiles, or else the source. */
 static uint32_t unmarked(const repair *self, uint64_t first, uint64_t last) {
   const dsm_array *old = &self->old;
   for (uint32_t copy = 1; copy < old->geometry.replicas; copy++) {
@@ -180,9 +180,9 @@ static uint32_t unmarked(const repair *self, uint64_t first, uint64_t last) {
   return self->source;
 }
 
-/* Without the primary, a block whose publication was cut off is half in the backup that it was
- * being copied to. Copies are written one after the other, so any other has it whole, as it was or
- * as it became; without another its tiles are torn. */
+/* If the primary is lost, an interrupted publication leaves a partial block in one backup. Copies
+ * are written one at a time, so any other backup has the complete old or new block. Without another
+ * backup, the tiles are torn. */
 static void repair_blocks(const repair *self) {
   const dsm_array *old = &self->old;
   uint64_t first, last;
@@ -202,7 +202,7 @@ static void repair_blocks(const repair *self) {
   }
 }
 
-/* Once it is published: what the marks said is in the new primary. */
+/* Clears the marks after publishing, because the new primary now reflects them. */
 static void clear_marks(const repair *self) {
   const dsm_array *old = &self->old;
   for (uint32_t copy = 1; self->source > 0 && copy < old->geometry.replicas; copy++)
@@ -211,8 +211,8 @@ static void clear_marks(const repair *self) {
         dsm_store_release_u64(&dsm_array_mark(old, copy, i)->state, 0);
 }
 
-/* What the old primary's words say goes into the new one's. A stamp that was never lower than it
- * is, so that no version comes again. */
+/* Transfers the old primary's words to the new one. A sequence number never decreases, so no
+ * version repeats. */
 static void carry_words(const repair *self) {
   const dsm_array *old = &self->old, *new = &self->new;
   bool image_stays = !(self->fresh & 2);
@@ -233,7 +233,7 @@ static void carry_words(const repair *self) {
 
 static dsm_status compare(const repair *self) {
   const dsm_array *old = &self->old;
-  /* Somebody may be writing in place. */
+  /* A process may be writing in place, so the copies cannot be compared. */
   if (self->source == 0 && dsm_array_is_raw(old)) return DSM_OK;
   for (uint32_t copy = 0; copy < old->geometry.copies; copy++)
     if (filled(self, copy) &&
@@ -244,7 +244,7 @@ static dsm_status compare(const repair *self) {
   return DSM_OK;
 }
 
-/* Locks that name no session are nobody's. */
+/* Releases locks that refer to no valid session. */
 static void repair_locks(const repair *self) {
   for (uint64_t tile = 0; tile < self->old.geometry.tile_count; tile++) {
     dsm_atomic_u32 *lock = &dsm_array_tile(&self->old, tile)->lock;
@@ -263,11 +263,11 @@ static dsm_status hold(repair *self) {
   return dsm_array_write_begin(self->call, &self->old, &self->block);
 }
 
-/* The array under its new number, filled and compared; the tiles are held until it is meant. */
+/* Fills and compares the array under its new number. The tiles stay held until it is published. */
 static dsm_status replace(repair *self) {
   if (self->fresh) {
     DSM_TRY(make_files(self));
-    fill(self, self->fresh); /* the others may still tell what this one does not */
+    fill(self, self->fresh); /* the other copies may still have blocks that the source lacks */
   }
   if (!self->fresh && dsm_array_words_valid(&self->old)) return DSM_OK;
   DSM_TRY(hold(self));
@@ -309,7 +309,7 @@ dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
   if (status == DSM_NO_REPLICAS) dsm_array_note_lost(call->space, entry, number);
   if (status == DSM_OK) dsm_array_note_repaired(call->space, done->copies);
   dsm_fault fault = call->fault;
-  /* Patient: what is not completed keeps others off the array until this process ends. */
+  /* Keep trying, because an incomplete entry blocks others until this process exits. */
   while (dsm_array_complete(call, entry) == DSM_LOCK_TIMEOUT && running(call->space)) continue;
   call->fault = fault;
   dsm_array_cancel(&self.old, &self.block);

@@ -9,7 +9,7 @@
  *                                       backup
  *   only the primary's header corrupt   rewritten in place; the primary's other words show that the
  *                                       rest is intact
- *   stamps of single tiles corrupt      rewritten in place
+ *   sequence of one tile corrupt        rewritten in place
  *   all copies lost                     DSM_NO_REPLICAS until the array is given up
  *
  * A corrupt file is never used again. The array gets a new number. Under it, lost copies are new
@@ -22,38 +22,38 @@
 
 #include "array.h"
 
-/* Who repairs is the directory's worker (array_directory.h), so there is one at a time.
+/* The repairing process is the directory's worker (array_directory.h), so repairs are serialized.
  *
- *   reserve   the next number                     killed: the next finder throws its files away
- *   doubt     a lost primary gets its own magic   killed: nothing is begun or published there
- *   make      new files, filled while writers go on; links for sound ones
- *   hold      all tiles, where the primary's words can be read
- *   catch up  what changed since; compare
- *   publish   one store                           killed before: as it was; after: completed by
- * others complete    the old names go
+ *   reserve   issue the next number. After a kill, the next lookup discards its files
+ *   doubt     give a lost primary the untrusted magic. No block starts or publishes there
+ *   create    fill new files while writers continue, and link the intact files
+ *   hold      lock all tiles, if the primary's words are readable
+ *   catch up  copy the changes made since, and compare
+ *   publish   one store. A kill before it publishes nothing; after it, others complete the repair
+ *   complete  unlink the old names
  *
- *   I  nothing is taken from a primary whose words were zeroed, and nothing of what is begun in it
- *      reaches a copy: its magic goes before anything is taken from a backup
- *   I  a number is published only after each of its copies was compared with what it was filled
- *      from
+ * I  nothing is copied from a primary whose words were zeroed. Its magic is changed before anything
+ *    is copied from a backup, so no write started in it reaches a copy
+ * I  a number is published only after each of its copies was compared with its source
  *
- * Blocks for open blocks at most call->wait_ms each; never for the dead. Killed anywhere: as above.
+ * Waits at most call->wait_ms for each open block, and never for a dead process. May be killed
+ * anywhere.
  */
 
 typedef struct dsm_array_repaired {
-  uint32_t copies; /* files that were replaced, headers that were written anew */
+  uint32_t copies; /* files replaced and headers rewritten */
   uint64_t bytes;  /* copied */
 } dsm_array_repaired;
 
-/* DSM_OK: it is sound, whatever had to be done. DSM_RETRY: it has another number by now.
- * DSM_LOCK_TIMEOUT with the process that holds a tile, repairs it already, or hides its files;
- * DSM_STORE_FULL; DSM_NO_REPLICAS. */
+/* DSM_OK means that the array is now intact. Returns DSM_RETRY if it now has another number.
+ * DSM_LOCK_TIMEOUT names a process that holds a tile, is already repairing the array, or denies
+ * access to its files. Can also fail with DSM_STORE_FULL or DSM_NO_REPLICAS. */
 dsm_status dsm_array_repair(dsm_call *call, uint32_t entry, uint64_t number,
                             dsm_array_repaired *done);
 
-/* Whether the stamps of all tiles verify, and their locks name sessions. */
+/* True if every tile's sequence number is valid and its lock holds a valid session number. */
 bool dsm_array_words_valid(const dsm_array *array);
-/* Whether so many copies of a number have their names and that size, by the kernel's word alone. */
+/* True if the files of `copies` copies exist with that size. Only file metadata is checked. */
 bool dsm_array_named(const dsm_space *space, uint64_t number, uint32_t copies, uint64_t bytes);
 
 #endif

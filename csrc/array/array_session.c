@@ -6,7 +6,8 @@
 #include "array_phase.h"
 
 #define SPIN_ROUNDS 400
-#define WRITERS_LET_PASS 1u /* who waits for a single one, maybe a stopped one, holds nobody up */
+/* A reader that waits for just one writer, maybe a stopped one, blocks no one. */
+#define WRITERS_LET_PASS 1u
 
 dsm_array_block dsm_array_block_make(const dsm_array *array, uint64_t low, uint64_t high) {
   dsm_array_block block = {.session = DSM_ARRAY_NO_SESSION, .low = low, .high = high, .first = 1};
@@ -56,7 +57,7 @@ static dsm_status claim(dsm_call *call, const dsm_array *array, dsm_array_block 
   return dsm_fail(call, DSM_TOO_MANY, "open blocks per array", -1, -1, DSM_ARRAY_SESSIONS, 0);
 }
 
-/* Whom we wait for, for the message. */
+/* Fails with a timeout that names the holder. */
 static dsm_status timed_out(dsm_call *call, const dsm_array *array, uint32_t holder,
                             const char *what, uint64_t tile) {
   dsm_os_process process;
@@ -77,15 +78,15 @@ static uint64_t deadline(const dsm_call *call) {
   return dsm_os_monotonic_ns() + (uint64_t)call->wait_ms * 1000000u;
 }
 
-/* Of so much time that is left, how long to sleep at once (I-4). */
+/* The length of one sleep, given the remaining time (I-4). */
 static uint32_t slice_us(uint64_t left_ns) {
   uint64_t left_us = left_ns / 1000 + 1;
   return left_us < DSM_LOCK_SLICE_MS * 1000 ? (uint32_t)left_us : DSM_LOCK_SLICE_MS * 1000;
 }
 
-/* Waits until the lock word is no longer `word`: a spin, then a sleep until the deadline. Deals
- * with a dead holder. DSM_OK: look again. A release wakes one sleeper, who wakes the next by its
- * own release if it `takes` the lock; otherwise it wakes them here. */
+/* Spins and then sleeps until the lock word differs from `word` or the deadline passes. Recovers a
+ * dead holder. DSM_OK means check again. A release wakes one sleeper. If that one `takes` the lock,
+ * its own release wakes the next. Otherwise it wakes the others here. */
 static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t tile, uint32_t word,
                              uint64_t until, bool takes) {
   dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
@@ -119,7 +120,8 @@ static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_ar
       DSM_TRY(await_tile(call, array, tile, word, until, true));
       continue;
     }
-    /* Who has slept cannot know whether others still do, so it keeps the mark for the release. */
+    /* A thread that slept cannot know if others still sleep, so it retains the flag for its
+     * release. */
     uint32_t mine = (block->session + 1) | awaited | (word & DSM_ARRAY_AWAITED);
     if (dsm_cas_acq_rel_u32(&words->lock, &word, mine)) break;
   }
@@ -141,8 +143,8 @@ static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_a
   return dsm_array_check_torn(call, array, block->first, block->last);
 }
 
-/* With the tiles held: whether anything may begin here. Who only holds others off needs no sound
- * primary. */
+/* With the tiles held, checks that the block may start. A block that only excludes others does not
+ * need a trusted primary. */
 static dsm_status check_meant(dsm_call *call, const dsm_array *array,
                               const dsm_array_block *block) {
   if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
@@ -151,7 +153,7 @@ static dsm_status check_meant(dsm_call *call, const dsm_array *array,
                   array->number, 0);
 }
 
-/* Readers that were here before our locks: they are waited for; later ones wait for us. */
+/* Waits for the readers that were announced before the tiles were locked. Later readers wait. */
 static dsm_status await_readers(dsm_call *call, const dsm_array *array,
                                 const dsm_array_block *block) {
   uint64_t until = deadline(call);
@@ -195,13 +197,13 @@ dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_arr
   return status;
 }
 
-/* DSM_OK if no tile is held by a writer, now that we are announced. */
+/* After the reader is announced, returns DSM_OK if no writer holds any of its tiles. */
 static dsm_status check_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block,
                               uint64_t until) {
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
     uint32_t word = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock);
     if ((word & ~DSM_ARRAY_AWAITED) == 0) continue;
-    /* Withdrawn first: the writer may be waiting for us. */
+    /* Withdraw first, because the writer may be waiting for this reader. */
     dsm_array_phase_set(array, block->session, DSM_ARRAY_CLAIMED);
     dsm_array_session_wake(array, block->session);
     uint64_t sequence = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->sequence);
@@ -213,8 +215,8 @@ static dsm_status check_tiles(dsm_call *call, const dsm_array *array, dsm_array_
   return DSM_OK;
 }
 
-/* Writers of different tiles may never leave all of them free at once. So the reader queues for
- * each as they do, and gives them back as soon as it is announced. */
+/* Writers of different tiles may never leave all of them free at once. The reader therefore locks
+ * each tile as they do, and unlocks them as soon as it is announced. */
 static dsm_status queue_for_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   for (; block->taken <= block->last - block->first; block->taken++)
     DSM_TRY(lock_tile(call, array, block, block->first + block->taken));

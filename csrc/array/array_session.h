@@ -17,23 +17,23 @@
 
 #include "array.h"
 
-/* What must hold, and who waits.
+/* Invariants and blocking.
  *
- *   I  only bytes in [low, high) of a session differ between primary and copies, and only by it
- *   I  writers hold tile locks; readers hold none: they announce themselves in their session, and a
- *      writer that has its locks waits for those announced before. New readers wait for the lock.
- *      One that meets writer after writer takes the locks too, until it is announced
- *   I  what stores to copies looks, with its tiles held, whether the array still has the number
- * that the mapping is of, and whether its primary is trusted; who replaces a copy holds all tiles
- *   I  recovery begins by making the session one's own, so a killed recoverer is recovered in turn
+ * I  the primary and its copies differ only in a session's [low, high), and only by its writes
+ * I  writers hold tile locks. Readers hold none, and announce themselves in their session instead.
+ *    A writer that has its locks waits for the readers announced earlier, and new readers wait for
+ *    the lock. A reader that meets a succession of writers takes the locks until it is announced
+ * I  before storing to copies, a session checks with its tiles held that the array still has the
+ *    mapped number and that its primary is trusted. Replacing a copy requires all tiles
+ * I  recovery first takes ownership of the session, so a killed recovery is itself recovered
  *
- * operation              blocks                                 may be killed
- * dsm_array_write_begin  tiles' locks, then readers; ≤ wait_ms  anywhere
- * dsm_array_read_begin   tiles' locks; ≤ wait_ms                anywhere
- * publish, restore, end  no                                     anywhere
+ *   operation              blocks                                  may be killed
+ *   dsm_array_write_begin  tiles' locks, then readers; ≤ wait_ms   anywhere
+ *   dsm_array_read_begin   tiles' locks; ≤ wait_ms                 anywhere
+ *   publish, restore, end  no                                      anywhere
  *
- * A begin that ends in DSM_LOCK_TIMEOUT keeps what it has, so that the caller may look at signals
- * and go on by calling again; dsm_array_cancel gives it up.
+ * A begin that returns DSM_LOCK_TIMEOUT retains its locks, so the caller can check for signals and
+ * continue by calling it again. dsm_array_cancel abandons it.
  */
 
 typedef enum dsm_array_phase {
@@ -53,30 +53,31 @@ typedef enum dsm_array_phase {
 /* One open block, in private memory. */
 typedef struct dsm_array_block {
   uint32_t session;
-  bool accepts_torn;    /* torn tiles are no error: the block repairs them */
-  bool holds;           /* keeps others away and writes nothing: CLAIMED, no image, then cancel */
-  uint64_t owner;       /* dsm_array_self when it was claimed */
+  bool accepts_torn;    /* torn tiles are allowed, because the block repairs them */
+  bool holds;           /* only excludes others: stays CLAIMED without an image, then cancels */
+  uint64_t owner;       /* dsm_array_self at the time of the claim */
   uint64_t first, last; /* tiles */
   uint64_t low, high;   /* bytes */
-  uint64_t taken;       /* tiles from `first` on that are held */
-  uint64_t awaited_sequence; /* of the tile that a reader waited for last */
-  uint32_t writers_met;      /* how often that was another */
+  uint64_t taken;       /* number of tiles held, starting at `first` */
+  uint64_t awaited_sequence; /* sequence number of the tile that a reader last waited for */
+  uint32_t writers_met;      /* how often that number changed */
 } dsm_array_block;
 
 /* A block over the bytes [low, high); an empty range takes no tile. */
 dsm_array_block dsm_array_block_make(const dsm_array *array, uint64_t low, uint64_t high);
 
-/* DSM_RETRY if the number is no longer meant; DSM_TORN with tile and pid in the fault;
- * DSM_STORE_FULL for the image; DSM_LOCK_TIMEOUT with the holder or reader. All but the last have
- * released everything. */
+/* Both return DSM_RETRY if the array has another number, DSM_TORN with the tile and pid in the
+ * fault, DSM_STORE_FULL if there is no space for the image, or DSM_LOCK_TIMEOUT with the holder or
+ * reader. Every failure except the last releases everything. */
 dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block);
 dsm_status dsm_array_read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block);
-/* Copies what changed to the backups and releases; *pages were copied. Torn tiles are whole.
- * DSM_CORRUPT: the primary was damaged under the block, and nothing of it was published. */
+/* Copies the changes to the backups, clears torn marks and releases the block. *pages is the number
+ * of pages copied. DSM_CORRUPT means that the primary was corrupted while the block was open, and
+ * nothing was published. */
 dsm_status dsm_array_write_publish(dsm_call *call, const dsm_array *array, dsm_array_block *block,
                                    uint64_t *pages);
-/* Brings the bytes back from the image and releases. DSM_TORN: there is none, and the tiles are
- * torn; DSM_CORRUPT: as for publish. */
+/* Restores the bytes from the undo image and releases the block. Without an image, marks the tiles
+ * as torn and returns DSM_TORN. DSM_CORRUPT has the same meaning as for publishing. */
 dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array, dsm_array_block *block);
 /* Ends a reading block, or a begin that has not succeeded. */
 void dsm_array_cancel(const dsm_array *array, dsm_array_block *block);
@@ -84,17 +85,18 @@ void dsm_array_cancel(const dsm_array *array, dsm_array_block *block);
 /* Copies the whole primary to the backups, for an array that is not yet published. */
 void dsm_array_replicate(const dsm_array *array);
 
-/* Finishes or undoes the session if its owner is dead. DSM_CORRUPT if its words do not verify;
- * DSM_RETRY if the array has another number by now. */
+/* Completes or undoes the session if its owner is dead. Returns DSM_CORRUPT if its words are
+ * invalid, or DSM_RETRY if the array now has another number. */
 dsm_status dsm_array_replay(dsm_call *call, const dsm_array *array, uint32_t session);
-/* The same for all sessions. */
+/* Calls dsm_array_replay for all sessions. */
 dsm_status dsm_array_replay_all(dsm_call *call, const dsm_array *array);
-/* Every array of the cluster, for the retirement of a participant: entries, then sessions. */
+/* Recovers the directory entries and then the sessions of all arrays, when a participant is
+ * retired. */
 dsm_status dsm_array_release_dead(dsm_call *call);
 
-/* Phase of a session's state word; DSM_ARRAY_PHASES if it does not verify. */
+/* Returns the session's phase, or DSM_ARRAY_PHASES if its state word is corrupt. */
 dsm_array_phase dsm_array_phase_read(const dsm_array *array, uint32_t session, uint64_t *state);
-/* Sessions to look at. */
+/* The number of sessions that may be in use. */
 uint32_t dsm_array_sessions(const dsm_array *array);
 
 #endif

@@ -9,7 +9,7 @@
 #include <immintrin.h>
 
 #define DIFF_BLOCK_BYTES 256u
-/* Two streams are read in step; asking for a line this far ahead keeps both running. */
+/* Two streams are read together. Prefetching this far ahead keeps both supplied. */
 #define DIFF_AHEAD_BYTES 1024u
 
 __attribute__((target("avx2"))) static bool differs_by_avx2(const uint8_t *left,
@@ -31,7 +31,7 @@ __attribute__((target("avx2"))) static bool differs_by_avx2(const uint8_t *left,
 }
 #endif
 
-/* Of a whole page, or of the part at an end of the range. */
+/* Compares a whole page, or a partial page at either end of the range. */
 static bool differs(const uint8_t *left, const uint8_t *right, uint64_t bytes) {
 #if defined(__x86_64__) && !defined(DSM_COPY_ATOMIC)
   if (bytes == DSM_PAGE_BYTES && __builtin_cpu_supports("avx2"))

@@ -45,8 +45,8 @@ static inline int dsm_copy_compare(const void *shared, const void *other, size_t
   return 0;
 }
 #else
-/* Never `rep movsb` by hand: where the target lies 1 to 31 bytes past the source, modulo 4,096,
- * some processors do it at a 17th of their speed. The C library knows where it is fast. */
+/* Do not replace memcpy with `rep movsb`. If the target is 1 to 31 bytes past the source, modulo
+ * 4,096, some CPUs run that instruction 17 times slower. The C library knows when it is fast. */
 static inline void dsm_copy_out(void *target, const void *shared, size_t bytes) {
   memcpy(target, shared, bytes);
 }
@@ -55,12 +55,12 @@ static inline void dsm_copy_in(void *shared, const void *source, size_t bytes) {
   memcpy(shared, source, bytes);
 }
 
-/* From shared memory to shared memory. */
+/* Copies from shared memory to shared memory. */
 static inline void dsm_copy_across(void *shared, const void *other, size_t bytes) {
   memcpy(shared, other, bytes);
 }
 
-/* Keys are mostly 8 to 16 bytes long: two words that overlap, and no call. */
+/* Most keys have 8 to 16 bytes. Those are compared as two overlapping words, without a call. */
 static inline int dsm_copy_compare(const void *shared, const void *other, size_t bytes) {
   if (bytes < 8 || bytes > 16) return memcmp(shared, other, bytes);
   uint64_t mine[2], theirs[2];

@@ -30,7 +30,7 @@ enum { STRIPE_BYTES = 64, BLOCK_STRIPES = 16, SECRET_BYTES = 192, MIDDLE_BYTES_M
 typedef void consume_function(uint64_t sums[8], const unsigned char *bytes, size_t length,
                               const unsigned char *secret);
 
-/* One stripe against 64 bytes of the secret: what the vector loops do, eight lanes one by one. */
+/* Mixes one stripe with 64 bytes of the secret. This is the scalar form of the vector loops. */
 static void consume_stripe(uint64_t sums[8], const unsigned char *bytes,
                            const unsigned char *secret) {
   for (int i = 0; i < 8; i++) {

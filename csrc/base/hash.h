@@ -59,7 +59,7 @@ static inline uint64_t dsm__hash_rotate(uint64_t value, unsigned bits) {
   return value << bits | value >> (64 - bits);
 }
 
-/* The two halves of the product, one over the other. */
+/* XORs the two halves of the 128-bit product. */
 static inline uint64_t dsm_hash_fold(uint64_t left, uint64_t right) {
   __extension__ unsigned __int128 product = (unsigned __int128)left * right;
   return (uint64_t)product ^ (uint64_t)(product >> 64);
@@ -108,7 +108,7 @@ static inline uint64_t dsm__hash64_0to3(const unsigned char *bytes, size_t lengt
   return dsm__hash_avalanche_short((flip + seed) ^ combined);
 }
 
-/* Two words of input against two words of the secret, the first of them at secret_word. */
+/* Mixes two input words with two words of the secret, starting at secret_word. */
 static inline uint64_t dsm__hash_mix(const unsigned char *bytes, size_t secret_word,
                                      uint64_t seed) {
   const uint64_t *secret = dsm__hash_secret + secret_word;

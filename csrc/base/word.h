@@ -19,7 +19,7 @@
 #define DSM_LINK_VALUE_BITS 56
 #define DSM_LINK_VALUE_MASK ((1ull << DSM_LINK_VALUE_BITS) - 1)
 
-/* Odd, and without a run of zero bits long enough for a single flipped bit to keep the check. */
+/* The factor is odd and has no long run of zero bits, so a single bit flip changes the check. */
 #define DSM_SEAL_FACTOR 0x9E3779B97F4A7C15ull
 
 static inline uint64_t dsm__seal_mix(uint64_t value, uint64_t salt) {
@@ -31,7 +31,7 @@ static inline uint64_t dsm_seal(uint64_t value, uint64_t salt) {
   return value | (dsm__seal_mix(value, salt) & ~DSM_SEAL_VALUE_MASK);
 }
 
-/* Returns the value of a sealed word; *ok is false, and the value 0, if the check does not hold. */
+/* Returns the value of a sealed word. If the check fails, returns 0 and sets *ok to false. */
 static inline uint64_t dsm_unseal(uint64_t word, uint64_t salt, bool *ok) {
   uint64_t value = word & DSM_SEAL_VALUE_MASK;
   *ok = dsm_seal(value, salt) == word;

@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 #include "../object/fast_read.h"
 
-#define INTENT_LINES 4u /* that an insertion or a deletion fills */
+#define INTENT_LINES 4u /* lines that an insertion or a deletion fills */
 #define FETCHED_OBJECT_LINES 8u
 #define HOLDER_TICKS 8u /* between two checks of whether an entry's holders are alive */
 
@@ -124,7 +124,7 @@ void dsm_access_fetch_object(const dsm_space *space, const dsm_cache *cache, uin
   const uint8_t *base = space->nodes[read.node].base;
   dsm_fetch_for_write(dsm_space_region_count(space, cache->region, read.stripe));
   if (!exists) {
-    /* The slots on the key's way are verified against their objects, and a slab must have room. */
+    /* Slots on the probe path are verified against their objects, and the put needs a slab. */
     uint32_t at = dsm_slot_home(hash, read.table.capacity);
     for (unsigned step = 0; step < FETCHED_OBJECT_LINES; step++) {
       uint64_t slot = dsm_load_relaxed_u64(&read.table.slots[at]);

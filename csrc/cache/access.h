@@ -13,10 +13,10 @@ typedef struct dsm_access {
   dsm_putting put;
   bool is_entry;   /* the key has an object, and it is a well-formed entry */
   dsm_entry entry; /* borrows the object's bytes */
-  uint32_t ticket; /* of the entry; 0 if it has none that names its key */
+  uint32_t ticket; /* the entry's ticket; 0 if no ticket names its key */
 } dsm_access;
 
-/* Takes the stripe of the hash. The caller sets the key before dsm_access_find. */
+/* Locks the stripe of the hash. The caller sets the key before dsm_access_find. */
 dsm_status dsm_access_begin(dsm_access *self, dsm_call *call, dsm_cache *cache, uint64_t hash);
 void dsm_access_end(dsm_access *self);
 /* Finds and verifies the key's entry. After DSM_CORRUPT, call dsm_access_repair and try again. */
@@ -27,7 +27,7 @@ bool dsm_access_repair(dsm_access *self);
  * DSM_TICKET_RESERVED. The caller frees or reuses the ticket. */
 dsm_status dsm_access_delete(dsm_access *self, uint64_t mark);
 
-/* The ticket that an entry with this trailer and so many value bytes needs. */
+/* The ticket placement for an entry with this trailer and value size. */
 dsm_placement dsm_access_placement(const dsm_access *self, const dsm_trailer_shm *trailer,
                                    uint64_t value_bytes);
 /* Sets the time at which sweeps check the ticket of a clean entry. */

@@ -3,7 +3,7 @@
  *   value | holders (24 bytes each) | previous version (8 bytes, only if RESAVED) | trailer
  *
  * Checksums, replicas, moves, repairs and checkpoints treat all of it as the object's value, so an
- * entry changes atomically. The trailer tells whether the entry has expired without decoding it.
+ * entry changes atomically. The trailer shows whether the entry has expired without decoding it.
  */
 #ifndef DSM_CACHE_ENTRY_H
 #define DSM_CACHE_ENTRY_H
@@ -35,9 +35,9 @@ typedef struct dsm_trailer_shm {
 _Static_assert(sizeof(dsm_trailer_shm) == 24, "the trailer is part of the checkpoint format");
 
 typedef enum dsm_holder_purpose {
-  DSM_HOLDER_LOAD,   /* it loads the value */
-  DSM_HOLDER_STORE,  /* it writes the value through to the backing store */
-  DSM_HOLDER_CHANGE, /* it changes the backing store by other means */
+  DSM_HOLDER_LOAD,   /* the holder loads the value */
+  DSM_HOLDER_STORE,  /* the holder writes the value through to the backing store */
+  DSM_HOLDER_CHANGE, /* the holder changes the backing store by other means */
 } dsm_holder_purpose;
 
 /* A call that is about to change the entry. It counts only while its process is alive. */

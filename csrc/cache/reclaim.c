@@ -5,10 +5,10 @@
 #include "../mem/arena.h"
 #include "access.h"
 
-#define BUSY_MAX 4u                 /* victims whose stripe is skipped before one is waited for */
-#define EVICTIONS_UNWAITED 256u     /* by a call that must not wait */
+#define BUSY_MAX 4u                 /* victims with a busy stripe to skip before waiting for one */
+#define EVICTIONS_UNWAITED 256u     /* limit for a call that must not wait */
 #define REST_TICKS 450u             /* a minute: the longest time between two sweeps */
-#define TICKETS_PER_TICK (1u << 17) /* that background sweeps check */
+#define TICKETS_PER_TICK (1u << 17) /* rate of background sweeps */
 #define SMALL_OBJECT_BYTES (64u << 10)
 
 typedef enum purpose { EVICT, EXPIRE, SETTLE } purpose;

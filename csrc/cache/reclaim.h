@@ -11,15 +11,15 @@
 #include "entry.h"
 #include "tickets.h"
 
-/* Evicts until `needed` more weight fits the bound. The entry with the hash `keep` stays.
- * *spare: the last victim's ticket, which the caller places or frees.
- * DSM_NOT_FOUND: only dirty or held entries are left. DSM_LOCK_TIMEOUT: call again. */
+/* Evicts until `needed` more weight fits the bound. The entry with the hash `keep` is not evicted.
+ * *spare is the last victim's ticket, which the caller must place or free. Returns DSM_NOT_FOUND if
+ * only dirty or held entries are left. On DSM_LOCK_TIMEOUT, call again. */
 dsm_status dsm_cache_evict_for(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
                                uint32_t *spare);
 /* Evicts until the cache is within its bound, as far as it can. DSM_LOCK_TIMEOUT: call again. */
 dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache);
-/* For a full store: evicts up to `count` entries of the largest cache that yields, to make room for
- * an object of `bytes`. DSM_NOT_FOUND: eviction cannot help. */
+/* For a full store: evicts up to `count` entries of the largest cache with DSM_CACHE_YIELDS, to
+ * free space for an object of `bytes`. Returns DSM_NOT_FOUND if eviction cannot help. */
 dsm_status dsm_caches_yield(dsm_call *call, uint64_t bytes, uint32_t count, uint64_t keep);
 
 /* Checks the next `count` tickets, and deletes entries that have expired or whose holders are dead.

@@ -439,8 +439,8 @@ static inline uint32_t reads_of(const dsm_ticket_shm *ticket) {
   return dsm_load_relaxed_u32(&ticket->usage) & 0xFFFF;
 }
 
-/* Turns SMALL past its oldest ticket and the unread ones that follow it, which become this
- * process's next victims. Their tickets are then where those of new keys belong. */
+/* Rotates SMALL past its oldest ticket and the unread ones that follow it, which become this
+ * process's next victims. Their tickets are then at the position where new keys belong. */
 static void turn_small(const locked *self, bool batches) {
   uint32_t tickets[DSM_VICTIM_BATCH], count = 0;
   uint32_t most = count_of(self, DSM_QUEUE_SMALL) / BATCH_SHARE;
@@ -485,7 +485,8 @@ static uint32_t choose(const locked *self, uint32_t refusals, bool batches, bool
       if (*from_small && !refusals) {
         turn_small(self, batches);
       } else {
-        dsm_store_relaxed_u32(&ticket->due, 0); /* so that a sweep finds it if we are killed */
+        /* So that a sweep finds it if this process is killed. */
+        dsm_store_relaxed_u32(&ticket->due, 0);
         move(self, DSM_QUEUE_VICTIMS, number);
       }
       return number;
@@ -515,7 +516,8 @@ static bool take_from_batch(const dsm_space *space, dsm_cache *cache, dsm_victim
   locked unlocked = {space, cache, dsm_cache_record(space, cache)};
   uint32_t left = dsm_load_relaxed_u32(&cache->batch_left);
   if (!left || !small_is_due(&unlocked)) return false;
-  /* If others have turned SMALL much further, new keys in these places would leave too soon. */
+  /* If others have rotated SMALL much further, new keys in these positions would be evicted too
+   * soon. */
   uint32_t turned =
       dsm_load_relaxed_u32(&unlocked.record->turns) - dsm_load_relaxed_u32(&cache->batch_turns);
   if (turned > count_of(&unlocked, DSM_QUEUE_SMALL) / STALE_SHARE) {

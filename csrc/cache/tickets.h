@@ -36,7 +36,7 @@ typedef enum dsm_queue {
   DSM_QUEUE_FREE,
   DSM_QUEUE_DIRTY,   /* in order of the first unsaved change; `due` is its time in ms */
   DSM_QUEUE_RETRY,   /* dirty, and saving has failed; `due` is the next attempt in ms */
-  DSM_QUEUE_LOADING, /* entries without a value, which weigh nothing */
+  DSM_QUEUE_LOADING, /* entries without a value; their weight is 0 */
   DSM_QUEUE_SMALL,
   DSM_QUEUE_MAIN,
   DSM_QUEUE_VICTIMS, /* chosen for eviction, so that two processes choose different ones */
@@ -68,32 +68,32 @@ typedef struct dsm_cache_shm {
   dsm_atomic_u32 listened;          /* 1: a process has asked for the cache's messages */
   dsm_atomic_u32 ghosts;            /* size of the ghost table */
   dsm_atomic_u32 earliest;          /* no ticket is due before this tick */
-  dsm_atomic_u32 earliest_seen;     /* the same, as far as the running sweep has come */
+  dsm_atomic_u32 earliest_seen;     /* the running sweep's partial value of `earliest` */
   _Alignas(64) dsm_atomic_u64 high; /* sealed: tickets below this number exist */
   dsm_atomic_u32 sweep_cursor;
   dsm_atomic_u32 swept_at; /* tick at which the latest sweep ended */
   _Alignas(64) dsm_lock_shm lock;
-  dsm_atomic_u32 turns; /* tickets that SMALL has been turned past; it wraps */
+  dsm_atomic_u32 turns; /* wrapping count of the tickets that SMALL has rotated past */
   uint32_t reserved[3]; /* so that the queues of an evicting put share one line */
   dsm_queue_shm queues[DSM_QUEUE_COUNT];
-  dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* sealed first page of each; 0: not allocated */
+  dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* sealed first page of each chunk; 0: not allocated */
 } dsm_cache_shm;
 _Static_assert(offsetof(dsm_cache_shm, queues[DSM_QUEUE_LOADING]) == 256, "a line of four queues");
 _Static_assert(sizeof(dsm_cache_shm) <= DSM_PAGE_BYTES, "a cache's record fits one page");
 
 /* One cache in this process. Threads may share it. */
 typedef struct dsm_cache {
-  uint64_t page; /* of its record */
+  uint64_t page; /* page of the cache's record */
   uint32_t region, replicas;
   int64_t shift;          /* nanoseconds by which the monotonic clock is ahead of the cache clock */
   dsm_atomic_u32 inserts; /* counts new keys, to pace the sweep */
-  dsm_atomic_u32 high;    /* tickets below this number lie in verified chunks */
+  dsm_atomic_u32 high;    /* tickets below this number are in verified chunks */
   dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* offsets in the control segment */
   /* Victims that were chosen together, as hints: ticket << 32 | low half of the key's hash. */
   dsm_atomic_u64 batch[DSM_VICTIM_BATCH];
   dsm_atomic_u32 batch_left;
   dsm_atomic_u32 batch_turns; /* the record's `turns` when they were chosen */
-  dsm_atomic_u32 batch_size;  /* grows while batches are used up in time */
+  dsm_atomic_u32 batch_size;  /* grows while batches are consumed in time */
 } dsm_cache;
 
 typedef struct dsm_bound {
@@ -212,15 +212,15 @@ dsm_status dsm_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, ui
 /* Opens the record at a page of the directory. Returns false if it is corrupt. */
 bool dsm_cache_open_page(const dsm_space *space, uint64_t page, dsm_cache *out);
 void dsm_cache_set_traits(const dsm_space *space, const dsm_cache *cache, uint32_t traits);
-/* Sets the bound and weighs all tickets by it. Evicts nothing. */
+/* Sets the bound and recomputes all tickets' weights. Evicts nothing. */
 dsm_status dsm_cache_set_bound(dsm_call *call, dsm_cache *cache, dsm_bound bound);
 /* The sum of all weights. Exact only under the cache's lock. */
 uint64_t dsm_cache_weight(const dsm_space *space, const dsm_cache *cache);
 
-/* Has sweeps check a ticket from that tick on. */
+/* Schedules a sweep no later than `tick`, when a ticket becomes due. */
 void dsm_cache_note_due(const dsm_space *space, const dsm_cache *cache, uint32_t tick);
 
-/* What an entry needs of its ticket. */
+/* The ticket state that an entry needs. */
 typedef struct dsm_placement {
   uint32_t ticket; /* 0: allocate one, whose number is stored here */
   uint64_t hash, bytes;
@@ -232,8 +232,8 @@ typedef struct dsm_placement {
   uint32_t backlog_ms; /* out: age of the oldest ticket in DIRTY, if this one joined it */
 } dsm_placement;
 
-/* Gives a ticket its queue and weight. The caller holds the key's stripe lock.
- * DSM_RETRY: the bound would be exceeded. DSM_STORE_FULL, DSM_LOCK_TIMEOUT. */
+/* Assigns a ticket's queue and weight. The caller holds the key's stripe lock. Returns DSM_RETRY if
+ * the bound would be exceeded. Can also fail with DSM_STORE_FULL or DSM_LOCK_TIMEOUT. */
 dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *placement);
 /* Frees a ticket that names no key. If the cache's lock is busy, a later sweep frees it. */
 void dsm_ticket_free(dsm_space *space, dsm_cache *cache, uint32_t number);
@@ -243,7 +243,7 @@ typedef struct dsm_victim {
   uint64_t hash;
   bool from_small;
   bool fits;     /* no victim is needed */
-  bool suffices; /* evicting this one makes enough room */
+  bool suffices; /* evicting this victim frees enough space */
 } dsm_victim;
 
 #define DSM_ANY_VICTIM UINT64_MAX

@@ -1,4 +1,4 @@
-/* The operations on one entry, and the loop that makes room for them. */
+/* The operations on one entry, and the loop that frees space for them. */
 #include "write.h"
 
 #include "../base/crash.h"
@@ -6,7 +6,7 @@
 #include "access.h"
 #include "reclaim.h"
 
-#define SWEEP_EVERY 16u   /* new keys */
+#define SWEEP_EVERY 16u   /* new keys between two sweeps */
 #define SWEEP_TICKETS 64u /* four per new key, so that expiry keeps up with any write rate */
 #define YIELD_BATCH_MAX 64u
 
@@ -14,8 +14,8 @@ typedef struct writer {
   dsm_access access;
   dsm_cache_request *request;
   uint32_t spare;  /* a ticket to reuse or free */
-  uint64_t needed; /* after DSM_RETRY: the weight to make room for */
-  uint64_t bytes;  /* of the value that was to be stored */
+  uint64_t needed; /* after DSM_RETRY: the weight to free */
+  uint64_t bytes;  /* size of the value to store */
   bool overdraw, inserted;
 } writer;
 
@@ -282,7 +282,7 @@ static dsm_status attempt(writer *self, dsm_call *call, dsm_cache *cache, const 
   return status;
 }
 
-/* The weight that the request probably needs room for, or 0. Guessing before the stripe is locked
+/* The weight that the request probably needs to free, or 0. Guessing before the stripe is locked
  * saves an evicting put from locking it twice. */
 static uint64_t guess_needed(const dsm_space *space, const dsm_cache *cache, const dsm_key *key,
                              const dsm_cache_request *request) {

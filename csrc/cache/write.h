@@ -1,6 +1,6 @@
 /* Changing one entry of a cache. Each change is one intent of the key's stripe (object/write.h).
  *
- * A change that needs room evicts first, with its own stripe unlocked. Eviction and the change are
+ * A change that needs space evicts first, with its own stripe unlocked. Eviction and the change are
  * separate steps, so a killed or refused change may have evicted entries. The bound holds at every
  * instant, unless only dirty or held entries are left to evict.
  */
@@ -21,7 +21,7 @@ typedef enum dsm_cache_operation {
   DSM_CACHE_ADOPT,          /* as AMEND for a restored object, which keeps its version */
   DSM_CACHE_MARK_SAVED,     /* clears DIRTY */
   DSM_CACHE_POSTPONE,       /* moves a dirty entry to the retry queue, due in `delta` ms */
-  DSM_CACHE_REINDEX,        /* gives the entry a ticket if corruption has taken it */
+  DSM_CACHE_REINDEX,        /* replaces a ticket that was lost to corruption */
   DSM_CACHE_DELETE,
 } dsm_cache_operation;
 
@@ -30,22 +30,24 @@ typedef enum dsm_cache_operation {
 typedef struct dsm_cache_request {
   dsm_cache_operation operation;
   uint64_t if_version; /* DSM_ANY_VERSION, or the object's version; 0: it has none */
-  dsm_part *parts;     /* of the value, with room for DSM_CACHE_EXTRA_PARTS more */
+  dsm_part *parts;     /* the value's parts, with space for DSM_CACHE_EXTRA_PARTS more */
   uint32_t part_count;
   uint64_t length;         /* sum of the parts; without parts, only a hint */
   dsm_trailer_shm trailer; /* without the ticket */
   const dsm_holder_shm *holders;
   int64_t delta;
   int64_t now;         /* on the cache clock, for operations that check expiry */
-  bool fills;          /* hint: the put replaces a placeholder, so it will need room */
-  uint64_t version;    /* out: new, or present after a conflict; 0: the value exceeds the bound */
+  bool fills;          /* hint: the put replaces a placeholder, so it will need space */
+  uint64_t version;    /* out: the new or conflicting version; 0: the value exceeds the bound */
   int64_t counter;     /* out */
   uint32_t backlog_ms; /* out: see dsm_placement */
 } dsm_cache_request;
 
-/* DSM_WRONG_TYPE: the entry has holders or is no 64-bit counter, so that the caller must decide.
- * DSM_OVERFLOW, DSM_VERSION_CONFLICT, DSM_NOT_FOUND. DSM_STORE_FULL: eviction could not make room.
- * DSM_LOCK_TIMEOUT: the entry is unchanged; call again. */
+/* Besides DSM_OVERFLOW, DSM_VERSION_CONFLICT and DSM_NOT_FOUND, the errors are:
+ *   DSM_WRONG_TYPE    the entry has holders or is not a 64-bit counter; the caller must handle it
+ *   DSM_STORE_FULL    eviction could not free enough space
+ *   DSM_LOCK_TIMEOUT  the entry is unchanged; call again
+ */
 dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
                            dsm_cache_request *request);
 

@@ -18,14 +18,14 @@
 #include "../base/status.h"
 
 #define DSM_FRAME_MAGIC 0x454D415246004D53ull /* "SM\0FRAME" */
-#define DSM_FRAME_BYTES_MAX (256u << 10)      /* of a payload */
+#define DSM_FRAME_BYTES_MAX (256u << 10)      /* maximum payload size */
 #define DSM_FRAME_ALIGN 64u
 
 typedef enum dsm_frame_kind {
-  DSM_FRAME_BEGIN = 1,   /* text: what was saved, and how to make a cluster like it */
+  DSM_FRAME_BEGIN = 1,   /* text: the contents and the cluster's settings */
   DSM_FRAME_REGIONS = 2, /* text: the regions in order */
   DSM_FRAME_OBJECTS = 3, /* records of one stripe */
-  DSM_FRAME_VALUE = 4,   /* part of one large value: its record, and bytes from `detail[0]` on */
+  DSM_FRAME_VALUE = 4,   /* part of a large value: its record, then bytes from offset `detail[0]` */
   DSM_FRAME_LIVE = 5,    /* version and key hash of each object of one stripe */
   DSM_FRAME_ARRAY = 6,   /* text: an array's geometry */
   DSM_FRAME_TILE = 7,    /* bytes of an array's elements */
@@ -35,18 +35,18 @@ typedef enum dsm_frame_kind {
 } dsm_frame_kind;
 
 typedef struct dsm_frame {
-  uint64_t check; /* over everything below and the padded payload */
+  uint64_t check; /* checksum of the following fields and the padded payload */
   uint64_t magic;
-  uint64_t file;    /* random number of the file */
-  uint64_t offset;  /* of this frame in it */
+  uint64_t file;    /* the file's random number */
+  uint64_t offset;  /* this frame's offset in the file */
   uint32_t kind;    /* dsm_frame_kind */
-  uint32_t bytes;   /* of the payload, without padding */
+  uint32_t bytes;   /* payload length, without padding */
   uint64_t subject; /* stripe or array */
   uint64_t detail[2];
 } dsm_frame;
 _Static_assert(sizeof(dsm_frame) == DSM_FRAME_ALIGN, "the payload begins a line");
 
-/* One object, as it stands in a payload: this, the key padded to 8, the value padded to 8. */
+/* An object's header in a payload. The key and the value follow, each padded to 8 bytes. */
 typedef struct dsm_record {
   uint64_t version, value_bytes;
   uint32_t key_bytes;
@@ -68,25 +68,25 @@ static inline uint64_t dsm_frame_bytes_padded(uint64_t payload_bytes) {
   return sizeof(dsm_frame) + ((payload_bytes + DSM_FRAME_ALIGN - 1) & ~(DSM_FRAME_ALIGN - 1ull));
 }
 
-/* A buffer of whole frames. `written`: bytes of the file before the buffer's first. */
+/* A buffer of complete frames. `written` is the file offset of the buffer's first byte. */
 typedef struct dsm_frames {
   uint8_t *bytes;
   uint64_t capacity, used, written, file;
 } dsm_frames;
 
-/* Where the next frame's payload goes; NULL if `payload_bytes` more do not fit the buffer. */
+/* Returns the address for the next frame's payload, or NULL if `payload_bytes` do not fit. */
 uint8_t *dsm_frame_payload(const dsm_frames *frames, uint64_t payload_bytes);
-/* Seals the frame whose payload was written there. `head` has kind, bytes, subject and detail. */
+/* Seals the frame whose payload was just written. `head` gives kind, bytes, subject and detail. */
 void dsm_frame_seal(dsm_frames *frames, const dsm_frame *head);
 
-/* Reads the header of a frame at an offset of a file. DSM_CORRUPT if it cannot be one. `file` is
- * the file's number, 0 for its first frame. */
+/* Reads the header of the frame at a file offset. Returns DSM_CORRUPT if it is invalid. `file` is
+ * the file's number, or 0 for the first frame. */
 dsm_status dsm_frame_head(const void *bytes, uint64_t offset, uint64_t file, dsm_frame *out);
-/* True if header and padded payload, which lie together, are as they were sealed. */
+/* True if the contiguous header and padded payload match their checksum. */
 bool dsm_frame_valid(const void *bytes, const dsm_frame *head);
 
-/* Takes the next record off a payload, whose first *at bytes were taken. False at the end or, with
- * *at beyond it, if the bytes hold no whole record. `value` may be cut (a VALUE frame's). */
+/* Parses the record at offset *at of a payload. Returns false at the end. Also returns false, with
+ * *at beyond the end, if the record is incomplete. In a VALUE frame, `value` may be partial. */
 bool dsm_record_next(const uint8_t *payload, uint64_t bytes, bool complete, uint64_t *at,
                      dsm_record *record, const uint8_t **key, const uint8_t **value);
 

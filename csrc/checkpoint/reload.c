@@ -25,7 +25,8 @@ static bool marked(const dsm_reload *reload, const dsm_record *record, uint64_t 
 static dsm_status put_lost(dsm_call *call, dsm_reload *reload, const dsm_key *key,
                            const dsm_value *value) {
   bool stored;
-  if (value->codec == DSM_CODEC_LOST) return DSM_OK; /* it was lost then already */
+  /* Already lost when the checkpoint was taken. */
+  if (value->codec == DSM_CODEC_LOST) return DSM_OK;
   DSM_TRY(dsm_put_lost(call, key, value, reload->replicas[key->region], &stored));
   if (stored) dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(call->space)->objects_filled, 1);
   reload->objects += stored;

@@ -14,26 +14,26 @@
 #include "../object/write.h"
 #include "frame.h"
 
-#define DSM_RELOAD_SKIPPED UINT32_MAX /* in place of a region's copies: leave its objects out */
+#define DSM_RELOAD_SKIPPED UINT32_MAX /* in `replicas`: skip the region's objects */
 
 typedef struct dsm_reload {
   uint32_t stripe;
-  const uint32_t *replicas; /* of each region, DSM_REGIONS_MAX of them; 0: no such region */
-  const dsm_mark *marks;    /* sorted; what may be put back. NULL: everything */
+  const uint32_t *replicas; /* per region (DSM_REGIONS_MAX entries); 0: no such region */
+  const dsm_mark *marks;    /* sorted list of the objects to restore; NULL: all */
   uint64_t mark_count;
-  bool lost_only; /* into a cluster that lives, with new versions (dsm_put_lost); else a new one */
-  bool absent_only; /* into a cluster that lives, with new versions, wherever the key is absent */
-  uint64_t objects, value_bytes; /* out: put back so far */
+  bool lost_only;   /* live cluster: replace lost objects, with new versions (dsm_put_lost) */
+  bool absent_only; /* live cluster: fill in absent keys, with new versions */
+  uint64_t objects, value_bytes; /* out: restored so far */
 } dsm_reload;
 
 void dsm_marks_sort(dsm_mark *marks, uint64_t count);
-/* All records of an OBJECTS payload. */
+/* Restores all records of an OBJECTS payload. */
 dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
                               uint64_t bytes);
-/* One record whose key and whole value are at hand. */
+/* Restores one record, given its key and its complete value. */
 dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                              const uint8_t *key, const uint8_t *value);
-/* No version up to `gen` will be given to a key of the stripe any more. */
+/* Ensures that the stripe never again issues a version up to `gen`. */
 dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen);
 
 #endif

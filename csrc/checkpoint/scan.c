@@ -19,7 +19,7 @@ void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan,
                                 .large = {.pin = DSM_PIN_NONE}};
   dsm_call call = dsm_call_make((dsm_space *)(uintptr_t)space, 0);
   uint64_t regions;
-  if (dsm_region_count(&call, &regions) != DSM_OK) regions = 0; /* told when the scan begins */
+  if (dsm_region_count(&call, &regions) != DSM_OK) regions = 0; /* reported when the scan starts */
   for (uint32_t i = 0; i < regions; i++) scan->hidden[i] = !dsm_region_is_saved(space, i);
 }
 
@@ -31,7 +31,7 @@ void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan) {
   scan->marks = NULL;
 }
 
-/* Parts of the large value, while there is room. */
+/* Writes parts of the large value while the buffer has space. */
 static void write_value(dsm_space *space, dsm_checkpoint_scan *scan, dsm_frames *frames) {
   dsm_scan_value *large = &scan->large;
   uint64_t head = sizeof(dsm_record) + dsm_padded(large->record.key_bytes);
@@ -57,7 +57,7 @@ static void write_value(dsm_space *space, dsm_checkpoint_scan *scan, dsm_frames 
   DSM_CRASH_POINT("scan.value");
 }
 
-/* Reads what the snapshot knows of the stripe, whose lock is held, and where it lies. */
+/* Reads the stripe's snapshot state and its location. The stripe's lock is held. */
 static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route) {
   dsm_preimage_stripe saved_stripe;
   DSM_TRY(dsm_preimage_stripe_read(call, scan->number, scan->stripe, &saved_stripe));
@@ -80,7 +80,7 @@ static void begin_stripe(dsm_checkpoint_scan *scan) {
   scan->mark_count = scan->marks_done = 0;
 }
 
-/* One slice under the lock. *same: nothing of the stripe is to be written. */
+/* Scans one slice under the lock. Sets *same if the stripe is unchanged and needs no output. */
 static dsm_status hold(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *part, bool *same) {
   dsm_route route;
   DSM_TRY(dsm_scan_reserve_marks(call, scan));
@@ -96,8 +96,8 @@ static dsm_status hold(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *par
   return status;
 }
 
-/* Slices, each under the lock anew, as many as one frame takes; it is sealed after the lock was
- * dropped, also if a later slice did not get it: the scan has passed what is in there. */
+/* Fills one frame with slices, relocking for each. The frame is sealed after the unlock. It is
+ * sealed even if a later slice times out, because the scan has already passed its objects. */
 static dsm_status slices(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
   dsm_slice part;
   bool same = false;
@@ -113,7 +113,7 @@ static dsm_status slices(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *
   return status;
 }
 
-/* Objects that changes saved: nothing of theirs moves any more, so no lock. */
+/* Writes the pre-images. They no longer change, so no lock is needed. */
 static dsm_status write_saved(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
   dsm_slice part;
   DSM_TRY(dsm_scan_reserve_marks(call, scan));

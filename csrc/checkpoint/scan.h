@@ -21,17 +21,18 @@
 #include "snapshot_point.h"
 #include "frame.h"
 
-#define DSM_CHECKPOINT_SCAN_SLOTS 256u         /* looked at in one slice */
-#define DSM_CHECKPOINT_SCAN_BYTES (128u << 10) /* copied in one slice, but for the last object */
-#define DSM_CHECKPOINT_SCAN_BUFFER_MIN (512u << 10) /* a buffer must have, for one slice */
+#define DSM_CHECKPOINT_SCAN_SLOTS 256u /* slots visited per slice */
+/* Bytes copied per slice; the last object may exceed it. */
+#define DSM_CHECKPOINT_SCAN_BYTES (128u << 10)
+#define DSM_CHECKPOINT_SCAN_BUFFER_MIN (512u << 10) /* buffer space that one slice needs */
 
-/* A large value on its way: where it lies, and how much of it was written. */
+/* A large value that is being written: its location and the progress. */
 typedef struct dsm_scan_value {
   bool active;
-  uint32_t pin; /* ours, or DSM_PIN_NONE if the snapshot's */
+  uint32_t pin; /* the scan's pin, or DSM_PIN_NONE if the snapshot pins the value */
   unsigned node;
-  uint64_t slot;                  /* that names it, if the pin is ours */
-  const dsm_atomic_u64 *checksum; /* its checksum's word; NULL: it has none */
+  uint64_t slot;                  /* the value's slot, if the scan holds the pin */
+  const dsm_atomic_u64 *checksum; /* the value's checksum word; NULL if it has none */
   dsm_record record;
   uint64_t done;
   const uint8_t *value; /* in a pinned run */
@@ -39,12 +40,13 @@ typedef struct dsm_scan_value {
 } dsm_scan_value;
 
 typedef struct dsm_checkpoint_scan {
-  uint64_t number; /* of the snapshot */
+  uint64_t number; /* the snapshot's number */
   uint32_t stripe;
-  bool incremental, within;    /* within: a stripe has been begun */
-  const uint64_t *gens_before; /* of the checkpoint before, if incremental */
-  uint64_t *gens;              /* out: of every stripe at the snapshot */
-  uint64_t gen, after; /* of this stripe: at the snapshot; objects up to `after` are known */
+  bool incremental, within;    /* within: the scan of a stripe is in progress */
+  const uint64_t *gens_before; /* generations of the previous checkpoint, if incremental */
+  uint64_t *gens;              /* out: each stripe's generation at the snapshot point */
+  /* This stripe's generation at the snapshot; versions up to `after` are already saved. */
+  uint64_t gen, after;
   uint64_t table_word;
   uint32_t slot;
   bool scanned;   /* the stripe's slots are done */
@@ -56,14 +58,15 @@ typedef struct dsm_checkpoint_scan {
   dsm_scan_value large;
 } dsm_checkpoint_scan;
 
-/* `gens` has room for every stripe; `gens_before` is NULL for a full scan. */
+/* `gens` must have an entry for every stripe. `gens_before` is NULL for a full scan. */
 void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan, uint64_t number,
                               const uint64_t *gens_before, uint64_t *gens);
-/* Adds frames while there is room. *done: the last stripe is finished. DSM_LOCK_TIMEOUT: call
- * again. DSM_CORRUPT, DSM_OS without memory, DSM_TOO_MANY without a pin. */
+/* Adds frames while the buffer has space, and sets *done after the last stripe. On
+ * DSM_LOCK_TIMEOUT, call again. Also fails with DSM_CORRUPT, DSM_OS (no memory) or DSM_TOO_MANY (no
+ * free pin). */
 dsm_status dsm_checkpoint_scan_fill(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames,
                                     bool *done);
-/* Lets go of what a scan that was not finished has. */
+/* Releases the resources of an unfinished scan. */
 void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan);
 
 #endif

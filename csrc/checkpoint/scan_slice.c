@@ -8,12 +8,12 @@
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
 
-/* Slots lie side by side, objects anywhere: half of a cold object's time went into waiting for the
- * page walk to its first line. So the first lines of a whole group are asked for at once, which
- * lets their walks run together, and a few slots before its turn all of the object. */
+/* Slots are contiguous but objects are scattered, so page walks dominate the cost of a cold object.
+ * The first lines of a group of objects are therefore prefetched together, which overlaps their
+ * walks. Each whole object is prefetched a few slots before its turn. */
 #define AHEAD_GROUP 16u
 #define AHEAD_SLOTS 4u
-#define AHEAD_BYTES 2048u /* of one object; the processor itself sees where the rest is */
+#define AHEAD_BYTES 2048u /* per object; the hardware prefetcher handles the rest */
 
 dsm_status dsm_scan_reserve_marks(dsm_call *call, dsm_checkpoint_scan *scan) {
   if (!scan->incremental || scan->mark_capacity - scan->mark_count >= DSM_CHECKPOINT_SCAN_SLOTS)
@@ -48,7 +48,7 @@ void dsm_scan_put_head(uint8_t *target, const dsm_record *record, const uint8_t 
   dsm_copy_out(target + sizeof *record, key, record->key_bytes);
 }
 
-/* An object to be written, wherever it lies. */
+/* An object to write, either from a table or from the pre-images. */
 typedef struct source {
   dsm_header header;
   uint64_t key_hash;
@@ -77,7 +77,7 @@ static uint64_t record_bytes(const dsm_header *header) {
   return sizeof(dsm_record) + dsm_padded(header->key_bytes) + dsm_padded(header->value_bytes);
 }
 
-/* Copies it into the slice, where there is room. False if the copy does not verify. */
+/* Copies the object into the slice, which must have space. False if the copy fails its checksum. */
 static bool append(dsm_checkpoint_scan *scan, dsm_slice *slice, const source *object) {
   const dsm_header *header = &object->header;
   dsm_record record = record_of(header);
@@ -121,8 +121,8 @@ static source source_at(const dsm_space *space, unsigned node, uint64_t slot,
                   .checksum_word = dsm_object_value_hash(object)};
 }
 
-/* A sound copy of what a slot of the primary should name, from a backup: found by the slot's tag,
- * since the object that it names may be damaged in any way. */
+/* Finds a valid backup of the object that a slot of the primary should refer to. It searches by the
+ * slot's tag, because any part of the primary's object may be corrupt. */
 static dsm_status salvage(dsm_call *call, uint32_t stripe, const dsm_route *route, uint64_t slot,
                           uint64_t gen, unsigned *node, uint64_t *found) {
   dsm_fault fault = call->fault;
@@ -150,7 +150,7 @@ static void mark(dsm_checkpoint_scan *scan, uint64_t version, uint64_t key_hash)
   if (scan->incremental) scan->marks[scan->mark_count++] = (dsm_mark){version, key_hash};
 }
 
-/* Writes or pins one object. *full: there is no room, so it was left for the next slice. */
+/* Writes or pins one object. Sets *full if it does not fit and is left for the next slice. */
 static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *slice,
                                unsigned node, uint64_t slot, bool *full) {
   dsm_header header;
@@ -171,7 +171,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
     if (!append(scan, slice, &object))
       return dsm_fail(call, DSM_CORRUPT, what, (int)node, scan->stripe, slot, header.version);
   } else {
-    object.checksum = 0; /* the header now, the value once it is pinned and the lock dropped */
+    object.checksum = 0; /* verify the value later, once it is pinned and the lock released */
     if (!sound(&object, NULL))
       return dsm_fail(call, DSM_CORRUPT, what, (int)node, scan->stripe, slot, header.version);
     uint32_t pin = dsm_pin_claim(call->space, node, dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES);
@@ -205,7 +205,7 @@ static dsm_status find_table(dsm_call *call, dsm_checkpoint_scan *scan, const ds
   return status;
 }
 
-/* The object of a slot that comes up soon, NULL if there is none. */
+/* The object of an upcoming slot, or NULL. */
 static const dsm_object_shm *coming(const dsm_space *space, unsigned node, const dsm_table *table,
                                     uint32_t at) {
   if (at >= table->capacity) return NULL;
@@ -222,7 +222,7 @@ static void ask_for_group(const dsm_space *space, unsigned node, const dsm_table
   }
 }
 
-/* Its length is believed for nothing else: an address that is not there is no fault. */
+/* The unverified length is used only for prefetching, which cannot fault. */
 static void prefetch_object(const dsm_space *space, unsigned node, const dsm_table *table,
                             uint32_t at) {
   const dsm_object_shm *object = coming(space, node, table, at);
@@ -279,7 +279,7 @@ dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_r
   return DSM_OK;
 }
 
-/* The saved object as a source; false if it does not hang together. */
+/* Describes a pre-image as a source. False if it is inconsistent. */
 static bool saved_source(const dsm_space *space, const dsm_preimage_shm *saved, source *out) {
   dsm_header_decode(&out->header, saved->version, saved->shape, saved->binding);
   const dsm_header *header = &out->header;
@@ -331,7 +331,7 @@ dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sli
   return DSM_OK;
 }
 
-/* Whether the pinned value is what was put, as far as its checksum was filled in. */
+/* Whether the pinned value matches its checksum. True if that is not computed yet. */
 static bool value_holds(const dsm_scan_value *large) {
   const dsm_atomic_u64 *checksum = large->checksum;
   uint64_t expected = checksum ? dsm_load_acquire_u64(checksum) : 0;

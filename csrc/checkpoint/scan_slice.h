@@ -10,18 +10,18 @@ typedef struct dsm_slice {
   uint32_t objects;
 } dsm_slice;
 
-/* Room for the marks of one slice. DSM_OS. */
+/* Reserves space for the marks of one slice. Returns DSM_OS if there is no memory. */
 dsm_status dsm_scan_reserve_marks(dsm_call *call, dsm_checkpoint_scan *scan);
-/* DSM_USAGE if the buffer has no room for a slice: DSM_CHECKPOINT_SCAN_BUFFER_MIN was not kept. */
+/* Returns DSM_USAGE if the buffer has less than DSM_CHECKPOINT_SCAN_BUFFER_MIN free. */
 dsm_status dsm_slice_open(dsm_frames *frames, dsm_slice *out);
-/* Copies objects from scan->slot on, until the slice is full, a large value was met (scan->large)
- * or the slots are done (scan->scanned). The stripe's lock is held. */
+/* Copies objects from scan->slot onward. Stops when the slice is full, at a large value
+ * (scan->large), or after the last slot (scan->scanned). The stripe's lock must be held. */
 dsm_status dsm_slice_fill(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_route *route,
                           dsm_slice *slice);
-/* The same for the objects that changes saved, from scan->saved on. */
+/* Like dsm_slice_fill, but copies the pre-images from scan->saved onward. */
 dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *slice);
-/* Compares the large value that was begun with its filled in checksum; turns to a backup's if it
- * differs. DSM_CORRUPT, DSM_LOCK_TIMEOUT. */
+/* Verifies the current large value against its deferred checksum, and switches to a backup on a
+ * mismatch. Can fail with DSM_CORRUPT or DSM_LOCK_TIMEOUT. */
 dsm_status dsm_slice_value_verify(dsm_call *call, dsm_checkpoint_scan *scan);
 /* Seals the frame, if it has any record. */
 void dsm_slice_seal(dsm_frames *frames, dsm_checkpoint_scan *scan, const dsm_slice *slice);

@@ -12,7 +12,7 @@ static dsm_atomic_u64 *snapshot_word(const dsm_space *space) {
   return &dsm_space_control(space)->snapshot;
 }
 
-/* Takes every stripe once: whoever still stored for an earlier number is done then. */
+/* Locks every stripe once, so that no writer is still saving for an earlier checkpoint. */
 static dsm_status sweep(dsm_call *call) {
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
     dsm_route route;
@@ -29,7 +29,7 @@ static void limbo_hints(const dsm_space *space) {
       dsm_store_release_u32(&dsm_space_node(space, node)->arena.limbo_hint, 1);
 }
 
-/* All that was saved goes; only when nobody can be storing there. */
+/* Discards all saved objects. No writer may still be storing into the area. */
 static void discard(const dsm_space *space) {
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
   uint64_t backed = dsm_load_acquire_u64(&snapshot->backed_bytes);
@@ -41,7 +41,7 @@ static void discard(const dsm_space *space) {
   dsm_store_release_u64(&snapshot->saved_bytes, 0);
 }
 
-/* The place of whom that died, or a free one. */
+/* Claims the checkpointer role, if it is free or its holder is dead. */
 static dsm_status claim(dsm_call *call) {
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(call->space);
   for (;;) {
@@ -106,8 +106,8 @@ void dsm_snapshot_end(dsm_call *call, bool clean) {
   DSM_CRASH_POINT("snapshot.closed");
   dsm_nodes_catch_up(call);
   limbo_hints(space);
-  /* Else a writer may still store for it. If a stripe is held for too long, the next one discards.
-   */
+  /* Without the sweep, a writer may still be saving. If it times out, the next checkpoint
+   * discards. */
   dsm_call quiet = *call;
   if (clean || sweep(&quiet) == DSM_OK) discard(space);
   DSM_CRASH_POINT("snapshot.ended");

@@ -24,28 +24,31 @@
 
 #include "../stripe/preimage.h"
 
-/* operation           by                        blocks                       may be killed
- * dsm_snapshot_begin  who takes a checkpoint    each stripe's lock, in turn  anywhere: see end
- * dsm_snapshot_open   the same                  no                           anywhere
- * dsm_snapshot_end    the same                  if not clean: as begin       anywhere
- * dsm_preimage_save   a change, with its locks  no                           anywhere
- * dsm_snapshot_reap   anyone, after a death     as begin, once a death       anywhere
+/* All operations may be killed anywhere. dsm_snapshot_reap then cleans up.
+ *
+ *   operation           caller                    blocks
+ *   dsm_snapshot_begin  the checkpointer          each stripe's lock, in turn
+ *   dsm_snapshot_open   the checkpointer          the registry lock
+ *   dsm_snapshot_end    the checkpointer          like begin, unless clean
+ *   dsm_preimage_save   a change, with its locks  no
+ *   dsm_snapshot_reap   any process               like begin, once per death
  */
 
-/* Becomes the one who takes a checkpoint. DSM_LOCK_TIMEOUT with the process that takes one now,
- * DSM_STORE_FULL, DSM_CORRUPT if a stripe is quarantined. */
+/* Makes the caller the checkpointer. Returns DSM_LOCK_TIMEOUT with the current checkpointer in the
+ * fault, DSM_STORE_FULL, or DSM_CORRUPT if a stripe is quarantined. */
 dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number);
-/* The instant, if the names of arrays mean what they did when the sum was taken; else DSM_RETRY.
- * Blocks for the registry lock, under which they change: DSM_LOCK_TIMEOUT. */
+/* Sets the snapshot point. Returns DSM_RETRY if the array directory has changed since `arrays_sum`
+ * was computed. Waits for the registry lock, which protects that directory, and can fail with
+ * DSM_LOCK_TIMEOUT. */
 dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_sum);
-/* Lets go of everything. `clean`: every stripe has been scanned, or the snapshot was never opened.
- * If it is not, and a stripe's lock is not had within the wait, saved memory stays for the next
- * begin. */
+/* Releases all resources. `clean` means that every stripe was scanned or the snapshot was never
+ * opened. Otherwise, if a stripe cannot be locked in time, the next begin frees the saved
+ * objects. */
 void dsm_snapshot_end(dsm_call *call, bool clean);
 /* Ends the checkpoint of a dead process, if there is one. */
 void dsm_snapshot_reap(dsm_call *call);
 
-/* True if something was not kept, or the snapshot is no longer ours. */
+/* True if a pre-image could not be saved, or if the snapshot no longer has this number. */
 bool dsm_snapshot_invalid(const dsm_space *space, uint64_t number);
 
 #endif

@@ -13,7 +13,7 @@
 
 /* The value follows, padded to whole words. */
 typedef struct record_shm {
-  uint64_t check; /* of the number, the length and the value */
+  uint64_t check; /* checksum of the number, the length and the value */
   uint32_t number, length;
 } record_shm;
 _Static_assert(sizeof(record_shm) == 16, "two words");

@@ -29,12 +29,12 @@ typedef struct dsm_journal {
   uint32_t *offsets; /* by number: 1 + the offset of its latest record, or 0 */
 } dsm_journal;
 
-/* Reads and verifies the journal of a seat. DSM_NO_REPLICAS if it is corrupt; DSM_OS. The journal
- * must be closed even after a failure. */
+/* Reads and verifies a member's journal. Returns DSM_NO_REPLICAS if it is corrupt, or DSM_OS. The
+ * journal must be closed even after a failure. */
 dsm_status dsm_journal_open(dsm_journal *self, dsm_space *space, const dsm_group *group,
                             unsigned replica);
 void dsm_journal_close(dsm_journal *self);
-/* Removes all values of a seat whose journal is closed, spilled ones included. */
+/* Removes all of a member's values, including spilled ones. Its journal must be closed. */
 dsm_status dsm_journal_erase(dsm_space *space, const dsm_group *group, unsigned replica);
 
 /* Saves a value of at most 64 KiB. After a failure the earlier value remains. */

@@ -4,7 +4,7 @@
 #include "../replica/link.h"
 #include "../replica/wake.h"
 
-#define AGAIN_US 1000u            /* after a full store or a held lock */
+#define AGAIN_US 1000u            /* retry delay after a full store or a busy lock */
 #define WORTH_WAITING_US 2500000u /* a slower member counts as cut off, if a majority is nearer */
 
 static dsm_status join(dsm_member *member) {
@@ -51,7 +51,7 @@ void dsm_member_close(dsm_member *member) {
   dsm_journal_close(&member->journal);
 }
 
-/* The time that a message needs at most. A narrow link also carries the protocol's retries. */
+/* The maximum transit time of a message. A slow link also carries the protocol's retries. */
 static uint64_t transit_us(dsm_link link) {
   uint64_t sending_us = link.kib_per_s ? 1000000u / link.kib_per_s : 0;
   return (uint64_t)link.delay_us + link.jitter_us + sending_us;

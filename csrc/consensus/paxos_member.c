@@ -23,7 +23,7 @@
 
 #define RESEND_US 30000u
 #define BACKOFF_US 2000u
-#define REMIND_US 100000u /* a leader tells again what was chosen, for who has missed it */
+#define REMIND_US 100000u /* the leader repeats the chosen step for members that missed it */
 #define OWN_MAX 8u
 
 enum { SAVED_ACCEPTOR = 1 };
@@ -41,7 +41,7 @@ typedef struct paxos_state {
   uint64_t remind_us;
   unsigned leader;
   unsigned own_count;
-  dsm_paxos_message own[OWN_MAX]; /* to ourselves */
+  dsm_paxos_message own[OWN_MAX]; /* messages to this member itself */
 } paxos_state;
 
 static dsm_step step_of(const dsm_paxos_value *value) {
@@ -54,7 +54,7 @@ static uint64_t accepted_number(const paxos_state *self) {
   return step_of(&self->acceptor.value).number;
 }
 
-/* Who leads, as far as we know: whom our acceptor has promised, or else the first seat. */
+/* The presumed leader: the member that this acceptor has promised, or else the first member. */
 static unsigned leader_of(const dsm_member *member) {
   const paxos_state *self = member->state;
   dsm_ballot promised = self->acceptor.promised;
@@ -63,8 +63,7 @@ static unsigned leader_of(const dsm_member *member) {
   return is_there ? promised.node : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
 }
 
-/* ---- said and kept -----------------------------------------------------------------------------
- */
+/* ---- sending and saving ---- */
 
 static void keep(dsm_member *member) {
   const paxos_state *self = member->state;
@@ -84,7 +83,7 @@ static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t 
   }
 }
 
-/* What was chosen last, to all others. */
+/* Sends the latest chosen step to all other members. */
 static void remind(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_paxos_message chosen = {.kind = DSM_PAXOS_CHOSEN,
@@ -95,10 +94,9 @@ static void remind(dsm_member *member, uint64_t now_us) {
   self->remind_us = now_us + REMIND_US;
 }
 
-/* ---- what the core wants done ------------------------------------------------------------------
- */
+/* ---- handling the core's outputs ---- */
 
-/* The register's next value, after the one that it was found to hold. */
+/* Computes the register's next value from the value that the prepare found. */
 static dsm_paxos_value next_value(const dsm_member *member) {
   const paxos_state *self = member->state;
   dsm_paxos_value value = self->latest.round.value;
@@ -126,7 +124,7 @@ static void carry_out(dsm_member *member, const dsm_paxos_outputs *out, uint64_t
   remind(member, now_us);
 }
 
-/* Our acceptor has promised another one, so what we have begun is for that one to end. */
+/* The acceptor has promised another proposer, which must complete any change started here. */
 static void step_down(dsm_member *member) {
   paxos_state *self = member->state;
   dsm_paxos_options options = self->latest.options;
@@ -164,7 +162,7 @@ static void begin(dsm_member *member, uint64_t now_us) {
   carry_out(member, &out, now_us);
 }
 
-/* After anything that has happened. */
+/* Processes pending work after any input. */
 static void go_on(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   while (self->own_count || (!self->latest.busy && dsm_steps_wanted(member, &self->steps))) {
@@ -222,13 +220,13 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
     return status;
   }
   keep(member);
-  self->steps.lead = leader_of(member) == member->replica; /* finds out what was chosen last */
+  self->steps.lead = leader_of(member) == member->replica; /* discovers the latest chosen step */
   go_on(member, now_us);
   return DSM_OK;
 }
 
-/* The core goes on asking as long as a quorum may yet agree. Once somebody has refused, whoever is
- * still silent when it is time to ask again counts as refusing: it may be dead, or cut off. */
+/* The core resends as long as a quorum is still possible. After one refusal, an acceptor that has
+ * not answered by the next resend counts as refusing, because it may be dead or cut off. */
 static void stop_waiting(paxos_state *self, uint64_t now_us, dsm_paxos_outputs *out) {
   const dsm_round *round = &self->latest.round;
   if (!self->latest.busy || !round->refused || now_us < self->latest.wake_us) return;
@@ -274,14 +272,14 @@ static void paxos_receive(dsm_member *member, const dsm_message *message, uint64
 static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_steps_ask(member, &self->steps, upto, accepted_number(self), now_us);
-  /* What was begun there nobody has ended. */
+  /* A reported step was started but never completed. */
   if (dsm_steps_has_quorum(member, &self->steps) &&
       dsm_steps_late(member, &self->steps, &self->steps.asking.since_us, now_us))
     self->steps.lead = true;
   go_on(member, now_us);
 }
 
-/* The first of those who live leads in place of one who has ended. */
+/* The first live member replaces a leader that has exited. */
 static void paxos_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   paxos_state *self = member->state;
   if (self->leader != replica) return;
@@ -290,7 +288,7 @@ static void paxos_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   go_on(member, now_us);
 }
 
-/* One number that orders as ballots do. */
+/* Maps a ballot to one number with the same order. */
 static uint64_t rank_of(dsm_ballot ballot) {
   return ballot.counter << 19 | ballot.node << 16 | (uint16_t)ballot.incarnation;
 }

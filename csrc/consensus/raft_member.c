@@ -4,7 +4,7 @@
  * later entry under its index modulo the log's capacity. The commit index is learned again after a
  * restart. An entry that does not follow its predecessor was truncated, and is not loaded.
  *
- * The members are the region's seats. A node that leaves passes its seat, with the journal, to
+ * There is one member per replica. A node that leaves passes its member, with the journal, to
  * another node, so the membership never changes.
  */
 #include <stdlib.h>
@@ -14,10 +14,10 @@
 #define LOG_ENTRIES 4096u
 #define SNAPSHOT_EVERY 256u /* so that the live entries fill a fraction of the journal */
 #define OWN_MAX 64u
-#define ELECTION_US 300000u /* to twice that, without a word from the leader */
+#define ELECTION_US 300000u /* the election timeout is one to two times this */
 #define HEARTBEAT_US 100000u
-#define TURN_US 5000u  /* for each of those who may take a dead leader's place */
-#define FRESH_US 1000u /* between looks whether the members of a new region are there */
+#define TURN_US 5000u  /* delay between successive candidates after a leader's death */
+#define FRESH_US 1000u /* poll interval while a new region's members are starting */
 
 enum { SAVED_VOTE = 1, SAVED_SNAPSHOT = 2, SAVED_ENTRIES = 16 };
 
@@ -27,22 +27,22 @@ typedef struct saved_vote {
 
 typedef struct saved_entry {
   uint64_t index, term, cut, kind;
-  uint64_t before; /* term of the entry before: what it follows no more was cut off */
+  uint64_t before; /* term of the previous entry; a mismatch means truncation */
 } saved_entry;
 
 typedef struct raft_state {
   dsm_raft *raft;
   void *memory;
   dsm_raft_point snapshot;
-  uint64_t led_term, proposed[DSM_GROUP_SIZE_MAX]; /* what this leader has proposed in its term */
+  /* Cuts that this leader has proposed in its term. */
+  uint64_t led_term, proposed[DSM_GROUP_SIZE_MAX];
   uint64_t read_context, read_upto, read_index, read_us;
   unsigned leader;
-  uint64_t lead_us; /* when to take the place of a leader that has ended; 0: never */
-  bool fresh;       /* nobody has led yet */
+  uint64_t lead_us; /* when to campaign after the leader's exit; 0: never */
+  bool fresh;       /* there has been no leader yet */
 } raft_state;
 
-/* ---- kept --------------------------------------------------------------------------------------
- */
+/* ---- saved state ---- */
 
 static void keep_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_entry *entry) {
   saved_entry saved = {.index = entry->index, .term = entry->term, .kind = entry->kind};
@@ -87,7 +87,7 @@ static dsm_status load(dsm_member *member, raft_state *self) {
   self->fresh = !dsm_member_has_saved_state(member);
   if (self->fresh) return DSM_OK;
   dsm_status status = dsm_member_load(member, SAVED_VOTE, &vote, sizeof vote, &length);
-  if (status == DSM_NOT_FOUND) return DSM_NO_REPLICAS; /* a vote is the first thing that is kept */
+  if (status == DSM_NOT_FOUND) return DSM_NO_REPLICAS; /* the vote is always saved first */
   DSM_TRY(status);
   DSM_TRY(dsm_raft_load_vote(self->raft, vote.term, (uint8_t)vote.vote));
   status = dsm_member_load(member, SAVED_SNAPSHOT, &self->snapshot, sizeof self->snapshot, &length);
@@ -112,8 +112,7 @@ static dsm_status load(dsm_member *member, raft_state *self) {
   }
 }
 
-/* ---- decided -----------------------------------------------------------------------------------
- */
+/* ---- decisions ---- */
 
 static void apply(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
   if (out->apply_snapshot) dsm_member_decide_all(member, self->snapshot.walk);
@@ -150,7 +149,7 @@ static void process_state(dsm_member *member, raft_state *self, uint64_t now_us)
     self->read_upto = 0;
   }
   dsm_member_show(member, state.term, leader);
-  /* Not put off by what happens meanwhile, and at the same time in all groups. */
+  /* Heartbeats follow a fixed grid, so other events do not delay them and all groups share them. */
   uint64_t heartbeat_at_us = (now_us / (HEARTBEAT_US / 2) + 1) * (HEARTBEAT_US / 2);
   if (state.role != DSM_RAFT_LEADER)
     member->wake_us = state.election_at;
@@ -184,7 +183,7 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
   process_state(member, self, now_us);
 }
 
-/* Hands the lead over, if somebody has asked for that. */
+/* Transfers leadership, if that was requested. */
 static void hand_over(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_atomic_u64 *wish = &member->group.replicas[0].state->led_by;
@@ -257,8 +256,8 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
   return status;
 }
 
-/* Has this member become a candidate at once. What makes it safe to pass the promise that others
- * gave to the leader: it has ended, or there was none. */
+/* Makes this member a candidate immediately. Overriding the others' promise to the leader is safe,
+ * because that leader has exited or never existed. */
 static void take_the_lead(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_raft_state state;
@@ -280,7 +279,7 @@ static void adapt_to_links(dsm_member *member) {
 static void raft_tick(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->fresh &&
-      member->replica == 0) { /* a new region: its first leader need not be waited for */
+      member->replica == 0) { /* a new region elects its first leader without a timeout */
     unsigned driven = 0;
     for (unsigned replica = 0; replica < member->group.replica_count; replica++)
       driven += dsm_member_is_driven(member, replica);
@@ -340,14 +339,14 @@ static void raft_receive(dsm_member *member, const dsm_message *message, uint64_
   if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
     self->snapshot = ours;
   if (status == DSM_OK) carry_out(member, now_us);
-  trim(member, now_us); /* a follower's clock need not ring for as long as its leader speaks */
+  trim(member, now_us); /* a follower may get no tick while it hears from its leader */
 }
 
 static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->read_upto && now_us - self->read_us < ELECTION_US)
-    return; /* its answer may be on its way */
-  /* One that is open is asked for again as it was, so that a late answer counts. */
+    return; /* the answer may be in transit */
+  /* Repeat an open request with the same context, so that a late answer still counts. */
   if (!self->read_upto) {
     self->read_context++;
     self->read_upto = upto;
@@ -360,8 +359,8 @@ static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
     self->read_upto = 0;
 }
 
-/* Those who live try to take the place of a leader that has ended, one after the other: the first
- * may lack an entry, and then gets no vote. */
+/* After the leader's exit, the live members campaign one after another. The first may lack an entry
+ * and then gets no votes. */
 static void raft_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   raft_state *self = member->state;
   if (self->leader != replica) return;

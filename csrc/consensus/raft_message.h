@@ -5,25 +5,24 @@
 #include "../proto/raft.h"
 #include "member.h"
 
-#define DSM_RAFT_ENTRIES_SENT 100u /* at once */
+#define DSM_RAFT_ENTRIES_SENT 100u /* entries per message */
 
-/* What a snapshot holds: the latest cuts, as of an entry. The copies themselves lie in the cluster.
- */
+/* A snapshot: the latest cuts as of one log entry. The replicas' data stays in the cluster. */
 typedef struct dsm_raft_point {
   uint64_t index, term, walk[DSM_GROUP_SIZE_MAX];
 } dsm_raft_point;
 
-/* A message that has come, with all that it points to. */
+/* A received message, with all the data that it points to. */
 typedef struct dsm_raft_received {
   dsm_raft_message message;
-  dsm_raft_point point; /* of a SNAPSHOT */
+  dsm_raft_point point; /* for a SNAPSHOT */
   dsm_raft_entry entries[DSM_RAFT_ENTRIES_SENT];
   uint64_t cuts[DSM_RAFT_ENTRIES_SENT];
 } dsm_raft_received;
 
 void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
                            const dsm_raft_message *message);
-/* False if it makes no sense. */
+/* Returns false if the message is malformed. */
 bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out);
 int dsm_raft_message_describe(const dsm_message *message, char *text, size_t capacity);
 

@@ -3,7 +3,7 @@
 
 #include <stdio.h>
 
-#define TIMEOUT_US 100000u /* with who leads; doubled each time that leading oneself was in vain */
+#define TIMEOUT_US 100000u /* wait for the leader; doubled after each failed attempt to lead */
 /* A leader may need this many round trips: for the cut and its result, for the current step, and
  * for both phases of the next one. A shorter timeout lets proposers preempt each other. */
 #define TIMEOUT_TRIPS 4u
@@ -69,7 +69,7 @@ void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigne
     dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
 }
 
-/* A cut is passed on once at most, so that it cannot go round for ever. */
+/* A cut is forwarded at most once, so that it cannot circulate forever. */
 static void receive_cut(dsm_member *member, dsm_steps *self, const dsm_message *message,
                         unsigned leader) {
   uint64_t packed;

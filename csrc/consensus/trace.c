@@ -6,7 +6,7 @@
 #include "../sync/sync_queue.h"
 
 static bool open_queue(dsm_member *member) {
-  char name[DSM_SYNC_NAME_BYTES] = {0}; /* names of our own begin with a zero */
+  char name[DSM_SYNC_NAME_BYTES] = {0}; /* internal names start with a zero byte */
   int bytes = snprintf(name + 1, sizeof name - 1, "trace.%u", member->group.region);
   dsm_call call = dsm_call_make(member->space, DSM_LOCK_SLICE_MS);
   dsm_sync_request request = {

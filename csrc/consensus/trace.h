@@ -10,9 +10,9 @@
 
 #define DSM_TRACE_SLOTS 4096u
 
-/* An item of the queue: this, and then the message in words. */
+/* The header of a queue item. The message's text follows it. */
 typedef struct dsm_trace_item {
-  uint64_t sent_ns, received_ns; /* CLOCK_MONOTONIC; received_ns 0: it was lost */
+  uint64_t sent_ns, received_ns; /* CLOCK_MONOTONIC; received_ns is 0 for a lost message */
   uint32_t epoch;
   uint8_t from, to; /* nodes */
   uint8_t from_seat, to_seat;

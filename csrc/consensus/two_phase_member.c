@@ -22,13 +22,13 @@
 #include "../proto/two_phase_commit.h"
 #include "decision_record.h"
 
-#define VOTE_US 60000u /* doubled while no majority votes in that time: links may be slow */
+#define VOTE_US 60000u /* doubled while no majority votes in time, as links may be slow */
 #define DOUBLINGS_MAX 4u
 #define RESEND_US 25000u
-#define REMIND_US 100000u /* who leads tells again what was decided, and finds out who answers */
+#define REMIND_US 100000u /* the leader repeats its decision and learns which members respond */
 #define OWN_MAX 8u
 
-/* Every message says what its sender knows to be decided. */
+/* Every message carries the latest decision that its sender knows. */
 typedef struct wire_message {
   dsm_two_phase_message message;
   dsm_decision latest;
@@ -36,24 +36,24 @@ typedef struct wire_message {
 
 typedef struct two_phase_state {
   dsm_steps steps;
-  uint64_t transaction; /* that has decided the latest step */
+  uint64_t transaction; /* the transaction that decided the latest step */
   dsm_coordinator coordinator;
-  dsm_step proposed; /* by it */
+  dsm_step proposed; /* the step that the coordinator proposed */
   dsm_participant participant;
-  uint64_t missed; /* seats that did not vote in time */
+  uint64_t missed; /* members that did not vote in time */
   uint64_t remind_us;
   uint16_t serial;
   unsigned doublings;
   unsigned leader;
   unsigned own_count;
-  dsm_two_phase_message own[OWN_MAX]; /* to ourselves */
+  dsm_two_phase_message own[OWN_MAX]; /* messages to this member itself */
 } two_phase_state;
 
 static bool is_preparing(const two_phase_state *self) {
   return self->coordinator.state == DSM_COORDINATOR_PREPARING;
 }
 
-/* Whoever decided last leads, or else the first seat. */
+/* The leader is the member that decided last, or else the first member. */
 static unsigned leader_of(const dsm_member *member) {
   const two_phase_state *self = member->state;
   unsigned last = self->transaction & 7;
@@ -66,7 +66,7 @@ static void learn(dsm_member *member, const dsm_decision *decided) {
   two_phase_state *self = member->state;
   if (decided->step.number <= self->steps.latest.number) return;
   self->transaction = decided->transaction;
-  /* What we observed as the coordinator is stale by the time that we take over again. */
+  /* Observations made as the coordinator will be stale when this member leads again. */
   if ((self->transaction & 7) != member->replica) self->missed = self->doublings = 0;
   dsm_steps_learn(member, &self->steps, &decided->step);
 }
@@ -113,8 +113,7 @@ static dsm_two_phase_outcome decide(dsm_member *member) {
   return DSM_OUTCOME_COMMITTED;
 }
 
-/* ---- the two sides -----------------------------------------------------------------------------
- */
+/* ---- coordinator and participant ---- */
 
 static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
   two_phase_state *self = member->state;
@@ -200,7 +199,7 @@ static void remind(dsm_member *member, uint64_t now_us) {
   }
 }
 
-/* After anything that has happened. */
+/* Processes pending work after any input. */
 static void go_on(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
   while (self->own_count || (!is_preparing(self) && dsm_steps_wanted(member, &self->steps))) {
@@ -239,7 +238,7 @@ static dsm_status two_phase_open(dsm_member *member, uint64_t now_us) {
   self->leader = DSM_GROUP_SIZE_MAX;
   self->serial = (uint16_t)dsm_os_random_u64();
   self->steps.asking.ticket = dsm_os_random_u64();
-  self->steps.lead = true; /* whoever knows of a later step votes no, and tells it */
+  self->steps.lead = true; /* a member that knows a later step votes no and reports it */
   go_on(member, now_us);
   return DSM_OK;
 }
@@ -287,7 +286,8 @@ static void two_phase_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   go_on(member, now_us);
 }
 
-/* A transaction that waits for its vote begins anew without it; if it led, the first one leads. */
+/* A transaction that awaits the dead member's vote restarts without it. If that member was the
+ * leader, the first live member takes over. */
 static void two_phase_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   two_phase_state *self = member->state;
   dsm_two_phase_outputs out;

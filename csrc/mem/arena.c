@@ -9,11 +9,11 @@
 #include "run.h"
 
 #define RECLAIM_TRIES 3
-#define CHUNK_PAGES_MIN 256u  /* 256 KiB asked of the kernel at a time while small … */
-#define CHUNK_PAGES_MAX 8192u /* … growing to 8 MiB; longer runs are backed unlocked */
-#define CHUNK_FRACTION 32u    /* of the backed pages; bounds what is backed but unused */
-#define LIMBO_STEPS 64        /* runs looked at in one reclaim, */
-#define LIMBO_PINS 262144u    /* and pins: fewer runs, where there are many */
+#define CHUNK_PAGES_MIN 256u  /* a small arena grows by 256 KiB at a time */
+#define CHUNK_PAGES_MAX 8192u /* at most 8 MiB; longer runs are backed without the lock */
+#define CHUNK_FRACTION 32u    /* chunk as a fraction of the backed pages; bounds the waste */
+#define LIMBO_STEPS 64        /* runs examined per reclaim */
+#define LIMBO_PINS 262144u    /* pins examined per reclaim; many pins mean fewer runs */
 
 static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
   dsm_arena_usage usage = {0};
@@ -23,7 +23,7 @@ static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
       (usage.total_pages - usage.unbacked_pages - usage.free_pages) * DSM_ARENA_PAGE_BYTES);
 }
 
-/* Memory for the page map's entries of a run and for the entry that follows it. */
+/* Backs the page map entries of a run, and the entry that follows it. */
 static dsm_status back_entries(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t last = page + pages < layout->page_count ? page + pages : layout->page_count - 1;
@@ -91,8 +91,7 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages) {
   return dsm_log_commit(&log);
 }
 
-/* Frees the pages of a run; its first word says "not live", so that a leftover slot finds
- * nothing. */
+/* Frees a run, and marks its first word as not live so that a stale slot finds no object. */
 static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) {
   const uint8_t *first = log->call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
   if (log->status == DSM_OK)
@@ -100,8 +99,8 @@ static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) 
   dsm_run_merge(log, node, page, pages, DSM_RUN_FREE);
 }
 
-/* Frees runs in limbo that nobody pins any more: some at a time, and the next call goes on where
- * this one stopped, so that none waits behind those that are pinned for long. */
+/* Frees a bounded number of unpinned runs in limbo. The next call resumes where this one stopped,
+ * so long-pinned runs do not starve the others. */
 static dsm_status reclaim(dsm_call *call, unsigned node) {
   dsm_arena_shm *arena = &dsm_space_node(call->space, node)->arena;
   if (dsm_load_acquire_u32(&arena->limbo_hint) == 0) return DSM_OK;
@@ -137,7 +136,7 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
   return log.status;
 }
 
-/* A run of free pages, split to size, handed to the target. 0 pages found: DSM_NOT_FOUND. */
+/* Splits a free run to size and assigns it to the target. Returns DSM_NOT_FOUND if none fits. */
 static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                             uint64_t pages, dsm_atomic_u64 *target) {
   dsm_log log = dsm__arena_log(call, node);
@@ -155,7 +154,7 @@ static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_
   return dsm_log_commit(&log);
 }
 
-/* A long run straight from the unbacked pages; its memory is asked for after the unlock. */
+/* Takes a long run directly from the unbacked pages. It is backed after the unlock. */
 static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint64_t pages,
                             dsm_atomic_u64 *target, uint64_t *page) {
   dsm_log log = dsm__arena_log(call, node);
@@ -172,7 +171,7 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
   return dsm_log_commit(&log);
 }
 
-/* The run is ours alone, so that one store under the stripe's lock makes it warm. */
+/* Backs a cold run. The stripe owns it, so one store under the stripe's lock changes its kind. */
 static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                        uint64_t page, uint64_t pages, dsm_atomic_u64 *target) {
   dsm_status status = dsm_backing_acquire(
@@ -200,8 +199,8 @@ static dsm_status take_once(dsm_call *call, unsigned node, uint32_t stripe, dsm_
   return status;
 }
 
-/* When the kernel has nothing left, what other nodes have free is taken; in the end, what is free
- * here in pieces. */
+/* If the kernel has no memory left, reclaims the free memory of other nodes, and finally this
+ * arena's fragmented free runs. */
 static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                               uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
   dsm_arena_usage usage;
@@ -250,7 +249,7 @@ static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
     dsm_run_list_push(&log, node, &arena->limbo, page);
     dsm_run_count(&log, node, &arena->limbo_pages, (int64_t)run.pages);
     DSM_TRY(dsm_log_commit(&log));
-    /* The pin may have gone before its owner could see the run in limbo. */
+    /* The pin may have been released before its owner could see the run in limbo. */
     if (!dsm_pin_taken(call->space, node, page)) dsm_store_release_u32(&arena->limbo_hint, 1);
     return DSM_OK;
   }

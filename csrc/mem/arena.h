@@ -24,10 +24,10 @@ typedef enum dsm_run_kind {
   DSM_RUN_NONE = 0,
   DSM_RUN_FREE = 1,
   DSM_RUN_UNBACKED = 2,
-  DSM_RUN_SLAB = 3,  /* the extents of objects and tables (stripe/slab.h) */
-  DSM_RUN_VALUE = 4, /* one object larger than a slab's extents; the only kind that is pinned */
+  DSM_RUN_SLAB = 3,  /* holds the extents of objects and tables (stripe/slab.h) */
+  DSM_RUN_VALUE = 4, /* one object too large for a slab; only this kind is pinned */
   DSM_RUN_TABLE = 5, /* slots of a large table */
-  DSM_RUN_COLD = 6,  /* a value or table run whose memory is being asked for */
+  DSM_RUN_COLD = 6,  /* a value or table run that is being backed with memory */
   DSM_RUN_LIMBO = 7,
   DSM_RUN_TAIL = 8, /* the last page of a longer run */
 } dsm_run_kind;
@@ -42,34 +42,34 @@ typedef struct dsm_arena_usage {
   uint64_t total_pages, free_pages, unbacked_pages, limbo_pages;
 } dsm_arena_usage;
 
-/* Writes the empty arena of a new node. Before any other process can attach. */
+/* Initializes the arena of a new node. Call it before any other process can attach. */
 dsm_status dsm_arena_init(dsm_call *call, unsigned node);
 
-/* Hands a run of exactly `pages` backed pages to `stripe`, whose lock is held: `target`, a sealed
- * word of its copy that holds 0, holds the first page afterwards. DSM_STORE_FULL changes
- * nothing. */
+/* Allocates a run of exactly `pages` backed pages to `stripe`, whose lock must be held. `target` is
+ * a sealed word of the stripe copy that holds 0, and receives the first page. On DSM_STORE_FULL,
+ * nothing is changed. */
 dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                           uint64_t pages, dsm_atomic_u64 *target);
 
-/* Takes back the run that the sealed word `source` of a copy names, and clears the word. A pinned
- * value run goes to limbo. Nothing if the word holds 0. */
+/* Frees the run whose first page is in `source`, a sealed word of a stripe copy, and clears that
+ * word. A pinned value run goes to limbo. Does nothing if the word holds 0. */
 dsm_status dsm_arena_give(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source);
 
-/* Finishes what a dead holder of the arena's lock left, by taking and dropping the lock. */
+/* Completes the work of a dead holder of the arena's lock, by taking and releasing that lock. */
 dsm_status dsm_arena_repair(dsm_call *call, unsigned node);
 
-/* Makes lists and counters anew; what meets damage here does so by itself. DSM_CORRUPT if the chain
- * of runs is broken. */
+/* Rebuilds the arena's lists and counters. The other functions here do so automatically when they
+ * find corruption. Returns DSM_CORRUPT if the chain of runs is broken. */
 dsm_status dsm_arena_rebuild(dsm_call *call, unsigned node);
 
-/* Reads the head of a run; DSM_CORRUPT if its words do not verify or leave the segment. */
+/* Reads the head of a run. Returns DSM_CORRUPT if it is corrupt or extends beyond the segment. */
 dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *out);
-/* The same under the arena's lock, for a run that may be changing hands: without it the kind may be
- * the new holder's and the stripe not yet. */
+/* Like dsm_run_read, but takes the arena's lock. Use it for a run that may be changing owners,
+ * because an unlocked read could see the new kind together with the old stripe. */
 dsm_status dsm_arena_read_run(dsm_call *call, unsigned node, uint64_t page, dsm_run *out);
 dsm_status dsm_arena_usage_read(dsm_call *call, unsigned node, dsm_arena_usage *out);
 
-/* Walks all runs under the arena's lock: tiling, tails, bins, counters. */
+/* Visits all runs under the arena's lock, and verifies their tiling, tails, bins and counters. */
 dsm_status dsm_arena_valid(dsm_call *call, unsigned node,
                            void (*visit)(void *context, uint64_t page, const dsm_run *run),
                            void *context);

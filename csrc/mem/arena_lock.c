@@ -10,8 +10,8 @@ dsm_log dsm__arena_log(dsm_call *call, unsigned node) {
   return dsm_log_make(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
 }
 
-/* Damage: the intent is finished or given up, and all that follows from the heads is made anew. The
- * lock is held, and dropped if that fails. */
+/* After corruption: completes or discards the intent, and rebuilds all state derived from the run
+ * heads. The lock is held, and is released on failure. */
 dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node) {
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
   dsm_intent_complete(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
@@ -26,7 +26,8 @@ dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
   bool must_repair;
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
   dsm_status status;
-  /* Under this lock the id keeps its segment (mem/nodes.h), once we have seen that we have it. */
+  /* Once the mappings are confirmed current, this lock keeps the id's segment fixed
+   * (mem/nodes.h). */
   for (;;) {
     status = dsm_lock_take_any(call, lock, &must_repair);
     if (status != DSM_OK) {
@@ -44,9 +45,7 @@ dsm_status dsm__arena_lock(dsm_call *call, unsigned node) {
   }
   if (DSM_UNLIKELY(must_repair)) {
     status = dsm_intent_replay(call, dsm_space_arena_intent(call->space, node), ARENA_SALT + node);
-    /* The dead holder may have taken the hint down and looked at nothing, or owed it (reclaim,
-     * give).
-     */
+    /* The dead holder may have cleared the hint without scanning, or died before setting it. */
     dsm_store_release_u32(&dsm_space_node(call->space, node)->arena.limbo_hint, 1);
     DSM_CRASH_POINT("arena.recovered");
     dsm_lock_repaired(lock, status);

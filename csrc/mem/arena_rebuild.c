@@ -14,7 +14,7 @@ static void link_store(const dsm_space *space, unsigned node, uint64_t page, uin
   dsm_store_release_u64(link, dsm_link_seal(value, dsm_space_locator(space, node + 1, link)));
 }
 
-/* The head at a page; false if it is none. */
+/* Reads the run head at a page. False if there is none. */
 static bool head(const dsm_space *space, unsigned node, uint64_t page, dsm_run *out) {
   bool ok;
   uint64_t value = dsm_sealed_load(space, node + 1, &dsm_space_page(space, node, page)->run, &ok);
@@ -112,7 +112,7 @@ dsm_status dsm__arena_follow(dsm_call *call, unsigned node) {
   clear(space, node, arena);
   for (uint64_t page = space->layout.data_page; page < space->layout.page_count;
        page += run.pages) {
-    if (!head(space, node, page, &run)) /* damaged since, and it stays quarantined */
+    if (!head(space, node, page, &run)) /* newly corrupt; the arena stays quarantined */
       return dsm_fail(call, DSM_CORRUPT, "a run's first page map entry is corrupt", (int)node, -1,
                       page, 0);
     add(space, node, arena, page, &run, &seen);

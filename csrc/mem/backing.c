@@ -5,10 +5,10 @@
 #include "run.h"
 
 #define PAGES_MIN 16u          /* shorter runs are not worth two system calls */
-#define BYTES_MIN (256u << 10) /* at a time */
-#define TRIES 4                /* what comes back may be taken by others */
+#define BYTES_MIN (256u << 10) /* minimum to reclaim at a time */
+#define TRIES 4                /* other processes may take the reclaimed memory */
 
-/* Cuts up to `pages` off a free run; about how many bytes the kernel has got. */
+/* Releases up to `pages` of a free run. Returns about how many bytes the kernel received. */
 static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_run run = dsm_run_get(&log, node, page);
@@ -24,7 +24,7 @@ static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t page
   return pages * DSM_ARENA_PAGE_BYTES;
 }
 
-/* Long runs first: they are few. */
+/* Starts with long runs, because they are few. */
 static uint64_t give_of(dsm_call *call, unsigned node, uint64_t bytes, uint64_t pages_min) {
   uint64_t given = 0, wanted = bytes / DSM_ARENA_PAGE_BYTES;
   if (wanted > call->space->layout.page_count) wanted = call->space->layout.page_count;
@@ -45,13 +45,13 @@ uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   return give_of(&own, node, UINT64_MAX, 1);
 }
 
-/* Whether it can be enough: what is asked for in vain costs nobody the memory that he has free. */
+/* True if reclaiming could satisfy the request. A hopeless request must not strip the arenas. */
 static bool suffices(dsm_call *call, uint64_t bytes) {
   uint64_t available = dsm_os_available_bytes();
   for (unsigned node = 0; node < call->space->node_count && available < bytes; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
-    /* Read without the locks: a stale count costs a vain try, or the caller's next one. */
+    /* Read without the locks. A stale count costs only a failed attempt or a retry. */
     if (dsm_space_present(call->space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK)
       available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }

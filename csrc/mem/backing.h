@@ -18,14 +18,14 @@
 
 #include "arena.h"
 
-/* As dsm_os_segment_back. With no arena's lock held. */
+/* Like dsm_os_segment_back, but reclaims memory if needed. No arena lock may be held. */
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes);
-/* Gives at least so many bytes of free runs back to the kernel, as far as there are; how many.
- * `held`: the node whose arena's lock is ours, or -1. */
+/* Returns free runs to the kernel until `bytes` are released or none are left. Returns the bytes
+ * released. `held` is the node whose arena lock the caller holds, or -1. */
 uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held);
-/* Gives all free runs back of the arena whose lock is ours: what lies side by side, with memory and
- * without, becomes one run. */
+/* Returns all free runs of an arena to the kernel, so that adjacent backed and unbacked runs merge.
+ * The arena's lock must be held. */
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node);
 
 #endif

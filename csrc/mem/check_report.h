@@ -5,14 +5,14 @@
 #include "space.h"
 
 typedef struct dsm_check_report {
-  uint64_t stripes, objects, value_bytes; /* seen at primaries */
-  uint64_t problems;                      /* found, repaired ones included */
+  uint64_t stripes, objects, value_bytes; /* counted at the primaries */
+  uint64_t problems;                      /* all problems found, including repaired ones */
   uint64_t repaired;
-  uint64_t broken; /* arenas left damaged: the coordinator replaces what is beyond repair */
+  uint64_t broken; /* arenas that are still corrupt; the coordinator replaces them */
 } dsm_check_report;
 
-/* Called once per problem, and with `repaired` set per repair, without any lock held being
- * released; must not call back into the store. */
+/* Called once per problem, and once per repair with `repaired` set. The check may be holding locks,
+ * so the callback must not call back into the store. */
 typedef void dsm_check_callback(void *context, const dsm_fault *problem);
 
 #endif

@@ -15,7 +15,8 @@ static uint64_t entries_checksum(const dsm_intent_entry_shm *entries, uint64_t c
   return sum;
 }
 
-/* Of the intent itself; never 0. Other constants than those of an ordinary intent. */
+/* The checksum of the intent itself. It is never 0, and its constants differ from an ordinary
+ * one's. */
 static uint64_t intent_checksum(const dsm_intent_shm *intent, uint64_t salt) {
   uint64_t sum = dsm_hash_fold(dsm_load_relaxed_u64(&intent->count) ^ 0xD1B54A32D192ED03ull,
                                salt ^ 0x8CB92BA72F3D8DD7ull);
@@ -56,7 +57,7 @@ void dsm_decision_arm(dsm_call *call, const dsm_decision_part *part, uint64_t nu
   const dsm_atomic_u64 *decision = &dsm_space_decision(space, part->record)->decision;
   const dsm_intent_entry_shm *entries = dsm_space_decision_log(space, part->record) + part->first;
   dsm_intent_shm *intent = dsm_space_intent(space, part->stripe);
-  /* The count first: by it a repair knows that the decision words must be cleared. */
+  /* Store the count first. It tells a repair that the decision words must be cleared. */
   dsm_store_relaxed_u64(&intent->count, part->count | ELSEWHERE);
   DSM_CRASH_POINT("decision.counted");
   dsm_store_release_u64(&intent->decision, control_locator(space, decision));
@@ -85,7 +86,7 @@ static void carry_out(const dsm_space *space, const dsm_intent_entry_shm *entrie
   }
 }
 
-/* First not armed, then no longer referring: an intent that is armed must verify with all words. */
+/* Disarm before clearing the decision words, because an armed intent's checksum covers them. */
 static void clear(dsm_intent_shm *intent) {
   dsm_store_release_u64(&intent->armed, 0);
   DSM_CRASH_POINT("decision.cleared");
@@ -101,7 +102,7 @@ void dsm_decision_carry(dsm_call *call, const dsm_decision_part *part) {
   clear(dsm_space_intent(space, part->stripe));
 }
 
-/* The record whose decision word that is, or DSM_DECISIONS_MAX. */
+/* The record that contains this decision word, or DSM_DECISIONS_MAX. */
 static uint32_t record_of(const dsm_space *space, dsm_locator decision) {
   for (uint32_t i = 0; i < DSM_DECISIONS_MAX; i++)
     if (control_locator(space, &dsm_space_decision(space, i)->decision) == decision) return i;

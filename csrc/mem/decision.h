@@ -35,9 +35,9 @@ static inline bool dsm_decision_refers(const dsm_intent_shm *intent) {
   return dsm_load_relaxed_u64(&intent->count) >> 32 == 1;
 }
 
-/* Writes the empty records of a new cluster. */
+/* Initializes the decision records of a new cluster. */
 dsm_status dsm_decision_init(const dsm_space *space);
-/* A sealed word of a record; DSM_CORRUPT if it does not verify. */
+/* Reads a sealed word of a decision record. Returns DSM_CORRUPT if its check fails. */
 dsm_status dsm_decision_word(dsm_call *call, const dsm_atomic_u64 *word, uint64_t *value);
 
 void dsm_decision_arm(dsm_call *call, const dsm_decision_part *part, uint64_t number);
@@ -45,11 +45,11 @@ void dsm_decision_make(dsm_call *call, uint32_t record, uint64_t number);
 /* Stores the words of one stripe and clears its intent. */
 void dsm_decision_carry(dsm_call *call, const dsm_decision_part *part);
 
-/* What dsm_intent_replay does for an intent that refers to a decision. */
+/* The part of dsm_intent_replay that handles an intent that refers to a decision. */
 dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
 
-/* True while a transaction has armed the stripe: a reader that must not mix the state before it
- * with the one after waits. Stale answers are caught by the versions that are compared next. */
+/* True while a transaction has armed the stripe. A reader that must not mix old and new state has
+ * to wait. The caller's next version comparison detects a stale answer. */
 static inline bool dsm_decision_passing(const dsm_space *space, uint32_t stripe) {
   const dsm_intent_shm *intent = dsm_space_intent(space, stripe);
   return dsm_load_acquire_u64(&intent->armed) != 0 && dsm_decision_refers(intent);

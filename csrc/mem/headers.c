@@ -26,7 +26,7 @@ static bool node_config_holds(const dsm_node_shm *header, uint32_t node) {
          header->node == node && dsm_config_checksum(&header->config) == header->config_check;
 }
 
-/* The configuration that a node's segment tells. */
+/* Reads the configuration from a node's segment. */
 static bool read_node_config(const char *cluster, uint32_t node, dsm_config_shm *out) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_os_segment segment = {0};

@@ -12,23 +12,22 @@
 #include "space.h"
 #include "user.h"
 
-/* True if the control segment's header holds. */
+/* True if the control segment's header is valid. */
 bool dsm_headers_control_valid(const dsm_control_shm *control);
-/* Writes it anew from a configuration that was verified; the magic last. */
+/* Rewrites the control header from a verified configuration. The magic is written last. */
 void dsm_headers_control_write(dsm_control_shm *control, const dsm_config_shm *config);
-/* The same from the segments of the nodes of that cluster; false if none tells. */
+/* Restores the control header from the cluster's node segments. False if none has a valid copy. */
 bool dsm_headers_control_restore(const char *cluster, dsm_control_shm *control);
 
-/* The segment number as a header has it: sealed, so that damage is told from another segment
- * number. */
+/* Encodes a segment number for a header. The seal distinguishes corruption from another number. */
 static inline uint64_t dsm_headers_segment_number(uint32_t segment_number) {
   return dsm_seal(segment_number, 0x4255494C44ull);
 }
-/* The header's build, after a damaged one was written anew as `expected`. */
+/* Returns the header's segment number. A corrupt one is first rewritten as `expected`. */
 uint32_t dsm_headers_segment_number_read(dsm_node_shm *header, uint32_t expected);
 
 bool dsm_headers_node_valid(const dsm_space *space, const dsm_node_shm *header, uint32_t node);
-/* Writes a node's header anew, unless it is a whole one of another cluster, node or segment
+/* Rewrites a node's header, unless it is a valid header of another cluster, node or segment
  * number. */
 bool dsm_headers_node_restore(const dsm_space *space, dsm_node_shm *header, uint32_t node,
                               uint32_t segment_number);

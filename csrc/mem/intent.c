@@ -5,7 +5,7 @@
 #include "../base/hash.h"
 #include "decision.h"
 
-/* Sum of independent products, so that the processor overlaps them; never 0. */
+/* A sum of independent products, which the CPU can overlap. The result is never 0. */
 static inline uint64_t checksum(const dsm_intent_shm *intent, uint64_t count, uint64_t salt,
                                 uint64_t decision, uint64_t decided) {
   uint64_t sum = dsm_hash_fold(count ^ 0x9FB21C651E98DF25ull, salt ^ 0x165667919E3779F9ull);
@@ -32,7 +32,7 @@ dsm_status dsm_log_commit(dsm_log *log) {
   dsm_intent_shm *intent = log->intent;
   dsm_store_relaxed_u64(&intent->count, log->count);
   DSM_CRASH_POINT("intent.filled");
-  /* For no decision, whatever the words say: if they are damaged, the record does not verify. */
+  /* Checksum zeros instead of the decision words, so that corruption of those words is detected. */
   dsm_store_release_u64(&intent->armed, checksum(intent, log->count, log->salt, 0, 0));
   dsm_fence_release();
   DSM_CRASH_POINT("intent.armed");

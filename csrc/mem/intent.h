@@ -26,7 +26,7 @@ typedef struct dsm_slab {
   uint16_t unit;  /* in bytes */
   uint16_t taken; /* bytes of the extent that this change allocates in it, or 0 */
   uint8_t pages, units;
-  uint8_t fit; /* the list that it is in */
+  uint8_t fit; /* the list that contains the slab */
   bool wide;
 } dsm_slab;
 
@@ -35,19 +35,19 @@ typedef struct dsm_log {
   dsm_intent_shm *intent;
   uint64_t salt;
   unsigned count; /* entries listed */
-  unsigned first; /* entries before this one cannot be of interest to reads (another node's) */
+  unsigned first; /* reads skip earlier entries, which belong to another node */
   dsm_status status;
   bool crowded;        /* the intent has no space for optional moves of slabs between lists */
-  dsm_slab touched[2]; /* slabs taken from or given to, not yet listed (stripe/slab.h) */
+  dsm_slab touched[2]; /* changed slabs whose stores are not listed yet (stripe/slab.h) */
   unsigned touched_count;
 } dsm_log;
 
-/* The salt is the number of the record, so that an intent copied elsewhere does not verify. */
+/* The salt is the index of the record, so an intent copied elsewhere fails its checksum. */
 static inline dsm_log dsm_log_make(dsm_call *call, dsm_intent_shm *intent, uint64_t salt) {
   return (dsm_log){.call = call, .intent = intent, .salt = salt};
 }
 
-/* Under the stripe's lock: its intent. */
+/* Starts a log in the stripe's intent. The stripe's lock must be held. */
 static inline dsm_log dsm_stripe_log(dsm_call *call, uint32_t stripe) {
   return dsm_log_make(call, dsm_space_intent(call->space, stripe), stripe);
 }
@@ -58,7 +58,7 @@ static inline void dsm_log_corrupt(dsm_log *log, const char *what, unsigned segm
     log->status = dsm_fail(log->call, DSM_CORRUPT, what, (int)segment - 1, -1, left, right);
 }
 
-/* Pending value of the word if this log stores to it, its present value otherwise. */
+/* Returns the word's pending value if this log stores to it, and its current value otherwise. */
 static inline uint64_t dsm_log_get(const dsm_log *log, unsigned segment,
                                    const dsm_atomic_u64 *word) {
   dsm_locator locator = dsm_space_locator(log->call->space, segment, word);
@@ -75,7 +75,8 @@ static inline void dsm_log_append(dsm_log *log, dsm_locator locator, uint64_t va
   dsm_store_relaxed_u64(&entry->value, value);
 }
 
-/* Lists the store; a second store to the same word replaces the value but keeps the first place. */
+/* Lists a store. A second store to the same word replaces the value and keeps the first
+ * position. */
 static inline void dsm_log_set(dsm_log *log, unsigned segment, const dsm_atomic_u64 *word,
                                uint64_t value) {
   dsm_locator locator = dsm_space_locator(log->call->space, segment, word);
@@ -87,13 +88,13 @@ static inline void dsm_log_set(dsm_log *log, unsigned segment, const dsm_atomic_
   dsm_log_append(log, locator, value);
 }
 
-/* Lists a store to a word that is listed once only: no look for an earlier entry. */
+/* Lists a store without searching for an earlier entry. The word must be listed only once. */
 static inline void dsm_log_once(dsm_log *log, unsigned segment, const dsm_atomic_u64 *word,
                                 uint64_t value) {
   dsm_log_append(log, dsm_space_locator(log->call->space, segment, word), value);
 }
 
-/* Value of a sealed word that this log has not stored to. */
+/* Reads a sealed word that this log has not stored to. */
 static inline uint64_t dsm_log_read_sealed(dsm_log *log, unsigned segment,
                                            const dsm_atomic_u64 *word) {
   bool ok;
@@ -126,17 +127,16 @@ static inline void dsm_log_set_sealed(dsm_log *log, unsigned segment, const dsm_
               dsm_seal(value, dsm_space_locator(log->call->space, segment, word)));
 }
 
-/* Arms the intent, stores its words in order, clears it. Nothing is stored if the log has failed.
- */
+/* Arms the intent, stores its words in order, and clears it. A failed log stores nothing. */
 dsm_status dsm_log_commit(dsm_log *log);
 
-/* Carries out an armed intent whose owner is dead, or finds none. The lock must be held.
- * DSM_CORRUPT if the record does not verify or points outside the segments. */
+/* Applies the armed intent of a dead owner, if there is one. The lock must be held. Returns
+ * DSM_CORRUPT if the record fails its checksum or points outside the segments. */
 dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
 
-/* Drops an intent that does not verify. The lock must be held. */
+/* Discards a corrupt intent. The lock must be held. */
 void dsm_intent_give_up(dsm_intent_shm *intent);
-/* Before a repair: the intent is carried out or, if that cannot be, given up. */
+/* Prepares a repair: applies the intent, or discards it if it cannot be applied. */
 void dsm_intent_complete(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);
 
 #endif

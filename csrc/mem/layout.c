@@ -48,7 +48,8 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->targets = take(&end, stripes * 8);
   out->events = take(&end, sizeof(dsm_events_shm));
   out->sync_names = take(&end, DSM_SYNC_CHAINS * 8);
-  /* From here on, memory comes as needed. Pending extents lie where intents may store. */
+  /* The following areas are backed on demand. Pending extents are in the range that intents may
+   * write. */
   out->region_max = region_max(config->node_segment_bytes);
   out->region_counts = take(&end, out->region_max * stripes * 8);
   out->regions = take(&end, out->region_max * sizeof(dsm_region_shm));
@@ -62,7 +63,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
                              ? config->node_segment_bytes
                              : DSM_SYNC_HEAP_BYTES_MIN;
   out->sync_heap = take(&end, out->sync_heap_bytes);
-  /* As many items as a node's segment has room for, where that is the default: all memory. */
+  /* Queues may use as much as a node's segment, which by default is all memory. */
   uint64_t blocks = config->node_segment_bytes / DSM_SYNC_BLOCK_BYTES;
   if (blocks < DSM_SYNC_BLOCKS_MIN) blocks = DSM_SYNC_BLOCKS_MIN;
   out->sync_block_count = (uint32_t)(blocks < DSM_SYNC_BLOCKS_MAX ? blocks : DSM_SYNC_BLOCKS_MAX);
@@ -72,12 +73,12 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->snapshot = take(&end, sizeof(dsm_snapshot_shm));
   out->snapshot_stripes = take(&end, stripes * sizeof(dsm_snapshot_stripe_shm));
   out->snapshot_pins = take(&end, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8);
-  /* Address space; memory comes with what writers replace while a checkpoint runs. */
+  /* Address space only. It is backed as writers replace objects during a checkpoint. */
   out->saved_bytes = config->node_segment_bytes;
   out->saved = take(&end, out->saved_bytes);
   out->cache_pool_pages = out->sync_heap_bytes / DSM_PAGE_BYTES;
   out->cache_pool = take(&end, out->cache_pool_pages * DSM_PAGE_BYTES);
-  /* The last area: address space for more senders than there will ever be. */
+  /* The last area. It is mostly unused address space, with a mailbox for every possible sender. */
   out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;
 

@@ -16,8 +16,8 @@ static dsm_os_lock spin(dsm_lock_shm *lock) {
   return DSM_OS_LOCK_BUSY;
 }
 
-/* In slices, each with a look whether the holder is there: a sleeper may not be woken when another
- * one was killed on its way to the lock. */
+/* Waits in slices and checks after each that the holder exists. A sleeper can miss its wake-up if
+ * another waiter is killed just before acquiring the lock. */
 static dsm_os_lock wait(dsm_lock_shm *lock, uint32_t wait_ms) {
   dsm_os_lock result = DSM_OS_LOCK_BUSY;
   for (uint32_t left = wait_ms; left && result == DSM_OS_LOCK_BUSY;) {
@@ -31,7 +31,7 @@ static dsm_os_lock wait(dsm_lock_shm *lock, uint32_t wait_ms) {
 }
 
 static dsm_status timed_out(dsm_call *call, const dsm_lock_shm *lock) {
-  /* The owner may change while we look: the word only feeds the message. */
+  /* The owner may change concurrently. The word is used only for the message. */
   uint32_t owner = dsm_load_relaxed_u32(&lock->owner);
   dsm_fail(call, DSM_LOCK_TIMEOUT, "the lock is held by another thread or process", -1, -1, 0,
            call->wait_ms);
@@ -40,7 +40,7 @@ static dsm_status timed_out(dsm_call *call, const dsm_lock_shm *lock) {
   return DSM_LOCK_TIMEOUT;
 }
 
-/* Counts what a dead owner's end has cost; it feeds reports only. */
+/* Counts a repair caused by a dead owner. The count is used only for reports. */
 static void blame(const dsm_call *call, const dsm_lock_shm *lock) {
   uint32_t owner = dsm_load_relaxed_u32(&lock->owner);
   if (owner < 1 || owner > DSM_PARTICIPANTS_MAX) return;
@@ -76,7 +76,7 @@ dsm_status dsm_lock_take(dsm_call *call, dsm_lock_shm *lock, bool *must_repair) 
 }
 
 void dsm_lock_repaired(dsm_lock_shm *lock, dsm_status outcome) {
-  if (outcome == DSM_LOCK_TIMEOUT || outcome == DSM_OS) return; /* that is for another */
+  if (outcome == DSM_LOCK_TIMEOUT || outcome == DSM_OS) return; /* the next holder retries */
   if (outcome != DSM_OK) dsm_store_release_u32(&lock->quarantined, 1);
   dsm_fetch_add_relaxed_u32(&lock->repairs, 1);
   DSM_CRASH_POINT("lock.repaired");

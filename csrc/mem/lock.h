@@ -14,11 +14,13 @@
 
 #include "space.h"
 
-/* DSM_LOCK_TIMEOUT with the owner in call->fault; DSM_CORRUPT if quarantined (then not held). */
+/* Returns DSM_LOCK_TIMEOUT with the owner in call->fault, or DSM_CORRUPT if the lock is
+ * quarantined. The lock is not held in either case. */
 dsm_status dsm_lock_take(dsm_call *call, dsm_lock_shm *lock, bool *must_repair);
-/* The same, quarantined or not: for who repairs it. */
+/* Like dsm_lock_take, but also takes a quarantined lock. For repairs. */
 dsm_status dsm_lock_take_any(dsm_call *call, dsm_lock_shm *lock, bool *must_repair);
-/* After a repair; the lock stays held. DSM_LOCK_TIMEOUT leaves it to the next taker. */
+/* Records the outcome of a repair. The lock stays held. DSM_LOCK_TIMEOUT leaves the repair to the
+ * next holder. */
 void dsm_lock_repaired(dsm_lock_shm *lock, dsm_status outcome);
 void dsm_lock_drop(dsm_lock_shm *lock);
 

@@ -7,10 +7,10 @@
 #include "../base/crash.h"
 #include "../base/hash.h"
 
-#define SENDER_SPIN_NS 150000u /* it takes the processor from nodes that work */
+#define SENDER_SPIN_NS 150000u /* a spinning sender takes a CPU from working nodes */
 #define NODE_SPIN_NS 400000u   /* longer than a sender takes to wake and to copy a MiB */
 #define SPIN_NS_MIN 4000u
-#define SPIN_POLLS 24u /* looks at the ring between two looks at the clock */
+#define SPIN_POLLS 24u /* ring polls per clock read */
 #define MOVE_NS_MAX 300000u
 #define STAY_NS 500000u
 #define STAY_CROWDED_NS 200000000u
@@ -45,7 +45,8 @@ dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_sh
   uint64_t to_end = DSM_MAILBOX_RING_BYTES - start;
   uint64_t padding = need > to_end ? to_end : 0;
   if (used + padding + need > DSM_MAILBOX_RING_BYTES) return DSM_TOO_MANY;
-  /* Less than a header may be left in front of the end; the reader skips that by itself. */
+  /* If less than a header fits before the ring's end, the reader skips that space without a
+   * filler. */
   if (padding >= sizeof(dsm_record_shm)) {
     dsm_record_shm filler = {.kind = KIND_PADDING};
     write_record(ring, *at, &filler, "");
@@ -89,7 +90,7 @@ static dsm_wakeup_shm *wakeup_of(const dsm_mailbox_end *end) {
 
 void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) {
   dsm_store_relaxed_u32(&wakeup->rung_on, dsm_os_processor() + 1);
-  /* Pairs with the fence of the sleeper: either we see that it sleeps, or it sees our record. */
+  /* Pairs with the sleeper's fence: either this thread sees it asleep, or it sees this record. */
   dsm_fence_seq_cst();
   uint32_t asleep = dsm_load_relaxed_u32(&wakeup->asleep);
   if (asleep == 0 || asleep > 2) return;
@@ -101,7 +102,7 @@ void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) {
 }
 
 void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) {
-  dsm_fence_release(); /* what there is to be seen comes before the call */
+  dsm_fence_release(); /* publish earlier stores before the call */
   dsm_fetch_add_relaxed_u32(&wakeup->called, 1);
   dsm_fetch_add_relaxed_u32(&wakeup->rung[DSM_LISTENER_SECOND], 1);
   dsm_os_word_wake(&wakeup->rung[DSM_LISTENER_SECOND], 1);
@@ -119,8 +120,7 @@ void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) {
   dsm_os_word_wake(&wakeup->rung[DSM_LISTENER_FIRST], 1);
 }
 
-/* A mailbox of another session is the sender's to open: until then there is nothing in it for us.
- */
+/* A mailbox of another session has no input until the sender opens it. */
 static bool has_input(const dsm_mailbox_end *end, int sender) {
   const dsm_mailbox_shm *box = &end->all->boxes[sender][end->node];
   return (uint32_t)dsm_load_acquire_u64(&box->session) == end->incarnation &&
@@ -149,20 +149,21 @@ bool dsm_mailbox_has_input(const dsm_mailbox_end *end) {
   return dsm_load_acquire_u32(&end->all->wakeups[end->sender].changes) != end->changes;
 }
 
-/* Spinning pays where an answer comes within some microseconds, and burns a processor that others
- * want where it does not. So after a wait that a spin would have covered, slept through or not, the
- * next one spins in full; every other wait halves the patience. A wait ends with the ring: what the
- * kernel then takes to wake the sleeper, a spin would have saved. */
+/* Spinning helps if an answer arrives within microseconds, and otherwise wastes a CPU. After a wait
+ * that a full spin would have covered, the next wait spins fully. Any other wait halves the spin
+ * time. A wait is measured up to the signal, because spinning would have saved the wake-up
+ * latency. */
 static uint32_t next_spin_ns(const dsm_mailbox_end *end, uint32_t spin_ns, uint64_t waited_ns) {
   uint32_t full_ns = end->sender >= 0 ? SENDER_SPIN_NS : NODE_SPIN_NS;
   if (waited_ns < full_ns) return full_ns;
   return spin_ns / 2 < SPIN_NS_MIN ? 0 : spin_ns / 2;
 }
 
-/* Two who wait for each other on one processor should not spin: one of them is kept from what the
- * other waits for. Kernels leave them there, too, since virtual processors that sleep do not look
- * idle to them. So the node moves away, now and then; if that took long, others want the processor
- * that it came to, and it stays for longer. False: sleep at once, and whoever is there can run. */
+/* Two threads that wait for each other on one CPU should not spin, because each delays the other.
+ * The kernel tends to leave them there, since a sleeping virtual CPU does not look idle to it. The
+ * node therefore migrates occasionally. A slow migration means that the new CPU is busy, so the
+ * node then stays longer. Returns false if the caller should sleep immediately to let others
+ * run. */
 static bool move_away(dsm_wakeup_shm *wakeup, uint64_t now_ns) {
   if (now_ns < dsm_load_relaxed_u64(&wakeup->stay_ns)) return false;
   dsm_os_processor_leave();
@@ -187,7 +188,7 @@ static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
   }
 }
 
-/* Sleeps once; true if it did so as the one who is to be woken. *ended_ns: when the wait ended. */
+/* Sleeps once. True if it slept as the listener to be woken. *ended_ns is the end of the wait. */
 static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wait_us,
                  uint64_t *ended_ns) {
   dsm_wakeup_shm *wakeup = wakeup_of(end);
@@ -205,7 +206,7 @@ static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wai
     dsm_store_relaxed_u32(&wakeup->asleep, 0);
     return true;
   }
-  /* A ring that reached us while the first listener slept is passed on. */
+  /* Pass on a signal that arrived here while the first listener slept. */
   if (rung) dsm_wakeup_pass(wakeup);
   return false;
 }
@@ -214,7 +215,7 @@ bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_
                       uint32_t wait_us) {
   uint64_t start = dsm_os_monotonic_ns(), ended;
   if (listener == DSM_LISTENER_FIRST && *spin_ns && spin(end, start + *spin_ns)) return true;
-  /* What has lain there for a slice, a first listener who is kept from his post will not take. */
+  /* Input that stays unread for a time slice means that the first listener is blocked elsewhere. */
   if (doze(end, listener, wait_us, &ended))
     *spin_ns = next_spin_ns(end, *spin_ns, ended > start ? ended - start : 0);
   return dsm_mailbox_has_input(end);
@@ -274,7 +275,7 @@ void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, ui
   for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++)
     dsm_store_relaxed_u64(&box->claims[slot], 0);
   DSM_CRASH_POINT("mailbox.unclaimed");
-  /* The same process of the node goes on where it is in the rings: what is there is void. */
+  /* The same node process continues at its ring positions. The old records are void. */
   if (!read_by_it) {
     empty(&box->to_node);
     empty(&box->to_sender);
@@ -289,7 +290,8 @@ void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender) {
   uint64_t others = ~(1ull << (sender % 64));
   dsm_fetch_and_acq_rel_u64(&all->senders[sender / 64], others);
   dsm_store_relaxed_u32(&all->wakeups[sender].map_items, 0);
-  dsm_store_relaxed_u32(&all->wakeups[sender].leading, 0); /* it may have been killed at its post */
+  /* It may have been killed while listening. */
+  dsm_store_relaxed_u32(&all->wakeups[sender].leading, 0);
   dsm_store_relaxed_u32(&all->wakeups[sender].asleep, 0);
   for (unsigned node = 0; node < DSM_NODES_MAX; node++)
     dsm_fetch_and_acq_rel_u64(&all->workers[node].senders[sender / 64], others);

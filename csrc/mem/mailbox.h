@@ -31,7 +31,7 @@
 #include "../os/os.h"
 
 #define DSM_MAILBOX_RING_BYTES 65536u
-#define DSM_MAILBOX_RECORD_BYTES_MAX (DSM_MAILBOX_RING_BYTES / 2) /* so it fits an empty ring */
+#define DSM_MAILBOX_RECORD_BYTES_MAX (DSM_MAILBOX_RING_BYTES / 2) /* always fits an empty ring */
 #define DSM_MAILBOX_SLOTS 256u
 #define DSM_CLAIM_STARTED (1ull << 63)
 #define DSM_CLAIM_UNWANTED (1ull << 62)
@@ -44,46 +44,47 @@ typedef struct dsm_ring_shm {
 } dsm_ring_shm;
 _Static_assert(sizeof(dsm_ring_shm) == 128 + DSM_MAILBOX_RING_BYTES, "two lines and the bytes");
 
-/* Who listens has one or two threads: the second takes over while the first is elsewhere. */
+/* A mailbox end has one or two listening threads. The second takes over while the first is busy. */
 typedef enum dsm_listener { DSM_LISTENER_FIRST = 0, DSM_LISTENER_SECOND = 1 } dsm_listener;
 
 typedef struct dsm_wakeup_shm {
-  dsm_atomic_u32 asleep;    /* 0: somebody is awake and will look; 1 + the listener to be woken */
-  dsm_atomic_u32 leading;   /* 1: the first listener is at its post */
-  dsm_atomic_u32 rung[2];   /* per listener: grows with each wake; what it sleeps on */
-  dsm_atomic_u32 changes;   /* sender's wakeup: nodes' processes that have come or ended, so far */
-  dsm_atomic_u32 rung_on;   /* 1 + the processor of who rang last: a hint */
-  dsm_atomic_u64 rung_ns;   /* CLOCK_MONOTONIC of the latest wake; only patience depends on it */
-  dsm_atomic_u64 stay_ns;   /* until then the listener does not move away from who rings */
-  dsm_atomic_u32 called;    /* times that the second listener was called to look around */
-  dsm_atomic_u32 map_items; /* sender's wakeup: of the maps that it runs, as far as is known … */
-  dsm_atomic_u32 map_done;  /* … and of these, how many are done; for who looks */
+  dsm_atomic_u32 asleep;  /* 0: a listener is awake and will poll; else 1 + the listener to wake */
+  dsm_atomic_u32 leading; /* 1: the first listener is listening */
+  dsm_atomic_u32 rung[2]; /* futex word per listener; incremented by each wake-up */
+  dsm_atomic_u32 changes; /* senders only: number of node process starts and exits */
+  dsm_atomic_u32 rung_on; /* hint: 1 + the CPU of the last signaler */
+  dsm_atomic_u64 rung_ns; /* CLOCK_MONOTONIC of the last wake-up; only tunes the spin time */
+  dsm_atomic_u64 stay_ns; /* the listener does not leave the signaler's CPU before this time */
+  dsm_atomic_u32 called;  /* number of direct calls to the second listener */
+  dsm_atomic_u32 map_items; /* senders only, for monitoring: known items of the running maps */
+  dsm_atomic_u32 map_done;  /* how many of those items are done */
   uint32_t reserved[3];
 } dsm_wakeup_shm;
 _Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");
 
-/* Between one sender and one node. */
+/* The mailbox between one sender and one node. */
 typedef struct dsm_mailbox_shm {
   _Alignas(64) dsm_atomic_u64 session; /* incarnations: the sender's << 32 | the node's */
   uint64_t reserved[7];
   dsm_atomic_u64 claims[DSM_MAILBOX_SLOTS];
-  /* CLOCK_MONOTONIC at which the task's function began, from when on its time-out counts; before
-   * that, of the claim, with DSM_STARTED_PREPARES; all ones: done, without room to say so */
+  /* CLOCK_MONOTONIC when the task's function started, which is when its timeout starts. Before
+   * that, it is the time of the claim with DSM_STARTED_PREPARES set. All ones means that the task
+   * is done, but the ring has no space for its result. */
   dsm_atomic_u64 started_ns[DSM_MAILBOX_SLOTS];
   dsm_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
 #define DSM_SENDER_WORDS (DSM_CLIENTS_END / 64)
 
-/* What a node has once, for all who send to it. */
+/* The per-node state that all senders share. */
 typedef struct dsm_worker_shm {
   dsm_wakeup_shm wakeup;
   _Alignas(64) dsm_atomic_u64 done; /* tasks finished by all processes of this node */
   dsm_atomic_u64 busy_ns;           /* time spent in them */
-  dsm_atomic_u32 running;           /* tasks under way that do not wait for others: a hint */
-  dsm_atomic_u32 traced;            /* long tasks written to the node's trace, so far */
-  dsm_atomic_u64 main_task;         /* serial of what runs in the process's main thread, or 0 */
-  dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each who may have sent something */
+  dsm_atomic_u32 running;           /* hint: running tasks that are not waiting for other tasks */
+  dsm_atomic_u32 traced;            /* long tasks written to the node's trace */
+  dsm_atomic_u64 main_task;         /* serial of the task in the process's main thread, or 0 */
+  dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit per participant that may have sent a record */
 } dsm_worker_shm;
 _Static_assert(sizeof(dsm_worker_shm) == 128, "a wakeup, and a line of counts");
 
@@ -91,12 +92,12 @@ _Static_assert(sizeof(dsm_worker_shm) == 128, "a wakeup, and a line of counts");
 #define DSM_TRACE_NS_MIN 1000000u /* shorter tasks are only counted */
 #define DSM_TRACE_NAME_BYTES 32u
 
-/* A long task that has ended, for who looks how a node's time goes. Nothing depends on it. */
+/* A finished long task. These records serve monitoring only. */
 typedef struct dsm_task_trace_shm {
-  dsm_atomic_u64 number;       /* from 1 on; 0 while the rest is written */
+  dsm_atomic_u64 number;       /* starts at 1; 0 while the other fields are being written */
   dsm_atomic_u64 started_ns;   /* CLOCK_MONOTONIC */
-  dsm_atomic_u64 lasted_ns;    /* << 1 | whether it raised */
-  dsm_atomic_u64 processor_ns; /* of that, the time that its thread had a processor */
+  dsm_atomic_u64 lasted_ns;    /* duration << 1 | whether the task raised */
+  dsm_atomic_u64 processor_ns; /* CPU time of its thread */
   dsm_atomic_u64 name[DSM_TRACE_NAME_BYTES / 8];
 } dsm_task_trace_shm;
 _Static_assert(sizeof(dsm_task_trace_shm) == 64, "one task, one line");
@@ -104,48 +105,48 @@ _Static_assert(sizeof(dsm_task_trace_shm) == 64, "one task, one line");
 typedef struct dsm_task_trace {
   uint64_t started_ns, lasted_ns, processor_ns;
   bool failed;
-  char name[DSM_TRACE_NAME_BYTES]; /* of the function; zeros behind it */
+  char name[DSM_TRACE_NAME_BYTES]; /* the function's name, padded with zeros */
 } dsm_task_trace;
 
 typedef struct dsm_mailboxes_shm {
   dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each participant that sends tasks */
   uint64_t reserved[8 - DSM_SENDER_WORDS];
-  dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* the senders' */
+  dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* one per sender */
   dsm_worker_shm workers[DSM_NODES_MAX];
-  /* Address space; memory comes with the first task of a sender (node/sender.h). */
+  /* Reserved address space. A mailbox is backed at its sender's first task (node/sender.h). */
   dsm_mailbox_shm boxes[DSM_CLIENTS_END][DSM_NODES_MAX];
-  dsm_task_trace_shm traces[DSM_NODES_MAX][DSM_TRACE_TASKS]; /* rings; memory as above */
+  dsm_task_trace_shm traces[DSM_NODES_MAX][DSM_TRACE_TASKS]; /* rings; backed on demand */
 } dsm_mailboxes_shm;
 
-/* Who listens: a sender, for all nodes below `nodes`, or (sender < 0) a node's process. */
+/* The receiving end: a sender that listens to all nodes below `nodes`, or a node (sender < 0). */
 typedef struct dsm_mailbox_end {
   dsm_mailboxes_shm *all;
   uint32_t nodes;
   int sender, node;
-  uint32_t changes;     /* sender: of its wakeup, as far as it has dealt with them */
-  uint32_t incarnation; /* node: of the process */
+  uint32_t changes;     /* sender: the changes of its wakeup that it has processed */
+  uint32_t incarnation; /* node: the incarnation of its process */
 } dsm_mailbox_end;
 
 /* A record without its payload. `bytes` is the payload's length. */
 typedef struct dsm_record_shm {
   uint32_t bytes;
   uint32_t check;
-  uint8_t kind; /* 0 is the padding in front of the ring's end; others are the callers' */
+  uint8_t kind; /* 0: padding before the ring's end; callers define the other kinds */
   uint8_t codec;
   uint8_t slot;
-  uint8_t depth; /* of a task: 0, or one more than the task that asked for it */
+  uint8_t depth; /* nesting depth of a task: 0, or its parent's depth + 1 */
   uint32_t function;
   uint64_t serial;
 } dsm_record_shm;
 _Static_assert(sizeof(dsm_record_shm) == 24, "records begin at multiples of eight");
 
-/* Appends behind *at, which begins as the tail and is not yet published. DSM_TOO_MANY without room
- * now, DSM_USAGE for a payload that no ring can hold, DSM_CORRUPT if the ring's ends are damaged.
- */
+/* Appends a record at *at, which starts as the tail, without publishing it. Returns DSM_TOO_MANY if
+ * the ring is currently full, DSM_USAGE if the payload is too large for any ring, or DSM_CORRUPT if
+ * the head or tail is corrupt. */
 dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
                            const void *payload);
-/* The record at *at, which begins as the head; the payload lies in the ring until it is consumed.
- * DSM_NOT_FOUND at the end, DSM_CORRUPT if it does not verify. */
+/* Reads the record at *at, which starts as the head. The payload stays in the ring until it is
+ * consumed. Returns DSM_NOT_FOUND at the end, or DSM_CORRUPT if the record is invalid. */
 dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                          const uint8_t **payload);
 
@@ -165,12 +166,12 @@ static inline void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) {
   dsm_store_release_u64(&ring->head, at);
 }
 
-/* A reader that looks too early finds nothing and looks again: staleness is harmless. */
+/* A stale answer is harmless, because a reader that finds nothing polls again. */
 static inline bool dsm_ring_has_input(const dsm_ring_shm *ring) {
   return dsm_load_acquire_u64(&ring->tail) != dsm_load_relaxed_u64(&ring->head);
 }
 
-/* True if the task was still queued and is this caller's now. */
+/* True if the task was still queued. The caller then owns it. */
 static inline bool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
                                      uint64_t now_ns) {
   uint64_t expected = serial;
@@ -178,7 +179,7 @@ static inline bool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64
   return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, serial | DSM_CLAIM_STARTED);
 }
 
-/* The sender's side: true if the task runs; its node then finds that nobody wants it. */
+/* For the sender: marks a running task as unwanted. False if the task is not running. */
 static inline bool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
   uint64_t expected = serial | DSM_CLAIM_STARTED;
   return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, expected | DSM_CLAIM_UNWANTED);
@@ -190,70 +191,73 @@ static inline bool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slo
          (serial | DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED);
 }
 
-/* The sender's side: true if the task had not begun; it never will. */
+/* For the sender: withdraws a queued task so that it never starts. False if it is not queued. */
 static inline bool dsm_mailbox_revoke(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
   uint64_t expected = serial;
   return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, 0);
 }
 
-/* Wakes who sleeps, if somebody does. To be called after the publish. */
+/* Wakes the sleeping listener, if there is one. Call it after publishing. */
 void dsm_wakeup_signal(dsm_wakeup_shm *wakeup);
 
-/* Calls the second listener to look around, whatever the first one does, though there be nothing to
- * read: it is told by `called`, whose value it takes before it looks. */
+/* Wakes the second listener, regardless of the first and even if there is no input. The listener
+ * detects the call through `called`, which it reads before it polls. */
 void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup);
 
 static inline uint32_t dsm_wakeup_calls(const dsm_wakeup_shm *wakeup) {
   return dsm_load_acquire_u32(&wakeup->called);
 }
 
-/* For a second listener that is only to hear such calls: sleeps once, at most wait_us, unless there
- * were more than `answered`. Returns how many there were. */
+/* For a second listener that waits only for such calls. Sleeps once for at most wait_us, unless the
+ * number of calls differs from `answered`. Returns the number of calls. */
 uint32_t dsm_wakeup_await_call(dsm_wakeup_shm *wakeup, uint32_t answered, uint32_t wait_us);
 
-/* For a thread that listened at the first listener's post and is not to read: the other thread
- * that listens there looks now. */
+/* For a thread that was waiting as the first listener but will not read: wakes the other thread
+ * that waits in that role. */
 void dsm_wakeup_pass(dsm_wakeup_shm *wakeup);
 
-/* The sender's side, before the first record of a session: when it begins to send, and when the
- * node has another process. What an earlier sender of this slot had queued never begins. */
+/* Starts a session. The sender calls it before its first record, and again when the node has a new
+ * process. Tasks that an earlier sender in this slot had queued never start. */
 void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
-/* By the sender, now and then: sets its bits again if damage has cleared them. False if the session
- * is another one than it has begun: its node reads nothing. */
+/* The sender calls this periodically to restore its bits if corruption has cleared them. Returns
+ * false if the stored session differs from `session`, in which case the node reads nothing. */
 bool dsm_mailbox_valid(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
-/* A sender that has gone, before its slot is anybody else's: nobody reads what it has sent. */
+/* Unregisters a departed sender, so that no node reads its records. Call it before the participant
+ * slot is reused. */
 void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender);
-/* Whether what a node answers in that session is still for anybody. */
+/* True if the sender still receives the node's results in that session. */
 static inline bool dsm_mailbox_heard(const dsm_mailboxes_shm *all, uint32_t sender, uint32_t node,
                                      uint64_t session) {
   uint64_t senders = dsm_load_acquire_u64(&all->workers[node].senders[sender / 64]);
   return (senders >> (sender % 64) & 1) &&
          dsm_load_acquire_u64(&all->boxes[sender][node].session) == session;
 }
-/* The next after `last`, in a circle, who has sent something to this node's process; -1: nobody. */
+/* Returns the next sender after `last`, in round-robin order, that has input for this node's
+ * process. Returns -1 if there is none. */
 int dsm_mailbox_sender(const dsm_mailbox_end *end, int last);
 
-/* Adds to the node's trace. By the node, one thread at a time; once a sender has its mailbox. */
+/* Appends to the node's trace. Only the node calls it, from one thread at a time, and only after a
+ * sender has opened a mailbox. */
 void dsm_task_trace_add(dsm_mailboxes_shm *all, uint32_t node, const dsm_task_trace *task);
-/* The task of that number, from 1 to `traced`. False if a later one has its place, or is taking it:
- * of a damaged one nothing but its text and times is wrong. */
+/* Reads trace entry `number`, from 1 to `traced`. Returns false if a later entry has overwritten it
+ * or is doing so. Corruption can affect only the name and the times. */
 bool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t number,
                          dsm_task_trace *out);
 
-/* Whether there is something to read, or, for a sender, more changes than it knows of. */
+/* True if there is a record to read, or if a sender has unprocessed node changes. */
 bool dsm_mailbox_has_input(const dsm_mailbox_end *end);
-/* Spins for *spin_ns, which it adapts to what waits last, then sleeps once, at most wait_us.
- * Returns whether there are news. The second listener leaves them to the first while that one
- * leads, but for what still lies there after a slice. */
+/* Spins for *spin_ns, then sleeps once for at most wait_us. Adapts *spin_ns to the observed wait
+ * times. Returns whether there is input. While the first listener leads, the second handles only
+ * input that is still unread after a time slice. */
 bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,
                       uint32_t wait_us);
-/* The first listener of a sender's wakeup comes to its post, and leaves it. */
+/* The first listener of a sender's wakeup starts and stops listening. */
 void dsm_wakeup_lead(dsm_wakeup_shm *wakeup);
 void dsm_wakeup_leave(const dsm_mailbox_end *end);
 
-/* A node's process has come or ended, and its slot says so: all senders look. */
+/* Notifies all senders that a node's process has started or exited. Its slot must be up to date. */
 void dsm_mailboxes_notify(dsm_mailboxes_shm *all);
-/* Calls the second listener of every sender to look around. */
+/* Wakes the second listener of every sender. */
 void dsm_mailboxes_call(dsm_mailboxes_shm *all);
 
 #endif

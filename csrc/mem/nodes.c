@@ -13,7 +13,7 @@
 #define TEMPORARY_BITS 1
 #define WEIGHT_BITS 16
 
-/* An address range whose node id has moved on to another range. */
+/* A former address range of a node id. */
 struct dsm_parted {
   dsm_os_segment segment;
   uint32_t node;
@@ -27,7 +27,7 @@ static uint64_t entry_word(unsigned node, const dsm_node_entry *entry) {
   return dsm_seal(value, TABLE_SALT + node);
 }
 
-/* The entry as the copy of the latest epoch has it; 0 if none verifies. */
+/* Returns the entry from the table copy with the latest epoch, or 0 if no copy is valid. */
 static uint64_t vote_on_entry(const dsm_space *space, unsigned node) {
   uint64_t best = 0, latest = 0;
   for (unsigned other = 0; other < space->node_count; other++) {
@@ -44,7 +44,7 @@ static uint64_t vote_on_entry(const dsm_space *space, unsigned node) {
   return best;
 }
 
-/* A damaged entry is told anew by the copies; whoever changes the table meanwhile wins. */
+/* Restores a corrupt entry from the copies. A concurrent change of the table wins. */
 static uint64_t restore(const dsm_space *space, unsigned node, uint64_t corrupt) {
   dsm_atomic_u64 *entry = &dsm_space_node_table(space)->nodes[node];
   uint64_t word = vote_on_entry(space, node);
@@ -84,7 +84,7 @@ void dsm_nodes_copy(const dsm_space *space, unsigned node) {
   dsm_store_release_u64(&copy->epoch, dsm_load_relaxed_u64(&dsm_space_control(space)->epoch));
 }
 
-/* The copies first lag and then follow; a kill in between leaves some of the epoch before. */
+/* The copies are updated after the table, so a kill can leave some at the previous epoch. */
 static void copy_to_all(const dsm_space *space) {
   for (unsigned node = 0; node < space->node_count; node++) {
     if (dsm_space_present(space, node)) dsm_nodes_copy(space, node);
@@ -128,7 +128,7 @@ static dsm_status verify_segment(dsm_call *call, const dsm_os_segment *segment, 
     return dsm_fail(call, DSM_CORRUPT, "the node's segment does not belong to this cluster",
                     (int)node, -1, header->magic, DSM_NODE_MAGIC);
   uint32_t found = dsm_headers_segment_number_read(header, segment_number);
-  if (found != segment_number) /* the table will name it, or another */
+  if (found != segment_number) /* the table is about to change */
     return dsm_fail(call, DSM_RETRY, "the node's segment has an unexpected segment number",
                     (int)node, -1, found, segment_number);
   return DSM_OK;
@@ -140,8 +140,8 @@ static bool is_being_created(const dsm_os_segment *segment) {
          DSM_MAKING_MAGIC;
 }
 
-/* What has lost its name stays the node's until routes and table name another: from a participant
- * that has it mapped. */
+/* An unlinked segment still belongs to its node until the routes and the table replace it. Opens it
+ * through a participant that has it mapped. */
 static dsm_status borrow_segment(dsm_call *call, const char *name, unsigned node,
                                  uint32_t segment_number, dsm_os_segment *out) {
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
@@ -244,7 +244,7 @@ static dsm_status follow_node(dsm_call *call, unsigned node) {
       vacate(space, node, segment, &space->segment_numbers[node]);
     return status;
   }
-  /* Who meets the node between here and the end of this is behind in its epoch, and looks again. */
+  /* A thread that uses the node before this function returns has an outdated epoch, and retries. */
   present_set(space, node, false);
   dsm_os_segment fresh = {.handle = -1};
   DSM_TRY(open_segment(call, node, entry.segment_number, &fresh));
@@ -276,7 +276,7 @@ static dsm_status follow(dsm_call *call) {
     }
     call->fault = fault;
     dsm_fence_acquire();
-    /* A node may have left while we opened its segment. */
+    /* A node may have left while its segment was being opened. */
     if (dsm_load_acquire_u64(epoch) != target) continue;
     dsm_store_release_u64(&space->epoch, target);
     return first;
@@ -347,8 +347,8 @@ dsm_status dsm_registry_take(dsm_call *call) {
   bool must_repair;
   dsm_lock_shm *lock = &dsm_space_control(call->space)->registry;
   DSM_TRY(dsm_lock_take(call, lock, &must_repair));
-  /* Every change under this lock ends with one store, so there is nothing to finish but the epoch
-   * of the node table, which may be raised once too often. */
+  /* Every change under this lock commits with one store. Only the node table's epoch may be
+   * unfinished, and an extra increment is harmless. */
   if (must_repair) {
     raise_epoch(call->space);
     dsm_lock_repaired(lock, DSM_OK);

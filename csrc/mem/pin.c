@@ -8,8 +8,8 @@
 #define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
 #define RUN_MASK ((1ull << DSM_PIN_SEGMENT_SHIFT) - 1) /* node and page */
 
-/* Memory for the pins up to `end`, of which those before `first` have it, and so the page that they
- * end in. */
+/* Backs the pins up to `end`. The pins before `first`, and thus their last page, are already
+ * backed. */
 static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
   dsm_call call = dsm_call_make(space, 0);
   uint64_t pins = space->layout.pins;
@@ -27,7 +27,7 @@ static bool claim(dsm_space *space, uint32_t index, uint64_t word) {
   dsm_atomic_u64 *pin = dsm_space_pin(space, space->participant, index);
   uint64_t empty = 0;
   if (dsm_load_relaxed_u64(pin) != 0) return false;
-  /* The mark is raised first: a scan that misses it would miss the pin. */
+  /* Raise the high-water mark first, or a scan could miss the pin. */
   for (uint32_t high = dsm_load_relaxed_u32(&self->pins_high);
        high < index + 1 && !dsm_cas_acq_rel_u32(&self->pins_high, &high, index + 1);) {
   }
@@ -45,7 +45,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
     high = dsm_load_relaxed_u32(&self->pins_high);
     if (i >= DSM_PINS_MAX || (i >= high && !back(space, space->participant, high, i + 1))) {
       if (first == floor) return DSM_PIN_NONE;
-      i = first = floor; /* the hint may have missed one before it */
+      i = first = floor; /* the hint may have skipped a free pin */
     }
     if (!claim(space, i, segment_number | dsm_pin_word(node, page))) continue;
     dsm_store_relaxed_u32(&space->pin_hint, i + 1);
@@ -56,8 +56,8 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   return DSM_PIN_NONE;
 }
 
-/* Only a run in limbo waits for a pin; its arena says so in one word, read without a lock: a stale
- * zero is harmless, because who puts a run into limbo scans the pins once more afterwards. */
+/* Only a run in limbo waits for a pin. The limbo count is read without a lock. A stale zero is
+ * harmless, because the thread that puts a run into limbo scans the pins again afterward. */
 static void hint_if_limbo(dsm_space *space, unsigned node) {
   dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
   bool ok;
@@ -85,8 +85,8 @@ void dsm_pin_clear(dsm_space *space, uint32_t participant) {
     DSM_CRASH_POINT("pin.cleared");
   }
   dsm_fence_seq_cst();
-  /* Every node, not those of the pins just dropped: the process may have died between dropping one
-   * and the hint, in dsm_pin_release or here. */
+  /* Hint all nodes, not just those of the released pins. The process may have died between
+   * releasing a pin and setting the hint, in dsm_pin_release or here. */
   for (uint32_t node = 0; node < space->node_count; node++)
     if (dsm_space_present(space, node)) hint_if_limbo(space, node);
   dsm_store_release_u32(&dsm_space_participant(space, participant)->pins_high, 0);
@@ -103,7 +103,8 @@ uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
   return 0;
 }
 
-/* Runs that writers keep for the checkpoint that runs (checkpoint/snapshot_point.h). */
+/* Checks the runs that writers have pinned for the running checkpoint
+ * (checkpoint/snapshot_point.h). */
 static bool snapshot_holds(const dsm_space *space, uint64_t word, uint64_t mask) {
   if (dsm_load_seq_cst_u64(&dsm_space_control(space)->snapshot) == 0) return false;
   uint64_t count = dsm_load_acquire_u64(&dsm_space_snapshot(space)->pin_count);
@@ -119,7 +120,7 @@ static uint32_t participants_of(const dsm_space *space) {
   return high < DSM_PARTICIPANTS_MAX ? high : DSM_PARTICIPANTS_MAX;
 }
 
-/* Whether a pin whose masked word is that one is held by anybody. */
+/* True if any participant holds a pin that equals `word` under `mask`. */
 static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
   dsm_fence_seq_cst();
   if (snapshot_holds(space, word, mask)) return true;

@@ -20,19 +20,20 @@
 
 #define DSM_PIN_NONE UINT32_MAX
 
-/* Index of the claimed pin, or DSM_PIN_NONE if the table is full. */
+/* Returns the index of the claimed pin, or DSM_PIN_NONE if the table is full. */
 uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page);
 void dsm_pin_release(dsm_space *space, uint32_t index);
-/* Drops all pins of a participant that is dead or leaving; safe to repeat. */
+/* Releases all pins of a participant that is dead or leaving. Idempotent. */
 void dsm_pin_clear(dsm_space *space, uint32_t participant);
-/* Copies our pins into another participant's table, for a child about to be forked. 0; without that
- * participant, or without memory for its table, the child's `pin_floor`: what it has inherited is
- * not protected in it, and must not be taken for pins of its own. */
+/* Copies this process's pins into the table of participant `to`, for a child about to be forked.
+ * Returns 0 on success. If there is no such participant or no memory for its table, returns the
+ * child's `pin_floor`. The child's inherited views are then unprotected, and it must not treat
+ * their pins as its own. */
 uint32_t dsm_pin_copy(dsm_space *space, uint32_t to);
 bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page);
 /* Whether any run of the node is pinned. */
 bool dsm_pin_taken_any(const dsm_space *space, unsigned node);
-/* How many pins a look whether one is taken may pass. */
+/* An upper bound on the number of pins that dsm_pin_taken scans. */
 uint32_t dsm_pin_high(const dsm_space *space);
 uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant);
 

@@ -9,20 +9,20 @@
 
 #include "space.h"
 
-/* The record, verified; NULL if neither it nor a copy verifies. */
+/* Returns the verified record, or NULL if the record and all its copies are corrupt. */
 const dsm_region_shm *dsm_region_record(const dsm_space *space, uint32_t region);
-/* Memory for a new record and its copies. */
+/* Backs a new record and its copies with memory. */
 dsm_status dsm_region_record_back(dsm_call *call, uint32_t region);
-/* Writes the copies of a record. Under the registry lock, as the next. */
+/* Writes the copies of a record. This function and the next need the registry lock. */
 void dsm_region_record_copy(const dsm_space *space, uint32_t region);
 /* Writes copies of all records into the segment of a new node. */
 dsm_status dsm_region_records_copy(dsm_call *call, unsigned node);
-/* How many regions there are; DSM_CORRUPT if that cannot be told. */
+/* Reads the number of regions. Returns DSM_CORRUPT if it cannot be determined. */
 dsm_status dsm_region_count(dsm_call *call, uint64_t *count);
 
-/* Whether checkpoints hold the region's objects: not those of the package's own, but for those
- * whose name goes on with a plus, and the first copy of a replicated region (replica/group.h), from
- * which the others are made. */
+/* True if checkpoints include the region's objects. Hidden regions are excluded, with two
+ * exceptions: those whose name continues with "+", and the first replica of a replicated region
+ * (replica/group.h), from which the other replicas are restored. */
 static inline bool dsm_region_is_saved(const dsm_space *space, uint32_t region) {
   const dsm_region_shm *record = dsm_space_region(space, region);
   if (record->name_bytes == 0 || record->name[0] != 0) return true;

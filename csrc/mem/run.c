@@ -24,7 +24,7 @@ dsm_run dsm_run_get(dsm_log *log, unsigned node, uint64_t page) {
   run.kind = (dsm_run_kind)(value >> 28);
   run.pages = value & RUN_PAGES_MASK;
   if (log->status != DSM_OK) return (dsm_run){.kind = DSM_RUN_NONE};
-  /* The length of a tail reaches back, and is the caller's to bound. */
+  /* A tail's length extends backward, and the caller checks its bounds. */
   if (run.kind == DSM_RUN_TAIL) return run;
   if (run.kind == DSM_RUN_NONE || run.kind > DSM_RUN_TAIL || run.pages == 0 ||
       run.pages > log->call->space->layout.page_count - page) {
@@ -70,7 +70,7 @@ uint64_t dsm_run_list_next(dsm_log *log, unsigned node, uint64_t page) {
   return link_get(log, node, page) >> 28;
 }
 
-/* Eight bits of check do not make a link true: neighbours must name each other. */
+/* A link has only eight check bits, so neighbors must also name each other. */
 static void expect(dsm_log *log, unsigned node, uint64_t found, uint64_t expected) {
   if (found != expected)
     dsm_log_corrupt(log, "the links of adjacent runs in a list disagree", node + 1, found,
@@ -127,7 +127,7 @@ static void occupy(dsm_log *log, unsigned node, unsigned bin, bool occupied) {
   dsm_log_set_sealed(log, node + 1, word, occupied ? bits | bit : bits & ~bit);
 }
 
-/* First run of a list that is long enough, looking at a bounded number of them. */
+/* Returns the first sufficiently long run among a bounded number at the start of a list. */
 static uint64_t fit_in_bin(dsm_log *log, unsigned node, unsigned bin, uint64_t pages) {
   uint64_t page = dsm_log_get_sealed(log, node + 1, &dsm_arena_of(log, node)->bins[bin]);
   for (int step = 0; page && step < FIRST_FIT_STEPS; step++) {
@@ -220,7 +220,7 @@ void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, d
     if (log->status != DSM_OK) return;
     if (left.kind == kind) {
       extract(log, node, start, left.pages, kind);
-      /* What ceases to be a head must not look like a run in use to who kept its number. */
+      /* Clear the former head, so that a stale page number does not find a run in use. */
       dsm_log_set_sealed(log, node + 1, &entry(log, node, page)->run, DSM_RUN_NONE);
       page = start;
       pages += left.pages;

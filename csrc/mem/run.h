@@ -12,7 +12,7 @@ static inline dsm_arena_shm *dsm_arena_of(const dsm_log *log, unsigned node) {
   return &dsm_space_node(log->call->space, node)->arena;
 }
 
-/* Head of the run at `page`; kind NONE and a failed log if it cannot be one. */
+/* Reads the head of the run at `page`. If it is invalid, fails the log and returns kind NONE. */
 dsm_run dsm_run_get(dsm_log *log, unsigned node, uint64_t page);
 void dsm_run_set(dsm_log *log, unsigned node, uint64_t page, dsm_run_kind kind, uint64_t pages);
 void dsm_run_set_stripe(dsm_log *log, unsigned node, uint64_t page, uint32_t stripe);
@@ -29,20 +29,20 @@ uint64_t dsm_run_find(dsm_log *log, unsigned node, uint64_t pages);
 void dsm_run_bin_insert(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 void dsm_run_bin_remove(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 
-/* Puts the run back as FREE or UNBACKED, merged with neighbours of the same kind. */
+/* Frees the run as FREE or UNBACKED, and merges it with neighbors of the same kind. */
 void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, dsm_run_kind kind);
 /* The bin in which a free run of that length belongs. */
 unsigned dsm_run_bin(uint64_t pages);
 
-/* Under the arena's lock: its intent. */
+/* Starts a log in the arena's intent. The arena's lock must be held. */
 dsm_log dsm__arena_log(dsm_call *call, unsigned node);
-/* The arena's lock, repaired; DSM_CORRUPT if the arena cannot be rebuilt. */
+/* Takes the arena's lock and repairs the arena if needed. DSM_CORRUPT if it cannot be rebuilt. */
 dsm_status dsm__arena_lock(dsm_call *call, unsigned node);
 void dsm__arena_unlock(dsm_call *call, unsigned node);
-/* Makes lists and counters anew from the heads of the runs (arena_rebuild.c). */
+/* Rebuilds the lists and counters from the heads of the runs (arena_rebuild.c). */
 dsm_status dsm__arena_follow(dsm_call *call, unsigned node);
-/* After damage, with the lock held, which is dropped if that fails: the same, once the intent is
- * finished or given up. */
+/* Completes or discards the intent, then rebuilds the lists and counters. Call it with the lock
+ * held after finding corruption. Releases the lock on failure. */
 dsm_status dsm__arena_rebuild(dsm_call *call, unsigned node);
 
 #endif

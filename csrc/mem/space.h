@@ -26,41 +26,41 @@ typedef struct dsm_space {
   uint64_t hash_seed;
   uint32_t stripe_count;
   uint32_t stripe_shift; /* a hash shifted right by this is its stripe; 64 - log2(stripes) */
-  uint32_t node_count;   /* one more than the highest node id that was ever mapped here */
+  uint32_t node_count;   /* 1 + the highest node id that this process ever mapped */
   uint32_t replicas;
-  uint32_t participant;         /* our index, or DSM_NOBODY */
-  dsm_atomic_u64 epoch;         /* of the node table that the mappings follow (mem/nodes.h) */
+  uint32_t participant;         /* this process's slot, or DSM_NOBODY */
+  dsm_atomic_u64 epoch;         /* node table epoch that the mappings reflect (mem/nodes.h) */
   dsm_atomic_u64 nodes_present; /* bit per node of that table whose segment is mapped */
-  dsm_atomic_u64 nodes_missed;  /* bit per node that we could not map for a reason of our own */
-  dsm_atomic_u32 following;     /* 1: a thread changes the mappings */
-  dsm_atomic_u32 pin_hint;      /* where a pin of ours may be free */
-  uint32_t pin_floor;           /* ours begin here (dsm_pin_copy), */
-  uint32_t pin_floor_of_child;  /* and those of a child that is being forked */
+  dsm_atomic_u64 nodes_missed;  /* bit per node that a local failure left unmapped */
+  dsm_atomic_u32 following;     /* 1: a thread is updating the mappings */
+  dsm_atomic_u32 pin_hint;      /* start of the search for a free pin */
+  uint32_t pin_floor;           /* index of this process's first own pin (dsm_pin_copy) */
+  uint32_t pin_floor_of_child;  /* pin_floor for a child that is being forked */
   dsm_atomic_u32 retainers;     /* threads between dsm_nodes_retain and dsm_nodes_release */
   uint32_t parted_count;
   uint32_t segment_numbers[DSM_NODES_MAX]; /* of the segments in `nodes`; 0: none is mapped */
-  /* Copied once it was verified: what is damaged in the segments afterwards misleads nobody. */
+  /* A verified private copy, which later corruption of the segments cannot affect. */
   dsm_config_shm config;
   uint32_t user;               /* the user id in the names of the cluster's files (mem/user.h) */
   dsm_atomic_u32 claim_failed; /* 1: no process gave us the files after we changed our user */
-  struct dsm_parted *parted;   /* address ranges that node ids had before (mem/nodes.c) */
+  struct dsm_parted *parted;   /* former address ranges of node ids (mem/nodes.c) */
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");
 
 typedef struct dsm_fault {
-  const char *what; /* static text: which relation is broken */
+  const char *what; /* static string that describes the failure */
   int32_t node;     /* or -1 */
   int64_t stripe;   /* or -1 */
   uint64_t left, right;
-  dsm_os_process process; /* whom we waited for, if pid is not 0 */
-  bool repaired;          /* told by a check: not what is wrong, but what was put right */
+  dsm_os_process process; /* the process that was waited for, if its pid is not 0 */
+  bool repaired;          /* set by a check: `what` describes a repair instead of a problem */
 } dsm_fault;
 
 typedef struct dsm_call {
   dsm_space *space;
-  uint32_t wait_ms; /* how long a lock may be waited for; 0: a brief spin only */
-  bool prefetched;  /* the caller has asked for the lines of this change (stripe/prefetch.h) */
+  uint32_t wait_ms; /* maximum wait for a lock; 0: only a brief spin */
+  bool prefetched;  /* the caller has prefetched this change's lines (stripe/prefetch.h) */
   dsm_fault fault;
 } dsm_call;
 
@@ -68,7 +68,9 @@ static inline dsm_call dsm_call_make(dsm_space *space, uint32_t wait_ms) {
   return (dsm_call){.space = space, .wait_ms = wait_ms, .fault = {.node = -1, .stripe = -1}};
 }
 
-/* Notes why a call fails and returns the status, for `return dsm_fail(...)`. */
+/* Records why a call failed and returns the status, for use as `return dsm_fail(...)`. For
+ * DSM_USAGE, `what` is the name of a setting or a message that may contain {left} and {right}. For
+ * DSM_TOO_MANY, it names the things that `left` limits. */
 static inline dsm_status dsm_fail(dsm_call *call, dsm_status status, const char *what, int node,
                                   int64_t stripe, uint64_t left, uint64_t right) {
   call->fault =
@@ -76,7 +78,7 @@ static inline dsm_status dsm_fail(dsm_call *call, dsm_status status, const char 
   return status;
 }
 
-/* The status of asking the kernel for so many bytes; if it has none, the fault says what for. */
+/* Passes on the status of a request for `bytes` of memory. On DSM_STORE_FULL, records the fault. */
 static inline dsm_status dsm_fail_if_full(dsm_call *call, dsm_status status, const char *what,
                                           int node, uint64_t bytes) {
   return status == DSM_STORE_FULL ? dsm_fail(call, status, what, node, -1, bytes, 0) : status;
@@ -94,17 +96,17 @@ static inline dsm_node_table_shm *dsm_space_node_table(const dsm_space *space) {
   return (dsm_node_table_shm *)(void *)(space->control.base + space->layout.node_table);
 }
 
-/* True if routes may name the node: it is in the table that we follow, and mapped. */
+/* True if the node is in this process's view of the table and is mapped, so routes may use it. */
 static inline bool dsm_space_present(const dsm_space *space, unsigned node) {
   return dsm_load_relaxed_u64(&space->nodes_present) >> node & 1;
 }
 
-/* The epoch that a read begins in; it is compared when the read is validated. */
+/* The epoch at the start of a read. The read compares it again when it validates. */
 static inline uint64_t dsm_space_epoch(const dsm_space *space) {
   return dsm_load_acquire_u64(&space->epoch);
 }
 
-/* True while the mappings that were used since `epoch` was read are those of all routes. */
+/* True if the mappings used since `epoch` was read are still valid for all routes. */
 static inline bool dsm_space_current(const dsm_space *space, uint64_t epoch) {
   return dsm_load_relaxed_u64(&dsm_space_control(space)->epoch) == epoch;
 }
@@ -169,7 +171,7 @@ static inline dsm_repair_counts_shm *dsm_space_repair_counts(const dsm_space *sp
   return (dsm_repair_counts_shm *)(void *)(space->control.base + space->layout.recovery);
 }
 
-/* How many objects of the stripe were lost with their keys; sealed, or 0 for none. */
+/* The number of the stripe's objects that were lost with their keys: sealed, or 0 for none. */
 static inline dsm_atomic_u64 *dsm_space_losses(const dsm_space *space, uint32_t stripe) {
   return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.losses) + stripe;
 }
@@ -186,13 +188,13 @@ static inline dsm_link_shm *dsm_space_links(const dsm_space *space) {
   return (dsm_link_shm *)(void *)(space->control.base + space->layout.links);
 }
 
-/* The process that the slot names. */
+/* The process recorded in the slot. */
 static inline dsm_os_process dsm_participant_process(const dsm_participant_shm *slot) {
   return (dsm_os_process){.pid = dsm_load_relaxed_u32(&slot->pid),
                           .start_ticks = dsm_load_relaxed_u64(&slot->start_ticks)};
 }
 
-/* Whether a living process has that slot, and which. */
+/* True if a live process has the slot. Stores the slot's process in *out. */
 static inline bool dsm_space_living(const dsm_space *space, uint32_t index, dsm_os_process *out) {
   const dsm_participant_shm *slot = dsm_space_participant(space, index);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
@@ -218,8 +220,8 @@ static inline dsm_atomic_u64 *dsm_space_region_count(const dsm_space *space, uin
          (uint64_t)region * space->stripe_count + stripe;
 }
 
-/* The first pins of all participants lie together, so that everybody has some from the start; the
- * others have a table for each. */
+/* The first pins of all participants are contiguous, so that they are backed from the start. The
+ * remaining pins are in one table per participant. */
 static inline uint64_t dsm_space_pin_index(uint32_t participant, uint32_t pin) {
   return pin < DSM_PINS_BLOCK
              ? (uint64_t)participant * DSM_PINS_BLOCK + pin
@@ -260,7 +262,7 @@ static inline dsm_page_shm *dsm_space_page(const dsm_space *space, unsigned node
   return (dsm_page_shm *)(void *)(space->nodes[node].base + space->layout.pages) + page;
 }
 
-/* Copies of what the control segment says, so that it is no single point (I-7). */
+/* Copies of control segment data, so that it is not a single point of failure (I-7). */
 static inline dsm_atomic_u64 *dsm_space_node_route(const dsm_space *space, unsigned node,
                                                    uint32_t stripe) {
   return (dsm_atomic_u64 *)(void *)(space->nodes[node].base + space->layout.node_routes) + stripe;
@@ -287,8 +289,8 @@ static inline dsm_locator dsm_space_locator(const dsm_space *space, unsigned seg
                           (uint64_t)((const uint8_t *)word - dsm_space_base(space, segment)));
 }
 
-/* Words that are sealed by their own place (base/word.h). *ok is false, and the value 0, if the
- * check does not hold. */
+/* Load and store words that are sealed with their location (base/word.h). If the check fails, the
+ * load returns 0 and sets *ok to false. */
 static inline uint64_t dsm_sealed_load(const dsm_space *space, unsigned segment,
                                        const dsm_atomic_u64 *word, bool *ok) {
   return dsm_unseal(dsm_load_acquire_u64(word), dsm_space_locator(space, segment, word), ok);
@@ -299,7 +301,7 @@ static inline void dsm_sealed_store(const dsm_space *space, unsigned segment, ds
   dsm_store_release_u64(word, dsm_seal(value, dsm_space_locator(space, segment, word)));
 }
 
-/* As dsm_sealed_load, for who cannot go on without the value: DSM_CORRUPT. */
+/* Like dsm_sealed_load, but returns DSM_CORRUPT if the check fails. */
 static inline dsm_status dsm_sealed_read(dsm_call *call, unsigned segment,
                                          const dsm_atomic_u64 *word, uint64_t *value) {
   bool ok;
@@ -309,9 +311,10 @@ static inline dsm_status dsm_sealed_read(dsm_call *call, unsigned segment,
                   dsm_load_relaxed_u64(word), 0);
 }
 
-/* Routes: five node ids of 6 bits, count of 3 bits, low 11 bits of the epoch; sealed by stripe. */
+/* A decoded route. Its word holds five 6-bit node ids, a 3-bit count and the low 11 bits of the
+ * epoch, and is sealed with the stripe number. */
 typedef struct dsm_route {
-  uint64_t word; /* as read, to be compared after the copy */
+  uint64_t word; /* the raw word, for validation after the copy */
   uint32_t count;
   uint8_t nodes[DSM_REPLICAS_MAX]; /* primary first */
 } dsm_route;
@@ -326,8 +329,8 @@ static inline uint64_t dsm_route_seal(const uint8_t *nodes, uint32_t count, uint
   return dsm_seal(value, DSM_ROUTE_SALT + stripe);
 }
 
-/* The primary of a route word, or -1 if the word is damaged, or names a node that we do not have:
- * then dsm_nodes_follow, and look again. */
+/* Returns the primary of a route word. Returns -1 if the word is corrupt or the node is not mapped;
+ * the caller then calls dsm_nodes_follow and retries. */
 static inline int dsm_route_primary(const dsm_space *space, uint64_t word, uint32_t stripe) {
   bool ok;
   uint64_t value = dsm_unseal(word, DSM_ROUTE_SALT + stripe, &ok);
@@ -335,7 +338,7 @@ static inline int dsm_route_primary(const dsm_space *space, uint64_t word, uint3
   return DSM_LIKELY(ok && dsm_space_present(space, node)) ? (int)node : -1;
 }
 
-/* What the word says, whether we have these nodes or not; false if it is damaged. */
+/* Decodes a route word without checking that its nodes are mapped. False if it is corrupt. */
 static inline bool dsm_route_decode(uint64_t word, uint32_t stripe, dsm_route *out) {
   bool ok;
   uint64_t value = dsm_unseal(word, DSM_ROUTE_SALT + stripe, &ok);
@@ -353,7 +356,7 @@ static inline bool dsm_route_unseal(const dsm_space *space, uint64_t word, uint3
   return true;
 }
 
-/* Place of a node in a route; DSM_REPLICAS_MAX, beyond every place, if it is not there. */
+/* Returns the node's position in the route, or DSM_REPLICAS_MAX if it is not in the route. */
 static inline uint32_t dsm_route_place(const dsm_route *route, unsigned node) {
   for (uint32_t place = 0; place < route->count; place++)
     if (route->nodes[place] == node) return place;
@@ -364,7 +367,7 @@ static inline bool dsm_route_names(const dsm_route *route, unsigned node) {
   return dsm_route_place(route, node) < DSM_REPLICAS_MAX;
 }
 
-/* An intent's words are 8-byte words inside a mapped segment, and never a lock or an intent. */
+/* True if an intent may store there: an 8-byte word in a mapped segment, never a lock or intent. */
 static inline bool dsm_intent_word_fits(const dsm_space *space, dsm_locator locator) {
   unsigned segment = dsm_locator_segment(locator);
   uint64_t offset = dsm_locator_offset(locator);

@@ -23,7 +23,7 @@ void dsm_segment_name_of_user(char *out, unsigned user, const char *cluster, int
  * the process's own, or 0 if root has given it such a cluster. */
 unsigned dsm_user_find(const char *cluster);
 /* Returns the user id in this cluster's file names. If this process has dropped root, it first
- * requests the files and waits some seconds for them. It waits in vain at most once. */
+ * requests the files and waits some seconds for them. That wait times out at most once. */
 unsigned dsm_user_claim(const dsm_space *space);
 /* Posts this process's request, or as root completes a request. It never waits. */
 void dsm_user_tend(const dsm_space *space);

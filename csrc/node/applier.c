@@ -1,4 +1,4 @@
-/* Rounds over all consensus regions. */
+/* The applier's main loop, which visits all consensus regions in rounds. */
 #include "applier.h"
 
 #include <stdlib.h>
@@ -13,7 +13,7 @@
 #include "background.h"
 #include "background_repair.h"
 
-#define BATCH 128u /* records applied under one hold of a seat's lock */
+#define BATCH 128u /* records applied under one hold of a replica's lock */
 #define GRACE_US 20000u
 #define IDLE_US 10000000u
 #define COLLECT_NS 1000000000ull
@@ -36,9 +36,9 @@ struct dsm_applier {
   dsm_atomic_u32 serves;
   watched_group *groups;
   uint32_t count;
-  uint64_t regions; /* how many were checked for a protocol */
+  uint64_t regions; /* regions already checked for a protocol */
   uint64_t collect_ns;
-  uint32_t wait_us; /* until the next round */
+  uint32_t wait_us; /* time until the next round */
 };
 
 static void find_groups(dsm_applier *self) {
@@ -81,7 +81,7 @@ static void complete_replica(dsm_applier *self, watched_group *watched, unsigned
   dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX};
   dsm_replica_follow(&call, group, replica, &some);
   if (some.applied < BATCH) return;
-  work->position += BATCH; /* our own progress does not restart the grace period */
+  work->position += BATCH; /* this thread's progress does not restart the grace period */
   self->wait_us = 0;
 }
 

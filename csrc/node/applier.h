@@ -16,7 +16,7 @@
 
 typedef struct dsm_applier dsm_applier;
 
-/* NULL without memory or a thread. */
+/* Returns NULL if memory or a thread is unavailable. */
 dsm_applier *dsm_applier_open(dsm_cluster *cluster);
 /* Joins the thread. Accepts NULL. */
 void dsm_applier_close(dsm_applier *applier);

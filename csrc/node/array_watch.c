@@ -6,7 +6,7 @@
 #include "../array/array_directory.h"
 #include "../array/array_repair.h"
 
-#define VISITS_MAX 64u /* arrays per look, so that many of them cost no more at once */
+#define VISITS_MAX 64u /* arrays per poll, which bounds the cost of one poll */
 #define PAUSE_NS 1000000000u
 #define PAUSE_FACTOR 10u
 

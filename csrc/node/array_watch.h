@@ -15,10 +15,10 @@
 #include "cluster.h"
 
 typedef struct dsm_array_seen {
-  uint64_t number;   /* as which it was sound, or lost; 0: not seen */
-  uint64_t bytes;    /* of each file */
-  uint64_t again_ns; /* when to try again to repair it */
-  uint32_t copies;   /* files; 0: none is left */
+  uint64_t number;   /* the number last found intact or lost; 0: not checked yet */
+  uint64_t bytes;    /* size of each file */
+  uint64_t again_ns; /* when to retry the repair */
+  uint32_t copies;   /* number of files; 0: all are lost */
 } dsm_array_seen;
 
 typedef struct dsm_array_watch {
@@ -26,7 +26,7 @@ typedef struct dsm_array_watch {
   dsm_array_seen seen[DSM_ARRAYS_MAX];
 } dsm_array_watch;
 
-/* `deep`: headers are verified again. Returns early once *stop is 1. */
+/* With `deep`, verifies the headers again. Returns early once *stop is 1. */
 void dsm_array_watch_poll(dsm_array_watch *watch, dsm_cluster *cluster, bool deep,
                           const dsm_atomic_u32 *stop);
 

@@ -21,7 +21,7 @@ typedef struct dsm_background {
   dsm_atomic_u32 wakeup, stop;
 } dsm_background;
 
-/* Runs work(argument) in a thread of its own. */
+/* Runs work(argument) in a new thread. */
 static inline dsm_status dsm_background_start(dsm_background *self, void (*work)(void *),
                                               void *argument) {
   return dsm_os_thread_start(work, argument, &self->thread);
@@ -42,7 +42,7 @@ static inline bool dsm_background_stopping(const dsm_background *self) {
   return dsm_load_acquire_u32(&self->stop) == 1;
 }
 
-/* The wakeup as it is before a look at what there is to do; for the sleep that follows. */
+/* Reads the wakeup word. Call it before checking for work, and pass the result to the sleep. */
 static inline uint32_t dsm_background_listen(const dsm_background *self) {
   return dsm_load_acquire_u32(&self->wakeup);
 }

@@ -1,13 +1,13 @@
-/* Starting, stepping and giving up the repairs of one region. */
+/* Starts, steps and abandons the repairs of one region. */
 #include "background_repair.h"
 
 #include "../replica/digest.h"
 
-#define RETRY_US 5000u           /* after a step that failed */
-#define REPAIR_WAIT_MS 1u        /* for a lock, so that a busy writer cannot starve a repair */
-#define STALLED_NS 2000000000ull /* a repair that fails for so long is given up */
-#define AUDIT_SHARE 2000u        /* audits take one part in so many of the time */
-#define AUDIT_BLOCKS 64u         /* at most, after each round */
+#define RETRY_US 5000u           /* delay after a failed step */
+#define REPAIR_WAIT_MS 1u        /* lock wait, so that a busy writer cannot starve a repair */
+#define STALLED_NS 2000000000ull /* a repair that fails for this long is abandoned */
+#define AUDIT_SHARE 2000u        /* audits use 1/n of the time */
+#define AUDIT_BLOCKS 64u         /* maximum after each round */
 
 static bool step(dsm_call *call, const dsm_group *group, dsm_repair_run *run, uint64_t *failing_ns,
                  uint32_t *wait_us) {

@@ -13,8 +13,8 @@
 
 typedef struct dsm_background_repair {
   dsm_repair_run resync, round;
-  uint64_t failing_ns[2]; /* since when the steps of those two fail; 0: they do not */
-  uint64_t audit_ns;      /* the time that audits have used up so far */
+  uint64_t failing_ns[2]; /* when the steps of each run started failing; 0: not failing */
+  uint64_t audit_ns;      /* time spent on audits so far */
   uint32_t audits;        /* blocks still to be audited after the latest round */
 } dsm_background_repair;
 

@@ -11,9 +11,9 @@
 #include "lifetime.h"
 #include "registry.h"
 
-#define NAP_US                                                                                     \
-  10000000u /* it is woken; this is for a wakeup that was lost with nobody to miss it */
-#define BALANCE_WAIT_MS DSM_LOCK_SLICE_MS /* for a stripe that is in use; then another one */
+/* A fallback for a lost wake-up. The thread is normally woken explicitly. */
+#define NAP_US 10000000u
+#define BALANCE_WAIT_MS DSM_LOCK_SLICE_MS /* wait for a busy stripe before trying another */
 #define WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
 
 struct dsm_background_worker {
@@ -33,21 +33,21 @@ static bool orphan(const dsm_background_worker *self) {
          dsm_lifetime_orphaned(self->cluster);
 }
 
-/* Once per process, not once per cluster: who was first may have died half-way. By then the name
- * may be a later cluster's, so only our own segments lose theirs. */
+/* Runs once per process instead of once per cluster, because the first process may die midway. The
+ * name may belong to a newer cluster by then, so only this cluster's segments are unlinked. */
 static void end_cluster(dsm_background_worker *self) {
   dsm_store_relaxed_u32(&self->orphaned, 1);
   dsm_cluster_stop(self->cluster);
   dsm_cluster_unlink_own(self->cluster);
 }
 
-/* Whether this node is to end a cluster that nobody has kept for long enough. */
+/* Whether this node must end a cluster that has been unused for long enough. */
 static bool over(const dsm_background_worker *self) {
   return self->node >= 0 && dsm_load_relaxed_u32(&self->orphaned) == 0 &&
          dsm_load_acquire_u32(&self->serving) && dsm_lifetime_over(self->cluster);
 }
 
-/* Whether the slot still stands for a process that has ended. */
+/* Whether the slot still holds a process that has exited. */
 static bool unreaped(const dsm_space *space, uint32_t participant) {
   uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
   return kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD &&
@@ -60,14 +60,15 @@ static void reap(dsm_background_worker *self, uint32_t participant) {
   bool retired = false;
   dsm_registry_retire(&call, participant, &retired);
   DSM_CRASH_POINT("worker.retired");
-  /* Who sends tasks looks what became of them. The owner tells also what another has retired. */
+  /* Make the senders check their tasks. The owner does so even if another process retired the
+   * node. */
   if (participant <= DSM_NODES_MAX && (retired || self->node < 0))
     dsm_mailboxes_notify(dsm_space_mailboxes(space));
   if (unreaped(space, participant))
     dsm_fetch_or_acq_rel_u64(&self->dead[participant / 64], 1ull << (participant % 64));
 }
 
-/* One piece of the cluster's background work; how long to sleep before the next. */
+/* Does one piece of the cluster's background work. Returns the time to sleep before the next. */
 static uint32_t serve(dsm_background_worker *self) {
   dsm_call call = dsm_call_make(&self->cluster->space, BALANCE_WAIT_MS);
   if (dsm_load_acquire_u32(&self->serving) == 0 || !dsm_cluster_running(self->cluster))

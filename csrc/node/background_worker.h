@@ -21,15 +21,13 @@
 
 typedef struct dsm_background_worker dsm_background_worker;
 
-/* `node` < 0 for the owner. NULL without memory or thread. */
+/* `node` is negative for the owner. Returns NULL if memory or a thread is unavailable. */
 dsm_background_worker *dsm_background_worker_open(dsm_cluster *cluster, int node);
-/* Joins the thread, which first does what it was told. */
+/* Joins the thread, which first finishes its queued work. */
 void dsm_background_worker_close(dsm_background_worker *worker);
-/* A participant's process has ended. */
+/* Queues the cleanup after a participant's exit. */
 void dsm_background_worker_reap(dsm_background_worker *worker, uint32_t participant);
-/* Once per heartbeat: looks whether there is something to do. serves: this process is the
- * coordinator.
- */
+/* Checks for work, once per heartbeat. `serves` is true if this process is the coordinator. */
 void dsm_background_worker_tick(dsm_background_worker *worker, bool serves);
 
 #endif

@@ -12,14 +12,14 @@
 #include "node_lifecycle.h"
 #include "event.h"
 
-#define WAITS_MAX 20u      /* for a half copied stripe, in a row; each as long as call->wait_ms */
-#define BUSY_US 20000u     /* somebody else has the journal */
-#define BLOCKED_US 100000u /* all that could be moved was; what is left is held by others */
-#define LEAVING_US 20000u  /* a process is ending */
-#define PACE_US 1000000u   /* longest pause for the pace */
-#define OBJECT_BYTES 512u  /* what an object costs beside its bytes */
+#define WAITS_MAX 20u      /* consecutive waits of call->wait_ms for a half-copied stripe */
+#define BUSY_US 20000u     /* pause while another process holds the journal */
+#define BLOCKED_US 100000u /* pause while others hold all remaining stripes */
+#define LEAVING_US 20000u  /* pause while a node's process is exiting */
+#define PACE_US 1000000u   /* longest pause for the rate limit */
+#define OBJECT_BYTES 512u  /* fixed cost of an object, in bytes */
 
-/* What a node is weighed with: nothing unless it is up. */
+/* Reads the nodes' weights. A node that is not up has weight 0. */
 static dsm_status read_weights(dsm_call *call, uint32_t *weights) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
@@ -46,7 +46,7 @@ static void read_lists(const dsm_space *space, dsm_placement_list *lists) {
   }
 }
 
-/* Targets for all stripes; *copies: how many have to be made. */
+/* Computes the targets of all stripes. *copies is the number of replicas to create. */
 static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, uint64_t epoch,
                                bool fresh, uint64_t *copies) {
   dsm_placement placement = {space->stripe_count, space->replicas, weights,
@@ -90,7 +90,7 @@ dsm_status dsm_balance_first_routes(const dsm_space *space) {
   return DSM_OK;
 }
 
-/* A node that drains or leaves, or none. */
+/* Returns a draining or leaving node, or DSM_NODES_MAX. */
 static unsigned parting_node(dsm_call *call, dsm_node_state *state) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
@@ -109,7 +109,8 @@ bool dsm_balance_due(const dsm_space *space) {
          parting_node(&call, &state) < DSM_NODES_MAX;
 }
 
-/* An end is told of what was told to have begun, once: not of each plan that moves nothing. */
+/* Reports completion once, and only after a reported start. Plans that move nothing are not
+ * reported. */
 static void report_event(dsm_call *call, uint64_t epoch, bool done, uint64_t amount,
                          uint64_t bytes) {
   uint64_t reported = dsm_event_known(call->space, DSM_FACT_REBALANCE, 0);
@@ -121,7 +122,7 @@ static void report_event(dsm_call *call, uint64_t epoch, bool done, uint64_t amo
                      .status = DSM_STATUS_UNKNOWN,
                      .amount = amount,
                      .bytes = bytes};
-  dsm_event_post(call, &event); /* told or not, it goes on */
+  dsm_event_post(call, &event); /* continue even if the post fails */
 }
 
 static dsm_status plan(dsm_call *call, uint64_t epoch) {
@@ -132,7 +133,7 @@ static dsm_status plan(dsm_call *call, uint64_t epoch) {
   dsm_store_release_u64(&journal->planned, 0);
   DSM_CRASH_POINT("balance.planning");
   DSM_TRY(make_targets(call->space, weights, epoch, false, &copies));
-  if (copies) { /* a plan that moves nothing leaves what the last one has done to be read */
+  if (copies) { /* a plan that moves nothing preserves the previous statistics */
     dsm_store_relaxed_u64(&journal->planned_copies, copies);
     dsm_store_relaxed_u64(&journal->moved_stripes, 0);
     dsm_store_relaxed_u64(&journal->moved_objects, 0);
@@ -153,7 +154,7 @@ static bool same_nodes(const dsm_route *left, const dsm_route *right) {
   return left->count == right->count && memcmp(left->nodes, right->nodes, left->count) == 0;
 }
 
-/* Nodes whose surplus somebody is to erase: all that are up. Who drains takes its own along. */
+/* Whether a node that is up has leftovers. Those of a draining node disappear with it. */
 static bool untidy(dsm_call *call, uint32_t stripe) {
   for (uint64_t left = dsm_leftovers_read(call->space, stripe); left; left &= left - 1) {
     dsm_node_entry entry;
@@ -164,7 +165,7 @@ static bool untidy(dsm_call *call, uint32_t stripe) {
   return false;
 }
 
-/* Whether there is something to do for the stripe; *target. A damaged target makes a new plan. */
+/* Reads *target and returns whether the stripe needs work. A corrupt target forces a new plan. */
 static bool wants_work(dsm_call *call, uint32_t stripe, dsm_route *target) {
   dsm_route now;
   if (!read_target(call->space, stripe, target)) {
@@ -186,8 +187,8 @@ static void note_blocked(dsm_call *call, dsm_balancer *self, uint32_t stripe, ds
   dsm_store_release_u64(&journal->blocked, self->blocked);
 }
 
-/* What was copied is owed, and paid off with time; how long until it is, but look again after a
- * second, since the pace may be another by then. */
+/* Adds the copied bytes to a debt that decreases over time, and returns the pause that clears it.
+ * The pause is at most a second, because the rate limit may change. */
 static uint32_t pace(const dsm_space *space, dsm_balancer *self, uint64_t bytes, uint64_t objects) {
   uint64_t limit = dsm_load_relaxed_u64(&dsm_space_balance(space)->bytes_per_s);
   uint64_t now = dsm_os_monotonic_ns();
@@ -206,7 +207,7 @@ static void begin_walk(dsm_balancer *self, uint64_t epoch) {
   self->epoch = epoch;
 }
 
-/* Goes on with the stripe in hand. */
+/* Continues the move of the current stripe. */
 static uint32_t move_on(dsm_call *call, dsm_balancer *self) {
   dsm_balance_shm *journal = dsm_space_balance(call->space);
   uint64_t bytes = self->move.bytes, objects = self->move.objects;
@@ -256,21 +257,22 @@ static uint32_t walk(dsm_call *call, dsm_balancer *self) {
   return end_walk(call, self);
 }
 
-/* Everything is in its place: nodes that drain may leave, those that have left may go. */
+/* All stripes are in place, so draining nodes may leave, and nodes that have left may be
+ * removed. */
 static uint32_t part(dsm_call *call, dsm_balancer *self) {
   dsm_node_state state;
   unsigned node = parting_node(call, &state);
   if (node == DSM_NODES_MAX) return DSM_BALANCE_IDLE;
   dsm_status status =
       state == DSM_NODE_DRAINING ? dsm_node_leave(call, node) : dsm_node_remove(call, node);
-  /* A stripe's lock that is not to be had holds the node up, though nothing is left to move. */
+  /* An unavailable stripe lock blocks the node, even though nothing is left to move. */
   self->blocked = 0;
   if (status != DSM_OK && status != DSM_RETRY)
     note_blocked(call, self, (uint32_t)call->fault.stripe, status);
   else
     dsm_store_release_u64(&dsm_space_balance(call->space)->blocked, 0);
   self->blocked = self->unfinished = 0;
-  /* Who runs its process, and who sends it tasks, looks at once. */
+  /* Wake the node's supervisor and its task senders immediately. */
   if (status == DSM_OK) dsm_mailboxes_call(dsm_space_mailboxes(call->space));
   return status == DSM_OK ? 0 : LEAVING_US;
 }
@@ -295,7 +297,7 @@ uint32_t dsm_balancer_step(dsm_call *call, dsm_balancer *self) {
   dsm_call quick = dsm_call_make(call->space, 0);
   if (dsm_nodes_require_mapped(&quick) != DSM_OK) return BUSY_US;
   if (dsm_lock_take(&quick, lock, &must_repair) != DSM_OK) return BUSY_US;
-  /* What the one before had in hand is found by the walk, from the beginning. */
+  /* Restart the pass, which finds the dead holder's unfinished move. */
   if (must_repair) {
     dsm_lock_repaired(lock, DSM_OK);
     begin_walk(self, 0);

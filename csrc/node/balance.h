@@ -3,8 +3,9 @@
  * A rebalance is due when the epoch of the node table differs from `done` in the journal. The
  * holder of the journal's lock computes a plan (proto/placement.h) and stores a target per stripe.
  * It then moves stripes in bounded pieces, until every route equals its target and no node holds
- * leftovers. A draining node that no route names is told to leave, and is removed once it has left.
- * All progress is in shared memory, so after a kill the next holder of the lock continues at once.
+ * leftovers. A draining node that no route names is asked to leave, and is removed once it has
+ * left. All progress is in shared memory, so after a kill the next holder of the lock continues at
+ * once.
  *
  * A stripe that is locked, corrupt or too large for its target is skipped, recorded in the journal
  * and retried. The mover waits longer for a half-copied stripe, because a busy writer could
@@ -24,26 +25,25 @@
 typedef struct dsm_balancer {
   dsm_move move;
   bool moving;
-  uint32_t waits;      /* in vain, for the stripe in hand */
-  uint32_t next;       /* stripe */
-  uint32_t unfinished; /* stripes that another walk has to visit */
-  uint32_t blocked;    /* … because they could not be moved now */
-  uint64_t epoch;      /* that this walk is for */
-  uint64_t paid_ns;    /* when what is owed to the pace was last reckoned */
-  double debt_bytes;   /* bytes copied ahead of it */
+  uint32_t waits;      /* failed waits for the current stripe */
+  uint32_t next;       /* the next stripe to visit */
+  uint32_t unfinished; /* stripes that need another pass */
+  uint32_t blocked;    /* unfinished stripes that could not be moved */
+  uint64_t epoch;      /* the epoch of this pass */
+  uint64_t paid_ns;    /* when the rate limiter was last updated */
+  double debt_bytes;   /* bytes copied in excess of the rate limit */
 } dsm_balancer;
 
-/* True if the node table has changed since everything was in its place, or a node is leaving. */
+/* True if the node table has changed since the last completed rebalance, or a node is leaving. */
 bool dsm_balance_due(const dsm_space *space);
-/* One piece of work, at most about a millisecond beside one large value; how long to pause before
- * the next, in microseconds, or DSM_BALANCE_IDLE. Waits for a stripe's lock at most call->wait_ms.
- */
+/* Does about a millisecond of work at most, plus one large value. Returns the pause before the next
+ * step in microseconds, or DSM_BALANCE_IDLE. Waits at most call->wait_ms for a stripe's lock. */
 uint32_t dsm_balancer_step(dsm_call *call, dsm_balancer *self);
 
-/* Routes of a new cluster. */
+/* Writes the routes of a new cluster. */
 dsm_status dsm_balance_first_routes(const dsm_space *space);
 
-/* Where things stand, as of about now. */
+/* An approximate snapshot of the rebalance's progress. */
 typedef struct dsm_balance_report {
   bool done;
   uint64_t epoch, copies, stripes_left; /* stripes whose route is not yet their target */
@@ -53,7 +53,7 @@ typedef struct dsm_balance_report {
   dsm_os_process blocked_by;
 } dsm_balance_report;
 void dsm_balance_read(const dsm_space *space, dsm_balance_report *out);
-/* At most so many bytes a second; 0: DSM_BALANCE_BYTES_PER_S. */
+/* Sets the rate limit. 0 selects DSM_BALANCE_BYTES_PER_S. */
 void dsm_balance_pace(const dsm_space *space, uint64_t bytes_per_s);
 
 #endif

@@ -14,7 +14,7 @@
 #include "service.h"
 #include "spawner.h"
 
-#define INSIDE (1ull << 32) /* of a cluster's references */
+#define INSIDE (1ull << 32) /* unit of the references held by threads inside calls */
 #define FOLLOW_POLLS 60
 #define FOLLOW_PAUSE_US 50000u
 #define ATTACH_WAIT_MS 2000u
@@ -34,8 +34,8 @@ void dsm_cluster_unlink(const char *name) {
 static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_space *space = call->space;
   dsm_control_shm *control = dsm_space_control(space);
-  /* A creator may have been killed, or be about, to ask for this page: looking at it would raise
-   * SIGBUS where the file system is full (I-9). */
+  /* The creator may not have backed this page yet, or may have been killed first. Reading it would
+   * then raise SIGBUS if the file system is full (I-9). */
   DSM_TRY(dsm_os_segment_back(&space->control, 0, DSM_PAGE_BYTES));
   if (!dsm_headers_control_valid(control)) dsm_headers_control_restore(name, control);
   uint64_t magic = dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic);
@@ -71,7 +71,7 @@ static dsm_status join(dsm_call *call, dsm_participant_kind kind, int node, uint
   return dsm_registry_join(call, kind, node, slot);
 }
 
-/* What a process of its own does for each node's segment, nobody does while there is none. */
+/* Does the takeover of each node's segment, because no node process exists to do it. */
 static void take_up(dsm_call *call) {
   dsm_space *space = call->space;
   dsm_registry_retire_dead(call);
@@ -79,9 +79,8 @@ static void take_up(dsm_call *call) {
     if (dsm_space_present(space, node)) dsm_takeover(call, node);
 }
 
-/* A segment that lost its name is being replaced, if there is a coordinator: the table will name
- * another.
- */
+/* If there is a coordinator, it is replacing any unlinked segment, so wait for the table to
+ * change. */
 static dsm_status follow_patiently(dsm_call *call) {
   dsm_status status = dsm_nodes_follow(call);
   for (int attempts = 0;
@@ -93,7 +92,7 @@ static dsm_status follow_patiently(dsm_call *call) {
   return status == DSM_RETRY ? DSM_CORRUPT : status;
 }
 
-/* A control segment that is not whole yet is being made, or its maker was killed. */
+/* An incomplete control segment is still being created, or its creator was killed. */
 static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, 0))
@@ -192,7 +191,7 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
   if (cluster->space.pin_floor_of_child)
     cluster->space.pin_floor = cluster->space.pin_floor_of_child;
   cluster->guard = (dsm_header_guard){0};
-  cluster->service = NULL; /* the thread is the parent's; here there never was one */
+  cluster->service = NULL; /* the thread exists only in the parent */
   dsm_store_relaxed_u64(&cluster->references, dsm_load_relaxed_u64(&cluster->references) % INSIDE);
   dsm_status status = cluster->fork_flag ? DSM_OK : DSM_OS;
   if (slot != DSM_NOBODY && status == DSM_OK)
@@ -206,7 +205,7 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
   return DSM_OK;
 }
 
-/* What a killed maker has left: nobody but us looks at it. */
+/* Removes the files of a killed creator. No other process is using them. */
 static dsm_status remove_incomplete(const dsm_space *space, const char *name) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   bool removed;
@@ -226,12 +225,13 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER) return exclusive ? remove_incomplete(space, name) : DSM_RETRY;
   if (status == DSM_CORRUPT || status == DSM_LAYOUT || status == DSM_USAGE) {
-    /* Damaged, of another version or PID namespace: only the presence lock tells. */
+    /* The cluster is corrupt, or of another version or PID namespace. Only the presence lock shows
+     * use. */
     if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
     if (which == DSM_CLEAR_ANY) return DSM_OK;
     return deserted ? remove_incomplete(space, name) : DSM_EXISTS;
   }
-  DSM_TRY(status); /* our own trouble, which says nothing of it */
+  DSM_TRY(status); /* a local failure says nothing about the cluster */
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
   bool used = !exclusive || !dsm_spawner_due(space);
   if (runs && which != DSM_CLEAR_ANY &&
@@ -256,7 +256,7 @@ dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
   if (status == DSM_OK) {
     status = clear(&call, cluster, name, deserted, which);
-  } else if (status == DSM_CORRUPT) { /* cut short */
+  } else if (status == DSM_CORRUPT) { /* truncated */
     dsm_os_segment_sweep(segment, &removed);
     status = removed ? DSM_OK : DSM_EXISTS;
   }
@@ -268,7 +268,7 @@ void dsm_cluster_detach(dsm_cluster *cluster) {
   dsm_store_release_u32(&dsm_space_control(&cluster->space)->detached, DSM_DETACHED);
 }
 
-/* A segment that another process had is verified before we say that we serve. */
+/* Verifies a segment that an earlier process used, before this node reports ready. */
 static uint32_t take_over(dsm_space *space) {
   const dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   uint32_t node = dsm_load_relaxed_u32(&slot->node);

@@ -44,12 +44,12 @@ void dsm_cluster_unlink_own(dsm_cluster *cluster) {
   dsm_call call = dsm_call_make(space, UNLINK_WAIT_MS);
   dsm_lock_shm *lock = &dsm_space_control(space)->registry;
   bool must_repair = false;
-  /* Under the lock nobody of this cluster removes a name between our look and our removal, and
-   * nobody else may while we hold the segment. Without it, if its holder is stopped, we go on: the
-   * gap is some microseconds wide. */
+  /* The lock keeps other participants from unlinking a name between the check and the unlink, and
+   * outsiders cannot while the segment is held. If the lock's holder is stopped, continue without
+   * it. The race window is only a few microseconds. */
   bool locked = dsm_lock_take(&call, lock, &must_repair) == DSM_OK;
   if (locked && must_repair) dsm_lock_repaired(lock, DSM_OK);
-  /* All nodes there are, also those that came since this process last looked. */
+  /* Include nodes that joined after the last update of the mappings. */
   dsm_nodes_catch_up(&call);
   for (uint32_t node = 0; node < space->node_count; node++) {
     if (!space->nodes[node].base) continue;

@@ -41,7 +41,7 @@ bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liv
   return !owned(space) && lowest(space, liveness);
 }
 
-/* A beat that is this fresh is nobody's opinion: all observers will agree. */
+/* A heartbeat this recent is unambiguous, so all observers will agree. */
 static bool heard(const dsm_space *space, const dsm_participant_shm *slot) {
   uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns), now_ns = dsm_os_monotonic_ns();
   return now_ns < heartbeat_ns + space->config.detection.heartbeat_ms * 2000000ull;
@@ -64,7 +64,8 @@ static bool traced(const dsm_participant_shm *slot) {
   return dsm_os_process_state(&process) == 't';
 }
 
-/* A record that cannot be made now (the hung one may have the ring's lock) must not save it. */
+/* Kills the node even if the event cannot be recorded, because the hung node may hold the ring's
+ * lock. */
 static void fence(dsm_call *call, uint32_t participant, const dsm_watched *hung) {
   dsm_report_fence(call, participant, hung->incarnation);
   DSM_CRASH_POINT("coordinator.recorded");

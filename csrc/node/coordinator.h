@@ -19,21 +19,22 @@
 #include "liveness.h"
 #include "watch.h"
 
-/* Whether this process is to act on silence; also while the owner is silent itself. */
+/* True if this process must act on unresponsive peers. A node does so while the owner itself is
+ * unresponsive. */
 bool dsm_node_coordinator_evaluates(const dsm_space *space, const dsm_liveness *liveness);
-/* Whether this process is to start nodes and to do the cluster's background work: the owner never
- * yields that while it lives, be it stopped. */
+/* True if this process must start nodes and do the cluster's background work. A live owner never
+ * gives up this role, even while it is stopped. */
 bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liveness);
 
-/* By who does not judge: records that a suspicion has ended. A node that was silent for a while may
- * be the coordinator again, and does not judge itself. */
+/* For a process that is not the coordinator: records the end of a suspicion. A node that was
+ * briefly unresponsive may be the coordinator again, and it does not evaluate itself. */
 void dsm_node_coordinator_hear(dsm_call *call);
 
-/* Records what changed and kills who is hung. */
+/* Records changed verdicts and kills hung nodes. */
 void dsm_node_coordinator_evaluate(dsm_call *call, const dsm_liveness *liveness,
                                    const dsm_watch *watch);
 
-/* Whether a node has no living process, as far as is recorded. */
+/* True if a node has no live process, according to the recorded events. */
 bool dsm_node_coordinator_absent(const dsm_space *space, uint32_t node);
 
 #endif

@@ -40,7 +40,8 @@ static dsm_status init_locks(const dsm_space *space) {
   return dsm_decision_init(space);
 }
 
-/* What is needed to look, to save, to delete and to stop, also when nothing is left (I-9). */
+/* Reserves the memory to inspect, checkpoint, delete and stop, even when the store is full
+ * (I-9). */
 static dsm_status reserve(dsm_call *call) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t stripes = call->space->stripe_count;
@@ -73,8 +74,8 @@ static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
   return dsm_balance_first_routes(space);
 }
 
-/* Of a former cluster, whose control segment has no name any more. A sweeper may hold one for some
- * microseconds. */
+/* Removes the node segments of a former cluster whose control segment is gone. A sweeper may hold
+ * one for a few microseconds. */
 static dsm_status sweep_nodes(dsm_call *call, const char *cluster) {
   char name[DSM_SEGMENT_NAME_BYTES];
   for (int node = 0; node < (int)DSM_NODES_MAX; node++) {
@@ -107,7 +108,7 @@ static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_
   dsm_space_segment_name(name, space, -1);
   status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_MAKING_MAGIC, true,
                                  &space->control);
-  if (status == DSM_EXISTS) return DSM_RETRY; /* somebody was faster, and is at it */
+  if (status == DSM_EXISTS) return DSM_RETRY; /* another process is already creating it */
   DSM_TRY(store_full(call, status, DSM_PAGE_BYTES));
   DSM_CRASH_POINT("create.control");
   DSM_TRY(sweep_nodes(call, config->name));
@@ -153,7 +154,7 @@ static void configure(dsm_config_shm *config, const dsm_options *options) {
   strncpy(config->name, options->name, sizeof config->name - 1);
 }
 
-/* Removes what we have made, and nothing else that has such a name. */
+/* Removes the segments that this call created, and no others of the same name. */
 static void destroy(dsm_cluster *cluster, const char *name) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = &cluster->space;

@@ -1,4 +1,4 @@
-/* The driver's loop: deliver messages, take and release seats, serve clients, sleep. */
+/* The driver's loop: deliver messages, start and release members, serve clients, sleep. */
 #include "driver.h"
 
 #include <stdlib.h>
@@ -10,18 +10,18 @@
 #include "post.h"
 
 #define MEMBERS_MAX DSM_REGIONS_MAX
-#define POLL_US 20000u       /* between looks at who sits where */
-#define ALERT_US 500000u     /* after news we wake for these looks; later they wait for us */
-#define TAKE_OVER_US 3000u   /* until others know as well that a process has ended */
-#define REOPEN_US 1000000u   /* until a member that could not begin tries again */
-#define HUNG_NS 100000000ull /* so old is a request that its own member does not look after */
-#define HUNG_TRIPS 4u        /* and so many round trips */
-#define AGAIN_US 20000u      /* until a proposal, or a read, is asked for again */
+#define POLL_US 20000u   /* interval for rechecking which members belong to this node */
+#define ALERT_US 500000u /* after input, wake for those checks this long; later, only when woken */
+#define TAKE_OVER_US 3000u   /* time for other drivers to notice an exit too */
+#define REOPEN_US 1000000u   /* delay before a member that failed to start tries again */
+#define HUNG_NS 100000000ull /* a request this old counts as neglected by its member */
+#define HUNG_TRIPS 4u        /* plus this many round trips */
+#define AGAIN_US 20000u      /* delay before a proposal or a read is repeated */
 #define IDLE_MS 100u
 #define BUSY_ROUNDS 64u
 #define MESSAGES_AT_ONCE 256u
 
-#define SOCKET (DSM_POST_INBOX + 1u) /* in the poller */
+#define SOCKET (DSM_POST_INBOX + 1u) /* the socket's poller tag */
 
 struct dsm_driver {
   dsm_cluster *cluster;
@@ -29,7 +29,7 @@ struct dsm_driver {
   dsm_background background;
   unsigned node;
   bool custom;
-  uint64_t self; /* what a seat's word says if we drive it */
+  uint64_t self; /* the `driver` word of the members that this thread drives */
   int socket, poller;
   uint64_t poll_us, alert_us;
   dsm_post *post;
@@ -76,7 +76,7 @@ static void deliver(dsm_driver *self, const dsm_message *message) {
   member->protocol->receive(member, message, now_us());
 }
 
-/* Takes what has come. True if there was something. */
+/* Delivers the received messages. True if there were any. */
 static bool read_messages(dsm_driver *self) {
   dsm_message message;
   bool has_input = false;
@@ -87,8 +87,7 @@ static bool read_messages(dsm_driver *self) {
   return has_input;
 }
 
-/* ---- seats -------------------------------------------------------------------------------------
- */
+/* ---- members ---- */
 
 static bool is_gone(const dsm_space *space, uint64_t driver) {
   dsm_os_process process;
@@ -142,9 +141,9 @@ static void start_member(dsm_driver *self, const dsm_group *group, unsigned repl
   self->members[self->member_count++] = member;
   dsm_status status = dsm_member_open(member, now_us());
   if (status == DSM_RETRY)
-    resign(self, self->member_count - 1); /* until the next look */
+    resign(self, self->member_count - 1); /* retry at the next check */
   else if (status != DSM_OK)
-    member->wake_us = now_us() + REOPEN_US; /* what it has kept may only be in repair */
+    member->wake_us = now_us() + REOPEN_US; /* its saved state may just be under repair */
 }
 
 static bool is_over(const dsm_driver *self, const dsm_member *member) {
@@ -154,7 +153,7 @@ static bool is_over(const dsm_driver *self, const dsm_member *member) {
          (!member->state && !self->custom && now_us() > member->wake_us);
 }
 
-/* Takes the seats that have come to our node, and gives back those that have left it. */
+/* Starts the members that have moved to this node, and releases those that have moved away. */
 static void update_members(dsm_driver *self) {
   const dsm_space *space = self->space;
   dsm_call call = dsm_call_make(self->space, DSM_LOCK_SLICE_MS);
@@ -184,7 +183,7 @@ static void update_members(dsm_driver *self) {
   }
 }
 
-/* Whether the next request of that seat waits although it could have been decided. */
+/* Whether that member's next request is still waiting although it could have been decided. */
 static bool is_left_alone(const dsm_member *member, unsigned replica) {
   dsm_op next;
   const dsm_member_shm *words = &member->group.replicas[replica].state->member;
@@ -196,8 +195,8 @@ static bool is_left_alone(const dsm_member *member, unsigned replica) {
               next.written_ns + HUNG_NS + HUNG_TRIPS * member->round_trip_us * 1000);
 }
 
-/* Whether this member looks after the requests of that seat: its own, and those that are left alone
- * and that it can reach. */
+/* Whether this member proposes the requests of the given one: its own, or neglected requests of a
+ * reachable member. */
 static bool is_responsible_for(const dsm_member *member, unsigned replica) {
   if (replica == member->replica) return true;
   if (!is_left_alone(member, replica)) return false;
@@ -208,7 +207,7 @@ static bool is_responsible_for(const dsm_member *member, unsigned replica) {
               .cut;
 }
 
-/* Proposes what clients have left. True if there was something new. */
+/* Proposes the clients' pending requests. True if there were new ones. */
 static bool propose(dsm_member *member, uint64_t now) {
   bool has_input = false;
   for (unsigned replica = 0; replica < member->group.replica_count && member->state; replica++) {
@@ -230,7 +229,7 @@ static bool propose(dsm_member *member, uint64_t now) {
   return has_input;
 }
 
-/* What clients want of a seat, and the clock. True if there was something new. */
+/* Serves a member's clients and timers. True if there was new work. */
 static bool serve(dsm_member *member) {
   dsm_member_shm *words = dsm_member_words(member);
   uint64_t now = now_us(), reads = dsm_load_acquire_u64(&words->reads);
@@ -255,7 +254,7 @@ static bool serve(dsm_member *member) {
 static void set_asleep(dsm_driver *self, uint32_t value) {
   for (uint32_t i = 0; i < self->member_count; i++)
     dsm_store_relaxed_u32(&dsm_member_words(self->members[i])->asleep, value);
-  dsm_fence_seq_cst(); /* either who leaves something sees this, or we see that */
+  dsm_fence_seq_cst(); /* either a client sees this flag, or this thread sees its work */
 }
 
 /* ---- the thread --------------------------------------------------------------------------------
@@ -263,7 +262,8 @@ static void set_asleep(dsm_driver *self, uint32_t value) {
 
 static void report_death(dsm_driver *self, uint32_t participant) {
   uint64_t ended = dsm_post_forget(self->post, participant);
-  if (!ended || !is_gone(self->space, ended)) return; /* it was told late: another is there */
+  /* A stale notification: a new process has the slot. */
+  if (!ended || !is_gone(self->space, ended)) return;
   self->poll_us = now_us() + TAKE_OVER_US;
   for (uint32_t i = 0; i < self->member_count; i++) {
     dsm_member *member = self->members[i];
@@ -341,7 +341,7 @@ dsm_driver *dsm_driver_open(dsm_cluster *cluster, unsigned node, bool custom) {
       dsm_os_wakeup_socket_open(dsm_driver_socket(self->space, self->space->participant, custom));
   if (self->poller >= 0) self->post = dsm_post_open(self->space, node, self->poller);
   if (self->post) self->self = dsm_post_address(self->post);
-  /* A forked child of the one before may still have the socket: then we look now and then. */
+  /* A forked child of the previous process may still hold the socket. The driver then polls. */
   if (self->socket >= 0) dsm_os_poller_add(self->poller, self->socket, SOCKET);
   if (self->post && dsm_background_start(&self->background, run, self) == DSM_OK) return self;
   dispose(self);

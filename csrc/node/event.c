@@ -17,7 +17,8 @@ static uint64_t check_of(const dsm_event *event) {
   return dsm_hash64(event, sizeof *event, EVENT_SALT + event->sequence);
 }
 
-/* The fence: who reads a word of ours and then the head sees that this place is being written. */
+/* The fence ensures that a reader of any new word then sees, from the head, that this record is
+ * being overwritten. */
 static void write_record(dsm_event_record_shm *record, const dsm_event *event) {
   uint64_t words[DSM_EVENT_WORDS] = {check_of(event)};
   memcpy(words + 1, event, sizeof *event);
@@ -25,7 +26,7 @@ static void write_record(dsm_event_record_shm *record, const dsm_event *event) {
   for (unsigned i = 0; i < DSM_EVENT_WORDS; i++) dsm_store_relaxed_u64(&record->words[i], words[i]);
 }
 
-/* True if the record is whole and of that sequence. */
+/* True if the record is intact and has that sequence number. */
 static bool read_record(const dsm_event_record_shm *record, uint64_t sequence, dsm_event *out) {
   uint64_t words[DSM_EVENT_WORDS];
   for (unsigned i = 0; i < DSM_EVENT_WORDS; i++) words[i] = dsm_load_relaxed_u64(&record->words[i]);
@@ -33,7 +34,8 @@ static bool read_record(const dsm_event_record_shm *record, uint64_t sequence, d
   return out->sequence == sequence && words[0] == check_of(out);
 }
 
-/* What a damaged head was: the highest sequence of a record that verifies in its place. */
+/* Recovers a corrupt head: the highest sequence number of a valid record in its correct
+ * position. */
 static uint64_t search_head(const dsm_space *space) {
   uint64_t highest = 0;
   for (uint64_t i = 0; i < DSM_EVENTS_MAX; i++) {
@@ -70,7 +72,7 @@ dsm_status dsm_event_init(const dsm_space *space) {
 
 uint64_t dsm_event_known(const dsm_space *space, dsm_fact fact, uint32_t subject) {
   bool ok;
-  /* A damaged word is no fact: better recorded twice than never. */
+  /* A corrupt word counts as no fact. A duplicate event is better than a missing one. */
   return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &dsm_space_events(space)->facts[fact][subject],
                          &ok);
 }
@@ -116,7 +118,8 @@ dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
   if (!has_fact(event) || dsm_event_known(space, event->fact, event->subject) < event->value)
     post_locked(call, event, head + 1);
   dsm_lock_drop(&events->lock);
-  /* Also when nothing was posted: whoever recorded it may have been killed before it rang. */
+  /* Wake even if nothing was posted, because the previous poster may have been killed before
+   * waking. */
   if (event->sequence || must_repair) dsm_os_word_wake(&events->wakeup, INT32_MAX);
   return DSM_OK;
 }

@@ -23,69 +23,68 @@
 
 typedef enum dsm_event_kind {
   DSM_EVENT_JOINED = 1,    /* a node serves for the first time */
-  DSM_EVENT_SUSPECTED = 2, /* no heartbeat for too long */
-  DSM_EVENT_CLEARED = 3,   /* … but then one came */
-  DSM_EVENT_FENCED = 4,    /* a hung node was sent SIGKILL; its end follows */
+  DSM_EVENT_SUSPECTED = 2, /* no heartbeat arrived for too long */
+  DSM_EVENT_CLEARED = 3,   /* a suspected node sent a heartbeat */
+  DSM_EVENT_FENCED = 4,    /* a hung node was sent SIGKILL and will exit */
   DSM_EVENT_DEAD = 5,      /* a node's process has ended */
-  DSM_EVENT_REPAIRED = 6,  /* what it held was repaired: `amount` locks */
-  DSM_EVENT_EXITED = 7,    /* its parent learned how it had ended: `status` */
+  DSM_EVENT_REPAIRED = 6,  /* a dead process's `amount` locks were repaired */
+  DSM_EVENT_EXITED = 7,    /* the parent collected the exit `status` */
   DSM_EVENT_REPLACED =
-      8, /* the next incarnation serves: `incarnation`, `pid`, `recovery_ns`, parts repaired */
+      8, /* a new process serves: `incarnation`, `pid`, `recovery_ns`, parts repaired */
   DSM_EVENT_CLIENT_DEAD = 9,
   DSM_EVENT_OWNER_DEAD = 10,
   DSM_EVENT_DRAINING = 11,     /* a node is being removed */
   DSM_EVENT_LEFT = 12,         /* a node was removed */
-  DSM_EVENT_SEGMENT_LOST = 13, /* a node's segment is missing or damaged */
+  DSM_EVENT_SEGMENT_LOST = 13, /* a node's segment is missing or corrupt */
   DSM_EVENT_REBUILD_STARTED = 14,
   DSM_EVENT_REBUILD_DONE = 15, /* `amount` objects, `bytes` */
   DSM_EVENT_REBALANCE_STARTED = 16,
   DSM_EVENT_REBALANCE_DONE = 17,  /* `amount` stripes, `bytes` */
   DSM_EVENT_CHECKPOINT_DONE = 18, /* `amount` objects, `bytes` */
-  DSM_EVENT_DAMAGE_FOUND = 19,    /* `amount` objects that did not verify */
-  DSM_EVENT_DAMAGE_REPAIRED = 20, /* `amount` objects taken from a replica */
+  DSM_EVENT_DAMAGE_FOUND = 19,    /* `amount` corrupt objects */
+  DSM_EVENT_DAMAGE_REPAIRED = 20, /* `amount` objects restored from a replica */
   DSM_EVENT_FILLED = 21,   /* `amount` lost objects of `stripes` stripes came from a checkpoint */
   DSM_EVENT_UNFILLED = 22, /* `stripes` stripes have lost objects that no checkpoint holds */
-  DSM_EVENT_ARRAY_REPAIRED = 23, /* `amount` copies of arrays were made anew */
-  DSM_EVENT_ARRAY_LOST = 24,     /* no copy is left of `amount` arrays */
+  DSM_EVENT_ARRAY_REPAIRED = 23, /* `amount` array replicas were recreated */
+  DSM_EVENT_ARRAY_LOST = 24,     /* `amount` arrays lost all their replicas */
 } dsm_event_kind;
 
-/* What makes a record unique, beside its subject. Values grow: an incarnation, a segment number, an
- * epoch.
- */
+/* A fact deduplicates events. It has a subject and a value that only increases, such as an
+ * incarnation, a segment number or an epoch. The comments give "subject: value". */
 typedef enum dsm_fact {
-  DSM_FACT_NONE = 0,      /* recorded as often as posted */
-  DSM_FACT_SUSPICION = 1, /* by participant: dsm_suspicion of incarnation and turn */
-  DSM_FACT_FENCED = 2,    /* by participant: incarnation */
-  DSM_FACT_DEATH = 3,     /* by participant: incarnation */
-  DSM_FACT_REPAIR = 4,    /* by participant: incarnation */
-  DSM_FACT_EXIT = 5,      /* by participant: incarnation */
-  DSM_FACT_SERVING = 6,   /* by participant: incarnation */
-  DSM_FACT_DRAINING = 7,  /* by node: epoch */
-  DSM_FACT_LEFT = 8,      /* by node: segment number */
-  DSM_FACT_LOST = 9,      /* by node: segment number that was lost */
-  DSM_FACT_REBUILD = 10,  /* by node: segment number << 1, | 1 when done */
-  DSM_FACT_REBALANCE = 11 /* by 0: epoch << 1, | 1 when done */
+  DSM_FACT_NONE = 0,      /* no deduplication */
+  DSM_FACT_SUSPICION = 1, /* participant: dsm_suspicion of incarnation and turn */
+  DSM_FACT_FENCED = 2,    /* participant: incarnation */
+  DSM_FACT_DEATH = 3,     /* participant: incarnation */
+  DSM_FACT_REPAIR = 4,    /* participant: incarnation */
+  DSM_FACT_EXIT = 5,      /* participant: incarnation */
+  DSM_FACT_SERVING = 6,   /* participant: incarnation */
+  DSM_FACT_DRAINING = 7,  /* node: epoch */
+  DSM_FACT_LEFT = 8,      /* node: segment number */
+  DSM_FACT_LOST = 9,      /* node: the lost segment number */
+  DSM_FACT_REBUILD = 10,  /* node: segment number << 1 | done */
+  DSM_FACT_REBALANCE = 11 /* 0: epoch << 1 | done */
 } dsm_fact;
 _Static_assert(DSM_FACT_REBALANCE < DSM_FACTS_MAX, "facts fit their table");
 
 typedef enum dsm_finding {
   DSM_FINDING_UNSAID = 0,
-  DSM_FINDING_KERNEL = 1,    /* the kernel reported the end (pidfd) */
-  DSM_FINDING_HEARTBEAT = 2, /* no heartbeat came */
-  DSM_FINDING_PARENT = 3,    /* who started it ended it: a task's time-out, a vain start */
-  DSM_FINDING_CHECKSUM = 4,  /* bytes did not verify */
-  DSM_FINDING_INJECTED = 5,  /* cluster.faults did it */
-  DSM_FINDING_RESTART = 6,   /* it was asked to make room for a new process */
+  DSM_FINDING_KERNEL = 1,    /* the kernel reported the exit (pidfd) */
+  DSM_FINDING_HEARTBEAT = 2, /* heartbeats stopped */
+  DSM_FINDING_PARENT = 3,    /* its parent killed it after a task timeout or a failed start */
+  DSM_FINDING_CHECKSUM = 4,  /* a checksum did not match */
+  DSM_FINDING_INJECTED = 5,  /* injected through cluster.faults */
+  DSM_FINDING_RESTART = 6,   /* it was asked to exit for a restart */
 } dsm_finding;
 
-/* A record as it is posted and read. Zero what does not apply; node -1 for no node. */
+/* An event as it is posted and read. Unused fields are 0, and `node` is -1 if there is no node. */
 typedef struct dsm_event {
-  uint64_t sequence;     /* set by the post; 0: the fact was known, nothing was recorded */
+  uint64_t sequence;     /* set by the post; 0: a duplicate, which was not recorded */
   uint64_t realtime_ns;  /* CLOCK_REALTIME, set by the post */
   uint64_t monotonic_ns; /* CLOCK_MONOTONIC, set by the post */
-  uint64_t value;        /* of the fact */
+  uint64_t value;        /* the fact's value */
   uint32_t fact;         /* dsm_fact */
-  uint32_t subject;      /* of the fact: participant or node */
+  uint32_t subject;      /* the fact's subject: a participant or node */
   uint32_t kind;         /* dsm_event_kind */
   int32_t node;
   uint32_t incarnation;
@@ -95,26 +94,26 @@ typedef struct dsm_event {
   uint32_t by;    /* participant that posted it, set by the post */
   uint32_t stripes;
   uint64_t amount, bytes;
-  uint64_t detection_ns;  /* from the failure, as well as it can be told, to this record */
-  uint64_t recovery_ns;   /* from the record of the failure to that of its repair */
-  uint64_t checkpoint;    /* its number in its directory, 0 for a stream */
-  uint64_t checkpoint_ns; /* CLOCK_REALTIME when it was taken */
+  uint64_t detection_ns;  /* estimated time from the failure to this event */
+  uint64_t recovery_ns;   /* time from the failure's event to the repair's event */
+  uint64_t checkpoint;    /* the checkpoint's number in its directory; 0 for a stream */
+  uint64_t checkpoint_ns; /* CLOCK_REALTIME when the checkpoint was taken */
 } dsm_event;
 _Static_assert(sizeof(dsm_event) == (DSM_EVENT_WORDS - 1) * 8, "an event fills its record");
 
 #define DSM_STATUS_UNKNOWN INT32_MIN
 
-/* Odd turns are suspicions, even ones their ends. */
+/* An odd turn starts a suspicion, and an even turn ends it. */
 static inline uint64_t dsm_suspicion(uint32_t incarnation, uint32_t turn) {
   return (uint64_t)(incarnation & 0xFFFFFF) << 20 | (turn & 0xFFFFF);
 }
 
 dsm_status dsm_event_init(const dsm_space *space);
 
-/* Records the event, if its fact is new. DSM_LOCK_TIMEOUT: nothing was recorded, try again. */
+/* Records the event if its fact is new. On DSM_LOCK_TIMEOUT nothing was recorded, so retry. */
 dsm_status dsm_event_post(dsm_call *call, dsm_event *event);
 
-/* The value that was recorded of a fact, 0 if none was; it may be staler than the ring. */
+/* The recorded value of a fact, or 0. It may lag behind the ring. */
 uint64_t dsm_event_known(const dsm_space *space, dsm_fact fact, uint32_t subject);
 
 typedef enum dsm_event_outcome {
@@ -129,7 +128,7 @@ uint64_t dsm_event_latest(const dsm_space *space);
 /* Sequence of the oldest record that can be read; 1 at first. */
 uint64_t dsm_event_oldest(const dsm_space *space);
 dsm_event_outcome dsm_event_read(const dsm_space *space, uint64_t sequence, dsm_event *out);
-/* Sleeps while `sequence` is the latest, at most wait_us, if nothing wakes it before. */
+/* Sleeps for at most wait_us while `sequence` is the latest. It may return early. */
 void dsm_event_wait(const dsm_space *space, uint64_t sequence, uint32_t wait_us);
 
 #endif

@@ -11,15 +11,15 @@
 #include "background.h"
 #include "background_repair.h"
 
-#define BATCH 128u      /* records applied under one hold of a seat's lock */
-#define SPIN_ROUNDS 400 /* about twenty microseconds: a writer that goes on wakes nobody */
+#define BATCH 128u      /* records applied under one hold of a replica's lock */
+#define SPIN_ROUNDS 400 /* about 20 microseconds, so that a busy writer need not wake anyone */
 #define NAP_US DSM_RECHECK_US
 #define LONG_NAP_US 10000000u
-#define BUSY_US 200u  /* until a seat that is in use is looked at again */
-#define HELD_US 5000u /* … and one that a cut link, or a full store, holds back */
+#define BUSY_US 200u  /* retry delay for a locked replica */
+#define HELD_US 5000u /* retry delay for a replica blocked by a cut link or a full store */
 #define CLOSE_US 100u
 #define TIDY_NS 1000000000ull
-#define REBUILD_WAIT_MS 1u /* for a lock, so that a busy writer cannot starve a rebuild */
+#define REBUILD_WAIT_MS 1u /* lock wait, so that a busy writer cannot starve a rebuild */
 
 typedef struct followed {
   dsm_group group;
@@ -34,11 +34,11 @@ struct dsm_follower {
   dsm_atomic_u32 running; /* 1 while the thread may sleep on the semaphore */
   followed *groups;
   uint32_t count, capacity;
-  uint64_t regions; /* of them that were looked at */
+  uint64_t regions; /* regions already checked */
   uint64_t tidy_ns;
 };
 
-/* Opens the groups of regions that have come since. */
+/* Opens the groups of newly created regions. */
 static void find_groups(dsm_follower *self) {
   dsm_call call = dsm_call_make(&self->cluster->space, DSM_LOCK_SLICE_MS);
   uint64_t count;
@@ -62,7 +62,7 @@ static void find_groups(dsm_follower *self) {
   }
 }
 
-/* Without any lock: whether the seat has everything. */
+/* Whether the replica lacks records or needs a repair. Takes no lock. */
 static bool is_behind(dsm_call *call, const dsm_group *group, unsigned replica) {
   if (!dsm_replica_is_usable(call->space, &group->replicas[replica])) return true;
   for (unsigned log = 0; log < group->log_count; log++) {
@@ -74,7 +74,7 @@ static bool is_behind(dsm_call *call, const dsm_group *group, unsigned replica) 
   return false;
 }
 
-/* *wait_us: how long until it is worth to look again, if that is sooner than what stands there. */
+/* Applies records to all replicas. Lowers *wait_us if one should be checked again sooner. */
 static bool follow(dsm_follower *self, uint32_t *wait_us) {
   bool progress = false;
   for (uint32_t i = 0; i < self->count; i++) {
@@ -93,7 +93,7 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
   return progress;
 }
 
-/* Only the follower at the seat's node rebuilds its digest ahead of need. */
+/* Only the follower at the replica's node rebuilds its digest in advance. */
 static bool rebuild(dsm_call *call, followed *self, uint64_t now_ns) {
   const dsm_group *group = &self->group;
   for (unsigned replica = 0; now_ns >= self->rebuild_ns && replica < group->replica_count;
@@ -129,7 +129,7 @@ static void tidy(dsm_follower *self) {
   }
 }
 
-/* Whether somebody writes within the time that it would take to fall asleep and be woken. */
+/* Whether a write arrives within the time that sleeping and waking would take. */
 static bool writers_go_on(dsm_follower *self) {
   for (int round = 0; round < SPIN_ROUNDS; round++) {
     const dsm_group *group = &self->groups[(uint32_t)round % self->count].group;
@@ -146,7 +146,7 @@ static void run(void *argument) {
   const dsm_space *space = &self->cluster->space;
   bool applied = false;
   dsm_store_relaxed_u32(&self->running, 1);
-  dsm_fence_seq_cst(); /* either we see `stop`, or the closing thread sees that we run */
+  dsm_fence_seq_cst(); /* either this thread sees `stop`, or the closer sees `running` */
   while (!dsm_background_stopping(&self->background)) {
     uint32_t wait_us = NAP_US;
     bool was_busy = applied;

@@ -6,7 +6,8 @@
 #include "../mem/nodes.h"
 #include "registry.h"
 
-#define EPOCH_LEAP_MAX (1ull << 20) /* no heartbeat sees so many changes of the node table */
+/* More node table changes than one heartbeat interval can have. */
+#define EPOCH_LEAP_MAX (1ull << 20)
 #define SLOT_WAIT_MS 1u
 
 static bool configuration_repaired(dsm_header_guard *self, const dsm_space *space) {
@@ -44,8 +45,8 @@ static void check_detached(dsm_header_guard *self, const dsm_space *space) {
     dsm_cas_acq_rel_u32(word, &seen, known);
 }
 
-/* It only grows, so that nobody takes a segment that was replaced for the one that he has mapped.
- */
+/* The epoch must only increase, so that no process mistakes a replaced segment for the current
+ * one. */
 static void check_epoch(dsm_header_guard *self, const dsm_space *space) {
   dsm_atomic_u64 *word = &dsm_space_control(space)->epoch;
   uint64_t seen = dsm_load_acquire_u64(word), known = dsm_load_relaxed_u64(&self->epoch);
@@ -55,7 +56,7 @@ static void check_epoch(dsm_header_guard *self, const dsm_space *space) {
     dsm_store_relaxed_u64(&self->epoch, seen);
 }
 
-/* Slots from this index on are not looked at: everybody sees to it that his own is. */
+/* Slots from this index on are ignored, so each participant ensures that its own is below it. */
 static void check_high(const dsm_space *space) {
   dsm_atomic_u32 *word = &dsm_space_control(space)->participants_high;
   uint32_t seen = dsm_load_acquire_u32(word);
@@ -73,7 +74,7 @@ static bool ours(const dsm_header_guard *self, const dsm_participant_shm *slot) 
          dsm_load_relaxed_u64(&slot->start_ticks) == self->self.start_ticks;
 }
 
-/* By a living process, after us: then the slot is no longer ours to write. */
+/* True if a later, live process has taken the slot, which this process must then not write. */
 static bool taken(const dsm_header_guard *self, const dsm_participant_shm *slot) {
   dsm_os_process other = dsm_participant_process(slot);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
@@ -85,7 +86,7 @@ static bool taken(const dsm_header_guard *self, const dsm_participant_shm *slot)
 static void check_slot(dsm_header_guard *self, dsm_space *space) {
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   if (self->kind == DSM_PARTICIPANT_FREE) {
-    if (dsm_os_process_self(&self->self) != DSM_OK) return; /* at the next look */
+    if (dsm_os_process_self(&self->self) != DSM_OK) return; /* retry at the next check */
     self->incarnation = dsm_load_relaxed_u32(&slot->incarnation);
     self->node = dsm_load_relaxed_u32(&slot->node);
     self->kind = dsm_load_acquire_u32(&slot->kind);

@@ -16,18 +16,19 @@
 #include "../mem/space.h"
 
 typedef struct dsm_header_guard {
-  dsm_atomic_u32 revealed; /* 1: the header was seen whole, so that it is not one being made */
-  dsm_atomic_u32 stopped;  /* 1: this process has asked the cluster to end */
-  dsm_atomic_u32 detached; /* the word, as it was last seen whole; 0: never */
+  dsm_atomic_u32 revealed; /* 1: the header was seen complete, so it is not under construction */
+  dsm_atomic_u32 stopped;  /* 1: this process has asked the cluster to stop */
+  dsm_atomic_u32 detached; /* the last valid value of that word; 0: none seen */
   dsm_atomic_u64 epoch;
-  uint32_t kind, incarnation, node; /* of our slot; kind 0: not yet known */
+  uint32_t kind, incarnation, node; /* of this process's slot; kind 0: not known yet */
   dsm_os_process self;
 } dsm_header_guard;
 
-/* Compares all, and writes back what is damaged. Takes no lock but for a damaged slot. */
+/* Checks the header and the slot, and restores corrupt words. Takes a lock only for a corrupt
+ * slot. */
 void dsm_header_guard_check(dsm_header_guard *guard, dsm_space *space);
 
-/* The state of the cluster, whole again. */
+/* Returns the cluster's state, after restoring it if it is corrupt. */
 dsm_cluster_state dsm_header_guard_state(const dsm_header_guard *guard, const dsm_space *space);
 
 /* Whether the cluster outlives its owner. */

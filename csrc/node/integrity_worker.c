@@ -13,26 +13,27 @@
 #include "report.h"
 #include "../object/repair.h"
 
-#define CHECK_NS 100000000u           /* between two looks at who asks */
-#define SEGMENTS_NS 250000000u        /* between two looks at the names of segments */
-#define ROUND_PAUSE_NS 10000000000ull /* between two rounds of scrubbing */
-#define URGENT 16                     /* times as fast is what was just taken over */
-#define URGENT_BYTES_MIN (16u << 20)  /* … at least of that, also where nothing is scrubbed */
-#define STRUCTURE_CHECKS 64u          /* in which the owner verifies the structure of all stripes */
-#define LAG_NS_MAX 200000000u         /* pace that was not used is not saved for long */
+#define CHECK_NS 100000000u           /* interval for polling repair requests */
+#define SEGMENTS_NS 250000000u        /* interval for checking the names of segments */
+#define ROUND_PAUSE_NS 10000000000ull /* pause between two rounds of scrubbing */
+#define URGENT 16                     /* speed-up of scrubbing after a takeover */
+/* Minimum base rate after a takeover, even if scrubbing is off. */
+#define URGENT_BYTES_MIN (16u << 20)
+#define STRUCTURE_CHECKS 64u  /* polls over which the owner verifies all stripes' structure */
+#define LAG_NS_MAX 200000000u /* limit on saved-up scrubbing time */
 
 struct dsm_integrity_worker {
   dsm_cluster *cluster;
   int node; /* or -1 */
   dsm_background background;
   dsm_atomic_u32 serves;
-  uint32_t asked;       /* as last seen */
-  bool deep;            /* damage was asked about since segments were last looked at */
-  uint32_t next;        /* stripe to be scrubbed */
-  bool urgent;          /* the segment was taken over, and its checksums are not all compared */
-  uint64_t scrub_at_ns; /* when the pace allows to go on */
-  uint64_t segments_ns; /* when to look at the segments again */
-  uint64_t report_ns;   /* when to tell of damage again, so that failures are not drowned in it */
+  uint32_t asked;       /* the repair request count as last seen */
+  bool deep;            /* a repair was requested since the last segment check */
+  uint32_t next;        /* the next stripe to scrub */
+  bool urgent;          /* the checksums have not all been verified since the takeover */
+  uint64_t scrub_at_ns; /* when the rate limit allows the next step */
+  uint64_t segments_ns; /* when to check the segments again */
+  uint64_t report_ns;   /* when to report corruption again; limited so that it hides no failures */
   uint64_t checked[2];  /* regions that are known to have no protocol */
   dsm_array_watch arrays;
 };
@@ -45,7 +46,7 @@ static bool stopped(const dsm_integrity_worker *self) {
   return dsm_background_stopping(&self->background) || !dsm_cluster_running(self->cluster);
 }
 
-/* Repairs what readers and writers had to leave. */
+/* Repairs the corruption that readers and writers had to defer. */
 static void repair_asked(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !stopped(self); stripe++) {
@@ -66,7 +67,7 @@ static void check_segments(dsm_integrity_worker *self) {
     dsm_loss loss = dsm_loss_detect(&call, node, deep);
     if (loss == DSM_LOSS_NONE || space->config.detection.recovery == DSM_ON_DEATH_NOTHING) continue;
     intact = false;
-    if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* again at the next look */
+    if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* retry at the next check */
     repair_asked(self);
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
@@ -74,7 +75,8 @@ static void check_segments(dsm_integrity_worker *self) {
   dsm_array_watch_poll(&self->arrays, self->cluster, deep, &self->background.stop);
 }
 
-/* Bytes a second; 0: it does not scrub. Who takes a segment over verifies its structure first. */
+/* The scrub rate in bytes per second, or 0 for none. After a takeover it is 0 until the node has
+ * verified its segment's structure. */
 static uint64_t rate_of(const dsm_integrity_worker *self) {
   const dsm_space *space = space_of(self);
   uint64_t rate = (uint64_t)space->config.scrub_kib_per_s * 1024;
@@ -133,12 +135,12 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   self->next = 0;
   self->scrub_at_ns = now_ns + ROUND_PAUSE_NS;
   dsm_fetch_add_relaxed_u64(&record->rounds, 1);
-  /* The arena belongs to no stripe; the coordinator replaces what is beyond repairing. */
+  /* The arena belongs to no stripe. The coordinator replaces a segment that cannot be repaired. */
   if (!values_only && dsm_loss_detect(&call, node, true) == DSM_LOSS_CORRUPT)
     dsm_fetch_add_relaxed_u32(&dsm_space_repair_counts(space)->asked, 1);
 }
 
-/* Who asks, and what is to be done for it; then what is due by the clock. */
+/* Handles repair requests, and then the periodic work. */
 static void attend(dsm_integrity_worker *self, bool scrubs) {
   uint32_t asked = dsm_load_acquire_u32(&dsm_space_repair_counts(space_of(self))->asked);
   uint64_t now_ns = dsm_os_monotonic_ns();
@@ -181,7 +183,7 @@ dsm_integrity_worker *dsm_integrity_worker_open(dsm_cluster *cluster, int node) 
   if (!self) return NULL;
   self->cluster = cluster;
   self->node = node;
-  /* A new incarnation looks at what its predecessor may have left (I-7). */
+  /* A new incarnation checks for work that its predecessor left (I-7). */
   self->asked = dsm_load_relaxed_u32(&dsm_space_repair_counts(&cluster->space)->asked) - 1;
   const dsm_space *space = &cluster->space;
   self->urgent =

@@ -17,11 +17,12 @@
 
 typedef struct dsm_integrity_worker dsm_integrity_worker;
 
-/* `node` < 0 for the owner. NULL without memory or thread. */
+/* `node` is negative for the owner. Returns NULL if memory or a thread is unavailable. */
 dsm_integrity_worker *dsm_integrity_worker_open(dsm_cluster *cluster, int node);
 /* Joins the thread. */
 void dsm_integrity_worker_close(dsm_integrity_worker *integrity);
-/* Whether this process is the coordinator; from the service thread, at each heartbeat. */
+/* Reports whether this process is the coordinator. The service thread calls it at each
+ * heartbeat. */
 void dsm_integrity_worker_serves(dsm_integrity_worker *integrity, bool serves);
 
 #endif

@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 #include "registry.h"
 
-#define KEEPING 0u /* the number of the file lock; 1 + n is for who starts node n */
+#define KEEPING 0u /* the file lock's number; lock 1 + n is for the starter of node n */
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
 
@@ -54,7 +54,7 @@ static void end(dsm_cluster *cluster) {
   dsm_cluster_unlink_own(cluster);
 }
 
-/* Of several that leave at once, the last to let go finds nobody else. */
+/* If several processes leave at once, the last one to unlock gets the exclusive lock. */
 static bool last(const dsm_os_segment *control) {
   if (dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE)) return true;
   dsm_os_file_lock(control, KEEPING, DSM_OS_UNLOCKED);
@@ -69,7 +69,7 @@ static bool owner_ended(const dsm_cluster *cluster) {
           (kind == DSM_PARTICIPANT_OWNER && dsm_registry_ended(space, 0)));
 }
 
-/* Again is harmless, from any process. */
+/* Idempotent, and safe to call from any process. */
 static void disown(const dsm_space *space) {
   dsm_control_shm *control = dsm_space_control(space);
   dsm_store_release_u64(&control->linger, dsm_seal(0, LINGER_SALT));
@@ -108,7 +108,7 @@ bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
          dsm_os_file_locked(&cluster->space.control, KEEPING);
 }
 
-/* The first to ask begins to count. */
+/* The first caller starts the countdown. */
 static bool due(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();

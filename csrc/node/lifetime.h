@@ -24,25 +24,26 @@
 
 #define DSM_ABANDONED_MS 60000u
 
-/* For who makes the cluster, before others can see it. */
+/* The creator calls this before other processes can see the cluster. */
 void dsm_lifetime_init(const dsm_space *space, uint64_t linger_ms);
-/* How long it stays when all have left; or DSM_LINGER_… */
+/* How long the cluster stays after all users have left, or a DSM_LINGER_* value. */
 uint64_t dsm_lifetime_linger_ms(const dsm_space *space);
 
-/* For who wants to keep it: DSM_RETRY while it is being made or ended; *alone if nobody keeps it.
- * Then all others wait until dsm_lifetime_begin. */
+/* Starts keeping the cluster alive. Returns DSM_RETRY while it is being created or removed. Sets
+ * *alone if no other process keeps it alive. Other processes then wait until dsm_lifetime_begin. */
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone);
 void dsm_lifetime_begin(dsm_cluster *cluster);
-/* Keeps it no longer. The last one ends it. */
+/* Stops keeping the cluster alive. The last process to leave ends the cluster. */
 void dsm_lifetime_leave(dsm_cluster *cluster);
 
-/* Whether the owner's process has ended, and the cluster with it, since nobody else keeps it. */
+/* True if the owner has exited and no other process keeps the cluster alive. */
 bool dsm_lifetime_orphaned(const dsm_cluster *cluster);
-/* By the owner, before he leaves without ending it: true if somebody else keeps the cluster. */
+/* For an owner that leaves without stopping the cluster. True if another process keeps it alive. */
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster);
-/* Whether nodes are of use: somebody keeps the cluster, or it is to stay without. */
+/* True if nodes are needed: a process keeps the cluster alive, or it must stay without one. */
 bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster);
-/* Whether the time has come to end a cluster that nobody keeps: for a node; for who finds none. */
+/* True if an unused cluster is due to end. The first function is for a node, and the second for a
+ * process that finds no live node. */
 bool dsm_lifetime_over(const dsm_cluster *cluster);
 bool dsm_lifetime_expired(const dsm_cluster *cluster);
 

@@ -4,17 +4,17 @@
 #include <float.h>
 #include <stdlib.h>
 
-/* Beats are seen in memory however late we look, so our lateness only hints that the others may be
- * starved like us: it doubles the patience, and is a stall from a tenth of a second on. */
+/* Heartbeats are read from memory, so a late observer misses none. Its lateness only suggests that
+ * the others are starved too. It doubles the timeouts, and counts as a stall from 0.1 s on. */
 #define HEALTH_MAX 1u
 #define OBSERVER_PERIOD_US_MIN 50000u
 #define ACCRUAL_SAMPLES 64u
 #define PEERS (1 + DSM_NODES_MAX)
 
 typedef struct peer {
-  dsm_detector detector; /* counts missed beats, which bounds the time to a verdict */
+  dsm_detector detector; /* counts missed heartbeats, which bounds the time to a verdict */
   dsm_detector accrual;  /* if enabled, learns the intervals and may reach a verdict earlier */
-  uint64_t heartbeat_ns; /* latest that the detector was told */
+  uint64_t heartbeat_ns; /* the latest heartbeat passed to the detector */
   bool known;            /* false until first seen, and with settings that the detector refuses */
 } peer;
 
@@ -22,8 +22,8 @@ struct dsm_liveness {
   dsm_observer observer;
   dsm_detector_options options;
   bool accrues;
-  uint64_t timeout_ns;  /* silence that nobody needs to judge */
-  uint32_t calm[PEERS]; /* incarnation that was alive at the latest judgement; 0: none */
+  uint64_t timeout_ns;  /* a heartbeat younger than this needs no evaluation */
+  uint32_t calm[PEERS]; /* incarnation that was alive at the latest evaluation; 0: none */
   peer peers[PEERS];
 };
 
@@ -50,7 +50,7 @@ dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns) {
   };
   self->accrues = chosen->accrual == 1;
   self->timeout_ns = period_us * 2000u;
-  /* Where deaths are only reported, nobody is given up: a silence may still end. */
+  /* If deaths are only reported, no peer is declared dead, because it may still respond. */
   if (chosen->recovery == DSM_ON_DEATH_NOTHING) {
     self->options.missed_dead = UINT32_MAX;
     self->options.phi_dead = DBL_MAX;
@@ -62,9 +62,9 @@ void dsm_liveness_close(dsm_liveness *liveness) {
   free(liveness);
 }
 
-/* The peer of a slot that has one to beat; NULL if there is none. A node owes its first beat from
- * its joining on, which is one: it may hang before its thread has begun. An owner starts its thread
- * when all nodes are there. */
+/* Returns the slot's peer, or NULL if it is not expected to send heartbeats. A node's join counts
+ * as its first heartbeat, because it may hang before its thread starts. An owner starts its thread
+ * only when all nodes are up. */
 static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32_t participant,
                      uint64_t now_us) {
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
@@ -83,8 +83,8 @@ static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32
   return found->known ? found : NULL;
 }
 
-/* The usual case, which touches one line of the slot and one word of ours: it was well, and has
- * beaten just now. The detector hears of its latest beat when it is next asked. */
+/* The fast path: the peer was alive and has a recent heartbeat. It touches one cache line of the
+ * slot and one local word. The detector receives the latest heartbeat when it is next consulted. */
 static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint32_t participant,
                  uint64_t now_ns) {
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
@@ -111,7 +111,7 @@ void dsm_liveness_evaluate(dsm_liveness *liveness, const dsm_space *space, uint6
     peer *found = peer_of(liveness, slot, i, now_us);
     liveness->calm[i] = 0;
     if (!found) continue;
-    /* A beat that is stored just now is seen at the next look: nobody is that close to dying. */
+    /* A heartbeat stored right now is seen at the next check, and no timeout is that tight. */
     uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns);
     dsm_detector *detector = &found->detector;
     uint64_t heartbeat_at_us = heartbeat_ns != found->heartbeat_ns ? heartbeat_ns / 1000u : 0;

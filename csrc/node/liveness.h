@@ -20,12 +20,12 @@
 
 typedef struct dsm_liveness dsm_liveness;
 
-/* NULL without memory. */
+/* Returns NULL if there is no memory. */
 dsm_liveness *dsm_liveness_open(const dsm_space *space, uint64_t now_ns);
 void dsm_liveness_close(dsm_liveness *liveness);
-/* One judgement of all; to be called every heartbeat_ms, for lateness is told from its calls. */
+/* Evaluates all peers. Call it every heartbeat_ms, because a late call counts as a local stall. */
 void dsm_liveness_evaluate(dsm_liveness *liveness, const dsm_space *space, uint64_t now_ns);
-/* The verdict over that incarnation of participant 0 … 63; alive if it was never judged. */
+/* The verdict on that incarnation of participant 0 to 63. It is alive if it was never evaluated. */
 dsm_peer_state dsm_liveness_verdict(const dsm_liveness *liveness, uint32_t participant,
                                     uint32_t incarnation);
 

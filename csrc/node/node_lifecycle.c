@@ -33,7 +33,8 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t segment_number) {
   DSM_CRASH_POINT("create.header");
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
     dsm_stripe_init(call->space, node, stripe);
-    /* A copy, sealed like the original, so that the control segment is no single point (I-7). */
+    /* A copy with the original's seal, so that the control segment is no single point of failure
+     * (I-7). */
     dsm_store_relaxed_u64(dsm_space_node_route(space, node, stripe),
                           dsm_load_relaxed_u64(dsm_space_route(space, stripe)));
   }
@@ -68,20 +69,19 @@ static dsm_status find_free(dsm_call *call, unsigned *node, dsm_node_entry *entr
   return dsm_fail(call, DSM_TOO_MANY, "nodes per cluster", -1, -1, DSM_NODES_MAX, 0);
 }
 
-/* The id's next segment, made whole before the table names it by `entry`. In a space of its own:
- * threads of ours may still look at the former one. It is held until our mappings have followed, so
- * that no sweep finds it without a holder. */
+/* Creates the id's next segment completely, and then publishes `entry`. It uses a scratch space,
+ * because other threads may still access the former segment. The new one is held until the mappings
+ * have followed, so that no sweep finds it unused. */
 static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry *entry,
                              bool *named) {
   dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
   *named = false;
-  /* Who ends the cluster removes the names under this lock, and would not come back for a new one.
-   */
+  /* A stopping cluster unlinks its segments under this lock, and would miss a later one. */
   if (dsm_load_acquire_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_CLOSED, "the cluster is stopping", (int)node, -1, 0, 0);
   dsm_space_segment_name(name, space, (int)node);
-  dsm_os_segment_unlink(name); /* of the former one, or of what a killed call has left */
+  dsm_os_segment_unlink(name); /* the former segment, or the remains of a killed call */
   DSM_CRASH_POINT("node.unlinked");
   dsm_space scratch = *space;
   scratch.nodes[node] = (dsm_os_segment){.handle = -1};
@@ -109,7 +109,7 @@ static dsm_status add_locked(dsm_call *call, uint32_t weight, bool temporary, un
   DSM_TRY(find_free(call, node, &entry));
   dsm_participant_shm *slot = dsm_space_participant(call->space, 1 + *node);
   dsm_store_relaxed_u64(&slot->died_ns, 0);
-  dsm_store_relaxed_u32(&slot->ready, 0); /* of a former node of this id */
+  dsm_store_relaxed_u32(&slot->ready, 0); /* left by a former node with this id */
   entry = (dsm_node_entry){DSM_NODE_UP, weight, entry.segment_number + 1, temporary};
   return bring_next(call, *node, &entry, &named);
 }
@@ -197,7 +197,7 @@ static dsm_status drain(dsm_call *call, unsigned node,
   if (status == DSM_OK && started) {
     dsm_event event = {
         .kind = DSM_EVENT_DRAINING, .node = (int32_t)node, .status = DSM_STATUS_UNKNOWN};
-    dsm_event_post(call, &event); /* told or not, it drains */
+    dsm_event_post(call, &event); /* the node drains even if the post fails */
   }
   return status;
 }
@@ -228,8 +228,8 @@ dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight) {
   return status;
 }
 
-/* Every stripe's lock once: who moves a stripe looks, under its lock, whether the nodes that it
- * will name are up, so what does not name a draining node now never will. */
+/* Locks every stripe once. A mover checks under the stripe's lock that its target nodes are up, so
+ * a route that excludes a draining node now will never include it. */
 static dsm_status unnamed(dsm_call *call, unsigned node) {
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
     dsm_route route;
@@ -250,7 +250,7 @@ static dsm_status leave_locked(dsm_call *call, unsigned node) {
   if (entry.state != DSM_NODE_DRAINING) return no_such_node(call, node);
   if (dsm_load_acquire_u64(&dsm_space_control(call->space)->snapshot))
     return dsm_fail(call, DSM_RETRY, "a checkpoint is in progress", (int)node, -1, 0, 0);
-  /* Nobody works in its arena, and nothing is left to finish there. */
+  /* Ensure that the arena is idle and has no unfinished work. */
   DSM_TRY(dsm_arena_repair(call, node));
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
   DSM_TRY(dsm_lock_take(call, lock, &must_repair));
@@ -274,14 +274,14 @@ dsm_status dsm_node_leave(dsm_call *call, unsigned node) {
   return status;
 }
 
-/* Long-lived processes keep the mapping: what nobody looks at goes back to the kernel now. */
+/* Long-lived processes keep the mapping, so return all unpinned memory to the kernel now. */
 static void give_memory_back(dsm_call *call, unsigned node) {
   const dsm_space *space = call->space;
   dsm_run run;
   for (uint64_t page = space->layout.data_page; page < space->layout.page_count;
        page += run.pages) {
     if (dsm_run_read(call, node, page, &run) != DSM_OK || run.kind == DSM_RUN_TAIL) {
-      /* Where the runs are is not known from here on, so it is all or nothing. */
+      /* The remaining runs are unknown, so release all of them or none. */
       if (!dsm_pin_taken_any(space, node))
         dsm_os_segment_discard(&space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
                                (space->layout.page_count - page) * DSM_ARENA_PAGE_BYTES);
@@ -308,7 +308,7 @@ static dsm_status remove_locked(dsm_call *call, unsigned node) {
   if (entry.state != DSM_NODE_LEAVING) return no_such_node(call, node);
   if (has_process(space, node))
     return dsm_fail(call, DSM_RETRY, "the node's process is still running", (int)node, -1, 0, 0);
-  /* Its runs may be what writers keep for the checkpoint. */
+  /* Writers may have pinned the node's runs for the checkpoint. */
   if (dsm_load_acquire_u64(&dsm_space_control(space)->snapshot))
     return dsm_fail(call, DSM_RETRY, "a checkpoint is in progress", (int)node, -1, 0, 0);
   dsm_space_segment_name(name, space, (int)node);
@@ -318,7 +318,8 @@ static dsm_status remove_locked(dsm_call *call, unsigned node) {
     dsm_leftovers_remove(space, stripe, 1ull << node);
   if (space->nodes[node].base && space->segment_numbers[node] == entry.segment_number)
     give_memory_back(call, node);
-  dsm_report_left(call, node, entry.segment_number); /* told or not, it goes */
+  /* The node is removed even if the report fails. */
+  dsm_report_left(call, node, entry.segment_number);
   entry.state = DSM_NODE_FREE;
   entry.weight = 0;
   entry.temporary = false;
@@ -333,7 +334,7 @@ dsm_status dsm_node_remove(dsm_call *call, unsigned node) {
   return status;
 }
 
-/* Nobody is in the arena, and what was begun there is of no use any more. */
+/* Locks the arena and discards its intent, which is now obsolete. */
 static dsm_status clear_arena(dsm_call *call, unsigned node) {
   bool must_repair;
   dsm_lock_shm *lock = dsm_space_node_lock(call->space, node);
@@ -342,7 +343,7 @@ static dsm_status clear_arena(dsm_call *call, unsigned node) {
   return DSM_OK;
 }
 
-/* Who still looks at the old segment is behind in its epoch, so that no lock is needed. */
+/* No lock is needed, because any thread that still uses the old segment has an outdated epoch. */
 void dsm_node_give_back(dsm_call *call, unsigned node, const dsm_os_segment *old) {
   dsm_space scratch = *call->space;
   dsm_call own = dsm_call_make(&scratch, call->wait_ms);

@@ -18,33 +18,34 @@
 
 #include "../mem/nodes.h"
 
-/* Creates and fills the segment; space->nodes[node] maps it. DSM_EXISTS, DSM_STORE_FULL. */
+/* Creates and initializes the segment, and maps it at space->nodes[node]. Can fail with DSM_EXISTS
+ * or DSM_STORE_FULL. */
 dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number);
 
 /* DSM_TOO_MANY if all ids are in use, DSM_USAGE for a weight out of range, DSM_STORE_FULL. */
 dsm_status dsm_node_add(dsm_call *call, uint32_t weight, unsigned *node);
-/* A node for the time being, of weight 1: the table itself says so, from its first instant. */
+/* Adds a temporary node of weight 1. The node table marks it as temporary from the start. */
 dsm_status dsm_node_add_temporary(dsm_call *call, unsigned *node);
-/* It goes again, as if drained; or, where too few others would be left, it stays like any other.
- * Nothing if the node is not a temporary one. */
+/* Drains a temporary node, or makes it permanent if too few nodes would remain. Does nothing for
+ * other nodes. */
 dsm_status dsm_node_remove_temporary(dsm_call *call, unsigned node);
-/* DSM_USAGE: no such node, or fewer nodes would stay up than there are to be copies;
- * then the fault's right side is how many there are to be. Nothing if it is draining already. */
+/* Returns DSM_USAGE if the node does not exist, or if fewer nodes than the replication factor would
+ * stay up. In that case, the fault's `right` is the replication factor. Does nothing if the node is
+ * already draining. */
 dsm_status dsm_node_drain(dsm_call *call, unsigned node);
-/* DSM_RETRY if a route still names it. */
+/* Returns DSM_RETRY if a route still includes the node. */
 dsm_status dsm_node_leave(dsm_call *call, unsigned node);
-/* DSM_RETRY while it has a living process, or a checkpoint is being taken. Nothing if there is no
- * such node any more. */
+/* Returns DSM_RETRY while the node has a live process or a checkpoint is in progress. Does nothing
+ * if the node is already gone. */
 dsm_status dsm_node_remove(dsm_call *call, unsigned node);
-/* Sets the weight of a node that is up. DSM_USAGE. */
+/* Sets the weight of a node that is up. Can fail with DSM_USAGE. */
 dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight);
 
-/* Gives a node that no route names another segment: a new file and a new segment number. DSM_RETRY
- * if a route names it or a checkpoint is being taken. A kill leaves the old segment in the table,
- * or the new. */
+/* Gives a node a new segment file and segment number. Returns DSM_RETRY if a route includes the
+ * node or a checkpoint is in progress. A kill leaves the old or the new segment in the table. */
 dsm_status dsm_node_replace(dsm_call *call, unsigned node, dsm_os_segment *old);
-/* Afterwards: the old one's memory goes back, but for runs that are pinned. Takes about as long as
- * a copy of it would, and holds nothing. */
+/* After a replacement: releases the old segment's memory, except for pinned runs. It takes about as
+ * long as copying the segment, and holds no lock. */
 void dsm_node_give_back(dsm_call *call, unsigned node, const dsm_os_segment *old);
 
 #endif

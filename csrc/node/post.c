@@ -7,9 +7,9 @@
 #include "../replica/link.h"
 
 #define INBOX_BYTES 65536u
-#define HELD_MAX 4096u /* messages that slow links hold back; more are lost */
+#define HELD_MAX 4096u /* limit on delayed messages; further ones are lost */
 
-/* Another process that drives members, as we know it. */
+/* Another process that drives members. */
 typedef struct peer {
   uint64_t address; /* 0: none */
   int pipe, process;
@@ -25,7 +25,7 @@ struct dsm_post {
   const dsm_space *space;
   unsigned node;
   int reader, writer, poller;
-  uint32_t held_count, begin, end; /* of what was read and not taken */
+  uint32_t held_count, begin, end; /* begin and end delimit the unparsed input */
   held *held;
   peer peers[DSM_NODES_MAX + 1];
   uint8_t inbox[INBOX_BYTES + sizeof(dsm_message)];
@@ -45,7 +45,7 @@ uint64_t dsm_post_forget(dsm_post *post, uint32_t participant) {
   return address;
 }
 
-/* The pipe of who drives that seat; -1 if there is none, or it cannot be reached. */
+/* The pipe of that member's driver, or -1 if there is none or it is unreachable. */
 static int pipe_to(dsm_post *post, const dsm_member_shm *words) {
   uint64_t address = dsm_load_acquire_u64(&words->driver);
   uint32_t participant = dsm_sync_party_participant(dsm_driver_party(address));
@@ -92,7 +92,7 @@ bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_message *message) {
   return true;
 }
 
-/* Keeps a message that its link has not let pass yet. */
+/* Queues a message that its link still delays. */
 static bool hold_back(dsm_post *post, const dsm_message *message) {
   uint64_t due_ns = UINT64_MAX;
   if (dsm_links_clean(post->space) || message->node >= DSM_NODES_MAX ||
@@ -101,7 +101,7 @@ static bool hold_back(dsm_post *post, const dsm_message *message) {
     return false;
   held *delayed =
       due_ns == UINT64_MAX || post->held_count == HELD_MAX ? NULL : malloc(sizeof *delayed);
-  if (!delayed) return true; /* cut, or lost for want of room */
+  if (!delayed) return true; /* the link is cut, or there is no space */
   delayed->due_ns = due_ns;
   memcpy(&delayed->message, message, message->bytes);
   held **place = &post->held;
@@ -122,13 +122,13 @@ static bool take_held(dsm_post *post, dsm_message *out) {
   return true;
 }
 
-/* The next whole message of what was read. */
+/* Parses the next complete message from the input. */
 static bool parse(dsm_post *post, dsm_message *out) {
   uint32_t left = post->end - post->begin;
   if (left < DSM_MESSAGE_HEAD_BYTES) return false;
   memcpy(out, post->inbox + post->begin, DSM_MESSAGE_HEAD_BYTES);
   if (out->bytes < DSM_MESSAGE_HEAD_BYTES || out->bytes > sizeof *out) {
-    post->begin = post->end; /* somebody else's bytes: what comes next may be ours again */
+    post->begin = post->end; /* foreign bytes; later input may be valid again */
     return false;
   }
   if (out->bytes > left) return false;

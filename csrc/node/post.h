@@ -1,8 +1,9 @@
 /* Messages between the drivers of members. Each driver has a pipe, to which all others write.
  *
- * A seat's word names the process that drives it and the descriptor of that process's pipe. A
- * sender opens the pipe through the kernel and keeps it open while the receiver lives. Emulated
- * links act here: the sender cuts, loses and repeats messages, and the receiver delays them.
+ * A member's `driver` word names the process that drives it and the descriptor of that process's
+ * pipe. A sender opens the pipe through the kernel and keeps it open while the receiver lives.
+ * Emulated links act here: the sender cuts, loses and repeats messages, and the receiver delays
+ * them.
  *
  *   I  a message is written completely or not at all. A full pipe loses it, so no sender waits
  *   I  received bytes are validated. After an invalid header the buffered rest is dropped
@@ -16,23 +17,24 @@
 
 typedef struct dsm_post dsm_post;
 
-/* What its descriptors are called in the poller: the pipe itself; and processes, by participant. */
+/* Poller tags: the pipe, and the first tag of the peer processes, which are indexed by
+ * participant. */
 #define DSM_POST_INBOX 0u
 #define DSM_POST_PEERS 16u
 
-/* NULL without memory or descriptors. */
+/* Returns NULL if memory or descriptors are unavailable. */
 dsm_post *dsm_post_open(const dsm_space *space, unsigned node, int poller);
 void dsm_post_close(dsm_post *post);
-/* What a seat's word says of this process as its driver. */
+/* The value of a member's `driver` word when this process drives it. */
 uint64_t dsm_post_address(const dsm_post *post);
 
-/* False if it is lost. */
+/* Returns false if the message was lost. */
 bool dsm_post_send(dsm_post *post, dsm_member *member, dsm_message *message);
-/* The next message that has arrived, if there is one. */
+/* Receives the next message. False if none has arrived. */
 bool dsm_post_take(dsm_post *post, dsm_message *out);
-/* When a slow link lets the next one pass; UINT64_MAX: none is held back. */
+/* When a slow link delivers the next message, or UINT64_MAX if none is delayed. */
 uint64_t dsm_post_due_ns(const dsm_post *post);
-/* That process has ended: what seats say of it as their driver; 0 if we had not met it. */
+/* Forgets a process that has exited. Returns its `driver` word, or 0 if it was unknown. */
 uint64_t dsm_post_forget(dsm_post *post, uint32_t participant);
 
 #endif

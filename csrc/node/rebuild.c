@@ -12,7 +12,7 @@
 #include "registry.h"
 #include "../object/repair.h"
 
-#define STEPS_MAX 1000000u /* of one stripe's move */
+#define STEPS_MAX 1000000u /* limit for the move of one stripe */
 
 static bool is_corrupt(dsm_call *call, unsigned node, bool deep) {
   const dsm_space *space = call->space;
@@ -24,12 +24,13 @@ static bool is_corrupt(dsm_call *call, unsigned node, bool deep) {
   if (!deep) return false;
   dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
   if (dsm_arena_valid(&own, node, NULL, NULL) != DSM_CORRUPT) return false;
-  /* The heads do not tell what is wrong with themselves, the owner of a run, say. */
+  /* A rebuild trusts the run heads, so validate again to catch faults such as a run's corrupt
+   * owner. */
   return dsm_arena_rebuild(&own, node) == DSM_CORRUPT ||
          dsm_arena_valid(&own, node, NULL, NULL) == DSM_CORRUPT;
 }
 
-/* The process of this incarnation has ended, and the segment is still the one that it had. */
+/* True if the node's process has died and its segment has not been replaced since. */
 static bool asked(const dsm_space *space, unsigned node) {
   uint64_t dead = dsm_event_known(space, DSM_FACT_DEATH, 1 + node);
   return space->config.detection.recovery == DSM_ON_DEATH_REBUILD &&
@@ -57,8 +58,8 @@ static bool takes_stripes(dsm_call *call, unsigned node, uint64_t lost) {
          dsm_nodes_read(call, node, &entry) == DSM_OK && entry.state == DSM_NODE_UP;
 }
 
-/* The route without the node and the lost: others that are up take the last places, as far
- * as there are. *survivors: how many of the old ones are left. */
+/* Builds the route without the node and the lost nodes. Other nodes that are up fill the last
+ * positions, if there are any. Also returns how many of the old nodes remain. */
 static uint32_t choose(dsm_call *call, const dsm_route *route, uint64_t gone, uint32_t stripe,
                        uint8_t *nodes, uint32_t *survivors) {
   uint32_t count = 0;
@@ -81,7 +82,7 @@ static dsm_status route_of(dsm_call *call, uint32_t stripe, dsm_route *route) {
              : dsm_fail(call, DSM_CORRUPT, "the stripe's route is corrupt", -1, stripe, word, 0);
 }
 
-/* Moves one stripe off the node, if it is there. `lost`: nodes that are no source. */
+/* Moves one stripe off the node, if it is there. `lost` has the nodes that cannot be a source. */
 static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_loss loss,
                          uint64_t lost, dsm_event *done) {
   dsm_route route;
@@ -93,7 +94,7 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
   if (count == 0)
     return dsm_fail(call, DSM_STORE_FULL, "no other node is available", (int)node, stripe, 0, 0);
   if (loss != DSM_LOSS_UNNAMED && (survivors == 0 || loss == DSM_LOSS_ASKED)) {
-    /* What can be found there is; the loss of the rest is noted. */
+    /* Salvage what can be found there, and record the rest as lost. */
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
     if (dsm_stripe_repair(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
   }
@@ -149,8 +150,8 @@ static uint64_t lost_nodes(dsm_call *call, unsigned node, dsm_loss loss) {
   return lost;
 }
 
-/* A node for the time being, if there is no other that could take the stripes. The node table says
- * what it is for, so that whoever goes on after a kill finds it, and sends it away in the end. */
+/* Adds a temporary node if no other can take the stripes. The node table marks it as temporary, so
+ * a process that resumes after a kill finds it and finally removes it. */
 static dsm_status call_helper(dsm_call *call, unsigned node, uint64_t lost) {
   unsigned other;
   for (other = 0; other < call->space->node_count; other++)
@@ -166,7 +167,7 @@ void dsm_rebuild_dismiss(dsm_call *call) {
     if (dsm_nodes_read(call, node, &entry) != DSM_OK || entry.state != DSM_NODE_UP ||
         !entry.temporary)
       continue;
-    dsm_node_remove_temporary(call, node); /* or at the next look */
+    dsm_node_remove_temporary(call, node); /* on failure, the next check retries */
     DSM_CRASH_POINT("rebuild.dismissed");
   }
 }

@@ -23,18 +23,18 @@
 
 typedef enum dsm_loss {
   DSM_LOSS_NONE,
-  DSM_LOSS_UNNAMED, /* whole, but nobody else can open it */
+  DSM_LOSS_UNNAMED, /* intact but unlinked, so no other process can open it */
   DSM_LOSS_CORRUPT,
-  DSM_LOSS_ASKED, /* by the recovery strategy, after a death */
+  DSM_LOSS_ASKED, /* declared lost by the recovery strategy after a death */
 } dsm_loss;
 
-/* `deep`: walks the arena as well. Reads no segment that was truncated. */
+/* With `deep`, also walks the arena. Never reads a truncated segment. */
 dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep);
 
-/* DSM_LOCK_TIMEOUT or DSM_RETRY: go on later; whatever was moved stays so. */
+/* After DSM_LOCK_TIMEOUT or DSM_RETRY, call again later. Completed moves are not undone. */
 dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss);
 
-/* No segment is lost any more: nodes that were made for want of another go again. */
+/* Removes the temporary nodes. Call it once no segment is lost. */
 void dsm_rebuild_dismiss(dsm_call *call);
 
 #endif

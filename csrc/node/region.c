@@ -25,7 +25,7 @@ static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, ui
   return DSM_OK;
 }
 
-/* A record that nobody can see yet, and its counters. */
+/* Initializes an unpublished record and its counters. */
 static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32_t name_bytes,
                        const dsm_region_settings *settings) {
   dsm_space *space = call->space;
@@ -58,22 +58,22 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   return DSM_OK;
 }
 
-/* A replicated region comes with those behind it (replica/group.h): one for long records, and the
- * copy of each seat. One store makes them all. */
+/* A replicated region is followed by its hidden regions (replica/group.h): one for long records,
+ * and one per replica. One store creates them all. */
 static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint32_t name_bytes,
                          const dsm_region_settings *settings) {
   const dsm_space *space = call->space;
   dsm_region_settings own = {.replicas = settings->replicas, .allow_pickle = 1};
   uint32_t behind = settings->level ? 1u + settings->replica_count : 0;
   for (uint32_t i = behind; i > 0; i--) {
-    char hidden[DSM_REGION_NAME_BYTES] = {0}; /* names of our own regions begin with a zero */
+    char hidden[DSM_REGION_NAME_BYTES] = {0}; /* internal region names start with a zero byte */
     int bytes = snprintf(hidden + 1, sizeof hidden - 1, "replica.%u.%u", region, i);
     DSM_TRY(fill(call, region + i, hidden, (uint32_t)bytes + 1, &own));
   }
   DSM_TRY(fill(call, region, name, name_bytes, settings));
   dsm_atomic_u64 *count = &dsm_space_control(space)->region_count;
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, region + 1 + behind);
-  if (settings->protocol) dsm_registry_wake(space); /* its members are to be driven */
+  if (settings->protocol) dsm_registry_wake(space); /* its members need drivers */
   return DSM_OK;
 }
 
@@ -85,7 +85,7 @@ static dsm_status open_locked(dsm_call *call, const char *name, uint32_t name_by
   *region = settings->first <= count ? settings->first : 0;
   DSM_TRY(find(call, name, name_bytes, count, region));
   if (*region == count) {
-    dsm_nodes_catch_up(call); /* every node is to have a copy of the record */
+    dsm_nodes_catch_up(call); /* every node must get a copy of the record */
     *actual = *settings;
     return create(call, *region, name, name_bytes, settings);
   }

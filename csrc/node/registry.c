@@ -69,8 +69,8 @@ static dsm_status find_slot(dsm_call *call, bool observer, uint32_t *participant
                   DSM_CLIENTS_END - DSM_CLIENTS_FIRST, 0);
 }
 
-/* A node that is started again takes the slot of its dead process, whether somebody has retired it
- * or not: what that one pinned is let go, and no second process may live in it. */
+/* A restarted node takes the slot of its dead process, whether or not that was retired. The old
+ * pins are released. The slot must not have another live process. */
 static dsm_status take_over(dsm_call *call, uint32_t participant, int node) {
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
@@ -83,7 +83,7 @@ static dsm_status take_over(dsm_call *call, uint32_t participant, int node) {
   dsm_mailboxes_forget(dsm_space_mailboxes(call->space), participant);
   DSM_CRASH_POINT("registry.taking");
   dsm_pin_clear(call->space, participant);
-  /* What cannot be taken from it now is taken by those who wait for it (dsm_sync_watch). */
+  /* Waiters reclaim anything that cannot be reaped now (dsm_sync_watch). */
   dsm_sync_reap_all(call, participant, dsm_load_relaxed_u32(&slot->incarnation), true);
   dsm_sync_close_all(call, participant);
   return DSM_OK;
@@ -113,7 +113,7 @@ dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant) {
   return fill(space, participant, DSM_PARTICIPANT_CLIENT, -1);
 }
 
-/* A node that ends while the cluster wants it has failed, however orderly its process ends. */
+/* A node that exits while the cluster needs it has failed, even if its exit is orderly. */
 static bool deserts(dsm_call *call, const dsm_participant_shm *slot) {
   return dsm_load_relaxed_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
          dsm_load_relaxed_u32(&dsm_space_control(call->space)->state) == DSM_STATE_RUNNING &&
@@ -124,7 +124,7 @@ dsm_status dsm_registry_leave(dsm_call *call) {
   uint32_t self = call->space->participant;
   const dsm_participant_shm *slot = dsm_space_participant(call->space, self);
   dsm_pin_clear(call->space, self);
-  /* A slot that still holds something stays: whoever retires this process frees it. */
+  /* A slot that still holds resources stays, and is freed when this process is retired. */
   DSM_TRY(dsm_sync_reap_all(call, self, dsm_load_relaxed_u32(&slot->incarnation), false));
   dsm_sync_close_all(call, self);
   dsm_sync_release_all_deleted(call);
@@ -155,7 +155,7 @@ static dsm_status repair_held(dsm_call *call, uint32_t participant) {
     if (status != DSM_OK && first == DSM_OK) first = status;
   }
   dsm_status status = dsm_commit_slots_repair(call, participant);
-  dsm_change_notify_all(space); /* who waits for something that the dead one had looks at once */
+  dsm_change_notify_all(space); /* waiters on the dead process recheck immediately */
   return first == DSM_OK ? status : first;
 }
 
@@ -170,9 +170,9 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
     return DSM_OK;
   DSM_TRY(dsm_nodes_require_mapped(call));
   dsm_report_death(call, participant, incarnation, 0);
-  /* Before the registry lock: repairs may wait, and joining must not wait with them. A stripe that
-   * cannot be repaired now is repaired by its next taker, so the outcome does not matter here. What
-   * the dead held by name is taken from it first: somebody may be waiting. */
+  /* Repair before taking the registry lock, because repairs may wait and must not block joins. The
+   * next holder repairs any stripe that fails here, so the outcome is ignored. Named primitives
+   * come first, because threads may be waiting for them. */
   dsm_status reaped = dsm_sync_reap_all(call, participant, incarnation, true);
   DSM_CRASH_POINT("registry.reaped");
   repair_held(call, participant);
@@ -181,7 +181,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
   dsm_snapshot_reap(call);
   dsm_report_repair(call, participant, incarnation);
   DSM_TRY(dsm_registry_take(call));
-  /* A slot must not be taken anew while something is still held in its name. */
+  /* A slot must not be reused while resources are still held in its name. */
   if (reaped == DSM_OK && dsm_load_acquire_u32(&slot->kind) == kind &&
       dsm_load_relaxed_u32(&slot->incarnation) == incarnation) {
     dsm_pin_clear(call->space, participant);
@@ -242,7 +242,7 @@ uint64_t dsm_node_objects(const dsm_space *space, unsigned node) {
     bool ok;
     dsm_route route;
     uint64_t word = dsm_load_relaxed_u64(dsm_space_route(space, stripe));
-    /* Parts of a move under way are not the node's yet, or not any more. */
+    /* Skip the data of an unfinished move, which does not belong to this node. */
     if (dsm_leftovers_read(space, stripe) >> node & 1 && dsm_route_decode(word, stripe, &route) &&
         !dsm_route_names(&route, node))
       continue;

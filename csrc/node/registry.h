@@ -19,41 +19,43 @@
 /* Takes a slot for this process. `node` is a node id, DSM_CLIENT or DSM_VISITOR. */
 dsm_status dsm_registry_join(dsm_call *call, dsm_participant_kind kind, int node,
                              uint32_t *participant);
-/* Fills a slot that fork preparation took with this process's identity. */
+/* Writes this process's identity into a slot that was claimed before the fork. */
 dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant);
-/* Leaves: pins and slot are free afterwards. For this process only. */
+/* Releases this process's pins and slot. */
 dsm_status dsm_registry_leave(dsm_call *call);
 
-/* By each of this process's two service threads: from here on its end is the process's end, which
- * others may learn from it; and, before it ends in good order: not any more. */
+/* Each of the two service threads calls the first function to declare that its exit implies the
+ * process's exit, which others may then detect through it. It calls the second before a normal
+ * exit. */
 void dsm_registry_lives(const dsm_space *space, unsigned thread);
 void dsm_registry_rests(const dsm_space *space, unsigned thread);
 
-/* Whether the process that the slot names has ended, to its last thread. */
+/* True if all threads of the slot's process have exited. */
 bool dsm_registry_ended(const dsm_space *space, uint32_t participant);
-/* If the participant's process is dead: repairs the stripes and arenas that it held, drops its
- * pins, frees its slot (a node's slot stays, as dead). *retired tells. Safe from many processes. */
+/* If the participant is dead, repairs the stripes and arenas that it held, releases its pins and
+ * frees its slot. A node's slot is marked as dead instead. Sets *retired accordingly. Many
+ * processes may call this concurrently. */
 dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retired);
 /* Retires all participants whose processes are dead. */
 dsm_status dsm_registry_retire_dead(dsm_call *call);
 
 /* The number of the wakeup socket at which a service thread listens (os.h). */
 uint64_t dsm_registry_wakeup_socket(const dsm_space *space, uint32_t participant);
-/* Wakes the service threads of all others: somebody has joined, or the cluster stops. */
+/* Wakes the service threads of all other participants, after a join or a stop request. */
 void dsm_registry_wake(const dsm_space *space);
 
-/* What a participant's slot says, for listings; every field may be stale by the time it is read. */
+/* A copy of a participant's slot, for listings. Any field may be stale. */
 typedef struct dsm_participant_info {
   uint32_t kind, incarnation, node, ready, pins;
   dsm_os_process process;
   uint64_t heartbeat_ns;
-  uint64_t died_ns; /* of the latest process that served; 0: none of this node has died */
-  uint32_t awaits[DSM_AWAITS_MAX]; /* 1 + index of objects of synchronisation; 0: nothing */
+  uint64_t died_ns;                /* death of the node's last serving process; 0: none has died */
+  uint32_t awaits[DSM_AWAITS_MAX]; /* 1 + the index of each awaited primitive; 0: none */
 } dsm_participant_info;
 
 /* False if the slot is free or the index is out of range. */
 bool dsm_participant_read(const dsm_space *space, uint32_t index, dsm_participant_info *out);
-/* Objects at a node: live slots of its copies, without a lock, as of about now. */
+/* The approximate number of objects at a node. Counts live slots without taking a lock. */
 uint64_t dsm_node_objects(const dsm_space *space, unsigned node);
 
 typedef struct dsm_region_settings {
@@ -62,16 +64,16 @@ typedef struct dsm_region_settings {
   uint8_t replica_nodes[DSM_GROUP_SIZE_MAX];
   uint8_t protocol, learners;
   char chooser[DSM_CHOOSER_BYTES];
-  uint32_t first; /* the caller knows that the regions before this one have other names */
+  uint32_t first; /* the search starts here; earlier regions are known to have other names */
 } dsm_region_settings;
 
-/* Opens or creates the region. DSM_USAGE with the other setting in the fault if they conflict. */
+/* Opens or creates the region. If a setting conflicts, returns DSM_USAGE with it in the fault. */
 dsm_status dsm_region_open(dsm_call *call, const char *name, uint32_t name_bytes,
                            const dsm_region_settings *settings, bool match, uint32_t *region,
                            dsm_region_settings *actual);
-/* Name of a region in use; false if the slot is empty or damaged. */
+/* Reads the name of a region. False if the record is empty or corrupt. */
 bool dsm_region_name(const dsm_space *space, uint32_t region, char *name, uint32_t *name_bytes);
-/* Number of objects of a region. DSM_CORRUPT if a counter does not verify. */
+/* Counts a region's objects. Returns DSM_CORRUPT if a counter is corrupt. */
 dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length);
 
 #endif

@@ -33,13 +33,13 @@ static void find(const dsm_participant_shm *slot, uint64_t noticed_ns, dsm_event
   event->detection_ns = since(from_ns);
 }
 
-/* A node that was removed ends without having failed. */
+/* The exit of a removed node is not a failure. */
 static bool has_left(dsm_call *call, uint32_t participant) {
   return participant >= 1 && participant <= DSM_NODES_MAX &&
          dsm_nodes_has_left(call, participant - 1);
 }
 
-#define CLOSED 2u /* in `ready` of a client */
+#define CLOSED 2u /* value of a client's `ready` */
 
 void dsm_report_closed(const dsm_space *space) {
   if (space->participant >= DSM_CLIENTS_FIRST && space->participant < DSM_PARTICIPANTS_MAX)
@@ -70,13 +70,13 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
                                                           : DSM_EVENT_DEAD;
   dsm_event event = new_event(space, reported, DSM_FACT_DEATH, participant, incarnation);
   find(slot, noticed_ns, &event);
-  /* From here on nobody is served; one that never served leaves the time of the one before it. */
+  /* Service stops now. A process that never served leaves its predecessor's time unchanged. */
   if (reported != DSM_EVENT_LEFT && dsm_load_relaxed_u32(&slot->ready) == 1)
     dsm_store_relaxed_u64(&slot->died_ns, dsm_os_monotonic_ns());
   return dsm_event_post(call, &event);
 }
 
-/* Whether the latest of what is told of the node's draining and going is that it has gone. */
+/* True if the node's latest draining or leaving event says that it has left. */
 static bool reported_left(const dsm_space *space, uint32_t node) {
   for (uint64_t at = dsm_event_latest(space); at >= dsm_event_oldest(space) && at > 0; at--) {
     dsm_event event;
@@ -117,7 +117,7 @@ dsm_status dsm_report_exit(dsm_call *call, uint32_t node, uint32_t pid, int32_t 
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   dsm_event event =
       new_event(call->space, DSM_EVENT_EXITED, DSM_FACT_EXIT, participant, incarnation);
-  if (event.pid != pid) { /* it ended before it had joined */
+  if (event.pid != pid) { /* the process exited before it joined */
     event.fact = DSM_FACT_NONE;
     event.incarnation = 0;
     event.pid = pid;
@@ -130,7 +130,7 @@ dsm_status dsm_report_serving(dsm_call *call, uint32_t repaired) {
   uint32_t self = call->space->participant;
   const dsm_participant_shm *slot = dsm_space_participant(call->space, self);
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
-  /* An id that is used again has had processes of another node. */
+  /* A reused id has had incarnations that belonged to an earlier node. */
   bool first = incarnation == 1 || dsm_load_relaxed_u64(&slot->died_ns) == 0;
   dsm_event_kind kind = first ? DSM_EVENT_JOINED : DSM_EVENT_REPLACED;
   dsm_event event = new_event(call->space, kind, DSM_FACT_SERVING, self, incarnation);
@@ -174,7 +174,7 @@ void dsm_report_kill(const dsm_space *space, uint32_t participant, dsm_finding w
   dsm_store_release_u32(&slot->killed_why, why);
 }
 
-/* Takes what a counter has grown by since it was last told, whoever tells it. */
+/* Claims the counter's growth since the last report by any process. */
 static uint64_t take_unreported(dsm_atomic_u64 *counter, dsm_atomic_u64 *reported) {
   uint64_t now = dsm_load_relaxed_u64(counter), before = dsm_load_relaxed_u64(reported);
   if (now <= before || !dsm_cas_acq_rel_u64(reported, &before, now)) return 0;
@@ -189,7 +189,7 @@ static void report_growth(dsm_call *call, int node, dsm_event_kind kind, dsm_ato
                      .status = DSM_STATUS_UNKNOWN,
                      .amount = take_unreported(counter, reported)};
   if (event.amount == 0 || dsm_event_post(call, &event) == DSM_OK) return;
-  dsm_fetch_add_relaxed_u64(reported, 0 - event.amount); /* for the next time */
+  dsm_fetch_add_relaxed_u64(reported, 0 - event.amount); /* report it next time */
 }
 
 void dsm_report_repairs(dsm_call *call, int node) {
@@ -227,7 +227,7 @@ dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_
                      .checkpoint_ns = checkpoint_ns};
   uint32_t before = dsm_load_relaxed_u32(&recovery->reported_filled);
   uint32_t now = (uint32_t)dsm_load_relaxed_u64(&recovery->objects_filled);
-  dsm_report_repairs(call, node); /* the loss comes before what followed it */
+  dsm_report_repairs(call, node); /* the loss is recorded first */
   event.amount = now - before;
   if (now == before || !dsm_cas_acq_rel_u32(&recovery->reported_filled, &before, now))
     return DSM_OK;

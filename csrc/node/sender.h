@@ -8,15 +8,16 @@
 
 #include "../mem/space.h"
 
-/* The incarnation of the node's process if it takes tasks; 0: there is none, as far as is known. A
- * process that has ended without anybody noticing is retired here. */
+/* Returns the incarnation of the node's process if it accepts tasks, and otherwise 0. A process
+ * whose exit has gone unnoticed is retired here. */
 uint32_t dsm_sender_serving(dsm_call *call, uint32_t node);
 
-/* Memory for this process's mailbox with a node, before anything looks at it. DSM_STORE_FULL. */
+/* Backs this process's mailbox for a node, before its first access. Can fail with
+ * DSM_STORE_FULL. */
 dsm_status dsm_sender_back(dsm_call *call, uint32_t node);
-/* Begins a session with that process. What was sent to an earlier one must have been dealt with. */
+/* Starts a session with that process. Tasks sent to an earlier one must already be resolved. */
 void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation);
-/* False if the mailbox of that session is damaged: the node's process reads it no more. */
+/* False if the session's mailbox is corrupt, in which case the node no longer reads it. */
 bool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation);
 
 #endif

@@ -26,11 +26,11 @@ struct dsm_service {
   dsm_os_thread *thread;
   dsm_background_worker *worker;
   dsm_integrity_worker *integrity;
-  dsm_follower *follower; /* of a node */
-  dsm_driver *drivers[2]; /* of a node, once there is an agreed region; [1]: in Python … */
-  uint64_t regions[2];    /* … and how many regions they know of */
-  dsm_applier *applier;   /* of the coordinator, once there is a consensus region … */
-  uint64_t checked[2];    /* … and how many regions were checked for one */
+  dsm_follower *follower; /* nodes only */
+  dsm_driver *drivers[2]; /* nodes only, once there is a consensus region; [1] is for Python */
+  uint64_t regions[2];    /* regions that each driver has checked */
+  dsm_applier *applier;   /* coordinator only, once there is a consensus region */
+  uint64_t checked[2];    /* regions already checked for a protocol */
   dsm_liveness *liveness;
   dsm_watch watch;
 };
@@ -43,7 +43,7 @@ static void handle_death(void *context, uint32_t participant, uint32_t incarnati
                          dsm_ending ending, uint64_t noticed_ns) {
   struct dsm_service *self = context;
   dsm_call call = brief(self);
-  /* If the ring is busy, the second thread records it. */
+  /* If the ring is busy, the background worker records the event. */
   dsm_report_death(&call, participant, incarnation, noticed_ns);
   DSM_CRASH_POINT("service.reported");
   if (ending == DSM_ENDING_OVER) dsm_background_worker_reap(self->worker, participant);
@@ -89,7 +89,7 @@ static void replace(struct dsm_service *self, uint64_t now_ns) {
   dsm_spawner_replace(&call, self->cluster, now_ns);
 }
 
-/* Who makes an agreed region wakes us (registry.h). */
+/* The creator of a consensus region wakes this thread (registry.h). */
 static void drive(struct dsm_service *self) {
   for (unsigned custom = 0; custom < 2; custom++)
     while (self->node >= 0 &&
@@ -109,7 +109,7 @@ static bool wait_for_input(struct dsm_service *self) {
   return dsm_watch_wait(&self->watch, &self->cluster->space, wait_ms, handle_death, self);
 }
 
-/* A node that has left ends by itself where no owner is there to end it. */
+/* A node that has left exits by itself if there is no owner to stop it. */
 static bool dismissed(const struct dsm_service *self) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = dsm_call_make(space, 0);
@@ -134,7 +134,7 @@ static void run(void *argument) {
       self->stop_signaled = true;
       dsm_os_event_set(self->stopping);
     }
-    /* Our own Python may sleep at its mailbox: it is to see that there will be no more tasks. */
+    /* Python code may be asleep on the mailbox, and must learn that no more tasks will come. */
     if (self->stop_signaled && self->node >= 0) {
       dsm_wakeup_shm *wakeup = &dsm_space_mailboxes(space)->workers[self->node].wakeup;
       dsm_wakeup_signal(wakeup);
@@ -172,7 +172,7 @@ dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) {
   if (!self->liveness || self->stopping < 0 || !self->worker || !self->integrity ||
       (node >= 0 && !self->follower))
     status = DSM_OS;
-  /* From here on our silence means something, be it that the thread never comes to run. */
+  /* Heartbeats are expected from now on, even if the thread never gets to run. */
   if (status == DSM_OK) send_heartbeat(self, dsm_os_monotonic_ns());
   if (status == DSM_OK) status = dsm_os_thread_start(run, self, &self->thread);
   if (status != DSM_OK) {

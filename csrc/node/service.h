@@ -16,9 +16,10 @@
 
 #include "cluster.h"
 
-/* `node` < 0 for the owner. *stopping becomes readable when the cluster stops; -1 if not wanted. */
+/* `node` is negative for the owner. Unless `stopping` is NULL, it receives a descriptor that
+ * becomes readable when the cluster stops. */
 dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping);
-/* Joins the threads; nothing if there are none. */
+/* Joins the threads, if there are any. */
 void dsm_service_stop(dsm_cluster *cluster);
 
 #endif

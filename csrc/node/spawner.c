@@ -13,22 +13,22 @@
 #include "report.h"
 
 #define MS 1000000ull
-#define STARTED_NS (1000 * MS)  /* a process that has lived that long was no vain start */
-#define OVERDUE_NS (30000 * MS) /* it must have joined by then */
+#define STARTED_NS (1000 * MS)  /* a process that lived this long counts as a successful start */
+#define OVERDUE_NS (30000 * MS) /* deadline for joining */
 #define BACK_OFF_NS (50 * MS)
 #define BACK_OFF_DOUBLINGS 9u /* at most 25.6 s between two tries */
 #define PROMPT_TRIES 3u
 
 typedef struct successor {
-  dsm_os_process process; /* pid 0: none under way */
-  uint32_t tries;         /* in a row that came to nothing */
+  dsm_os_process process; /* pid 0: no start in progress */
+  uint32_t tries;         /* consecutive failed starts */
   uint64_t started_ns, start_at_ns;
 } successor;
 
 struct dsm_spawner {
-  char **command; /* with room for the node's number, "-1" and NULL */
+  char **command; /* with space for the node's number, "-1" and NULL */
   char **environment;
-  unsigned words; /* of the command as it was given */
+  unsigned words; /* length of the command as given */
   successor nodes[DSM_NODES_MAX];
 };
 
@@ -73,7 +73,7 @@ dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
   return DSM_OK;
 }
 
-/* What was set last holds from here on. */
+/* Switches to the most recently set spawner. */
 static void take_next(dsm_cluster *cluster) {
   if (!dsm_load_relaxed_u64(&cluster->next_spawner)) return;
   uint64_t next = dsm_exchange_acq_rel_u64(&cluster->next_spawner, 0);
@@ -94,7 +94,7 @@ static bool joined(const dsm_space *space, uint32_t node, const successor *next)
          dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE;
 }
 
-/* A successor that has ended is reaped; one that does not come to join is killed. */
+/* Reaps a started process that has exited, and kills one that does not join in time. */
 static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
   int32_t status;
   bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next);
@@ -127,15 +127,15 @@ static void start(struct dsm_spawner *self, uint32_t node, uint64_t now_ns) {
   DSM_CRASH_POINT("spawner.starting");
   dsm_status status = dsm_os_process_start(self->command, self->environment, &next->process);
   DSM_CRASH_POINT("spawner.started");
-  self->command[self->words] = NULL; /* what is on this stack frame is not kept */
+  self->command[self->words] = NULL; /* do not retain pointers to this stack frame */
   if (status != DSM_OK) next->process.pid = 0;
   next->tries++;
   next->started_ns = now_ns;
   next->start_at_ns = now_ns + BACK_OFF_NS;
 }
 
-/* A node that drains or leaves needs no process any more. Where deaths are only reported, one that
- * was added gets its first process, and no other. */
+/* A draining or leaving node needs no process. If deaths are only reported, an added node gets its
+ * first process and no replacement. */
 static bool wanted(dsm_call *call, uint32_t node) {
   const dsm_space *space = call->space;
   dsm_node_entry entry;
@@ -178,7 +178,7 @@ dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) {
   uint32_t node = 0;
   while (node < DSM_NODES_MAX && !wanted(call, node)) node++;
   if (!self || node == DSM_NODES_MAX) return DSM_NOT_FOUND;
-  /* Whoever joins as this node after our look has taken the slot once more. */
+  /* A process that joins as this node after this check changes the incarnation. */
   const dsm_atomic_u32 *incarnation = &dsm_space_participant(space, 1 + node)->incarnation;
   uint32_t former = dsm_load_acquire_u32(incarnation);
   if (!dsm_spawner_due(space)) return DSM_EXISTS;

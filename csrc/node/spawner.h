@@ -21,19 +21,19 @@
 
 #include "cluster.h"
 
-/* Copies both lists, which end with NULL. A node is started by the command, its number and "-1". */
+/* Copies both NULL-terminated lists. A node's command line is `command`, its number and "-1". */
 dsm_status dsm_spawner_set(dsm_cluster *cluster, const char *const *command,
                            const char *const *environment);
-/* Frees what was set. */
+/* Frees the copied lists. */
 void dsm_spawner_close(dsm_cluster *cluster);
 
-/* Starts who is missing and reaps who has ended. Nothing without dsm_spawner_set. */
+/* Starts missing nodes and reaps exited ones. Does nothing before dsm_spawner_set. */
 void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns);
 
-/* Whether neither the owner nor a node lives, who would start those that are missing. */
+/* True if no owner or node is alive to start the missing nodes. */
 bool dsm_spawner_due(const dsm_space *space);
-/* If so: starts the lowest node, as nobody's child. DSM_EXISTS if somebody else was faster,
- * DSM_NOT_FOUND if none is to be started, DSM_OS. */
+/* If a start is due, starts the lowest node as a detached process. Returns DSM_EXISTS if another
+ * process was faster, DSM_NOT_FOUND if no node needs starting, or DSM_OS. */
 dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster);
 
 #endif

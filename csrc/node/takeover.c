@@ -19,7 +19,7 @@ static bool header_repaired(const dsm_space *space, unsigned node) {
   return repaired;
 }
 
-/* Bins, lists and counters; each word by itself. */
+/* Checks the seal of each word of the bins, lists and counters. */
 static bool arena_words_hold(const dsm_space *space, unsigned node) {
   const dsm_arena_shm *arena = &dsm_space_node(space, node)->arena;
   bool ok = true;
@@ -28,7 +28,7 @@ static bool arena_words_hold(const dsm_space *space, unsigned node) {
   return ok;
 }
 
-/* *beyond: only another segment helps, which is the coordinator's to make. */
+/* Sets *beyond if the segment must be replaced, which is the coordinator's job. */
 static bool arena_repaired(dsm_call *call, unsigned node, bool *beyond) {
   dsm_arena_usage usage;
   uint64_t pages = call->space->layout.page_count;
@@ -43,7 +43,7 @@ static bool arena_repaired(dsm_call *call, unsigned node, bool *beyond) {
   return status == DSM_OK;
 }
 
-/* Each word by itself; without the lock a table may look wrong that is just being replaced. */
+/* Checks each word's seal. Without the lock, a table that is being replaced may look invalid. */
 static bool copy_words_hold(const dsm_space *space, unsigned node, uint32_t stripe) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
   const dsm_atomic_u64 *words = (const dsm_atomic_u64 *)(const void *)copy;

@@ -21,7 +21,7 @@
 #define DSM_TAKEOVER_NS 200000000u
 #define DSM_TAKEOVER_PAGES (1u << 20)
 
-/* Returns how many parts did not hold and were repaired. */
+/* Returns the number of invalid parts that were repaired. */
 uint32_t dsm_takeover(dsm_call *call, unsigned node);
 
 #endif

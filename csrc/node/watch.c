@@ -13,7 +13,7 @@ dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space) {
     watch->participants[i] = (dsm_watched){.descriptor = -1, .threads = {-1, -1}};
   watch->stop = dsm_os_event_open();
   watch->poller = dsm_os_poller_open();
-  /* Without a wakeup socket, who joins is met at the next beat. */
+  /* Without a wakeup socket, new participants are noticed at the next heartbeat. */
   watch->wakeup = dsm_os_wakeup_socket_open(dsm_registry_wakeup_socket(space, space->participant));
   if (watch->stop < 0 || watch->poller < 0) return DSM_OS;
   if (watch->wakeup >= 0) dsm_os_poller_add(watch->poller, watch->wakeup, WAKEUP_TAG);
@@ -45,13 +45,13 @@ static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t pa
   entry->descriptor = dsm_os_process_watch(&process);
   if (entry->descriptor >= 0 && dsm_os_poller_add(watch->poller, entry->descriptor, participant))
     return;
-  /* It has ended, or no descriptor is left: then we look for ourselves at each beat. */
+  /* The process has exited or no descriptor is available. Poll it at each heartbeat instead. */
   dsm_os_close(entry->descriptor);
   entry->descriptor = -1;
   entry->over = !dsm_os_process_alive(&process);
 }
 
-/* Its service threads begin after it has joined; each is tried once. */
+/* Service threads start after their process has joined. Each is opened at most once. */
 static void meet_threads(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t participant) {
   dsm_watched *entry = &watch->participants[participant];
   if (entry->descriptor < 0 || participant > DSM_NODES_MAX) return;
@@ -89,7 +89,7 @@ void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death
   }
 }
 
-/* A service thread has ended. One that was stopped in good order has left no number. */
+/* Handles a service thread's exit. A thread that stopped normally has cleared its id. */
 static void handle_thread(dsm_watch *watch, const dsm_space *space, uint32_t tag,
                           dsm_watch_death *on_death, void *context, uint64_t noticed_ns) {
   uint32_t participant = (tag - THREADS_TAG) / 2, i = (tag - THREADS_TAG) % 2;

@@ -21,11 +21,11 @@
 
 typedef struct dsm_watched {
   uint32_t incarnation;
-  int descriptor; /* of the process; -1: none */
+  int descriptor; /* pidfd of the process; -1: none */
   dsm_os_process process;
   int threads[2];      /* descriptors of its service threads; -1: none */
-  uint32_t numbers[2]; /* of those threads; 0: not known yet */
-  bool over;           /* that incarnation's end was told */
+  uint32_t numbers[2]; /* ids of those threads; 0: not known yet */
+  bool over;           /* this incarnation's exit was reported */
 } dsm_watched;
 
 typedef struct dsm_watch {
@@ -34,20 +34,20 @@ typedef struct dsm_watch {
 } dsm_watch;
 
 typedef enum dsm_ending {
-  DSM_ENDING_STARTED, /* it is bound to end; perhaps never told */
-  DSM_ENDING_OVER,    /* there is nothing left that could run */
+  DSM_ENDING_STARTED, /* the exit has started; this stage is not always reported */
+  DSM_ENDING_OVER,    /* all threads have exited */
 } dsm_ending;
 
-/* The process of that incarnation ends; `noticed_ns` is when we heard of it. */
+/* Called when an incarnation exits. `noticed_ns` is the time of detection. */
 typedef void dsm_watch_death(void *context, uint32_t participant, uint32_t incarnation,
                              dsm_ending ending, uint64_t noticed_ns);
 
 dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space);
 void dsm_watch_close(dsm_watch *watch);
-/* Begins to watch who has joined since, and tells of who is dead by then. */
+/* Starts watching the participants that have joined, and reports those that are already dead. */
 void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *on_death,
                        void *context);
-/* Waits for an end or a wake, at most wait_ms. False once the event `stop` is set. */
+/* Waits at most wait_ms for an exit or a wake-up. Returns false once the `stop` event is set. */
 bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
                     dsm_watch_death *on_death, void *context);
 

@@ -25,7 +25,7 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
   verify->report->stripes++;
   uint64_t objects = verify->report->objects, value_bytes = verify->report->value_bytes;
   if (!dsm_verify_stripe(verify, &unsound) && verify->repair && !verify->starved) {
-    /* Once more: what the repairing moved must be marked, and the counts must be the new ones. */
+    /* Verify again, to mark the pages that the repair moved and to get the new counts. */
     verify->report->objects = objects;
     verify->report->value_bytes = value_bytes;
     dsm_verify_repaired(verify, unsound);
@@ -34,8 +34,8 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
   return verify->starved ? DSM_OS : DSM_OK;
 }
 
-/* Runs in use that no copy marked. They may have changed hands since, so each is looked at again.
- */
+/* Allocated runs that no stripe copy marked. Each is rechecked, because its owner may have
+ * changed. */
 typedef struct suspects {
   dsm_verify *verify;
   unsigned node;
@@ -71,7 +71,7 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   dsm_verify_voice voice = dsm_verify_hush(verify);
   dsm_verify_stripe(verify, &unsound);
   dsm_verify_unhush(verify, &voice);
-  /* Off the route nobody else gives back what a mover had to leave while the arena was busy. */
+  /* Outside the route, no one else releases the runs that a mover left while the arena was busy. */
   if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
     status = dsm_stripe_release_reserved(verify->call, stripe, node);
   dsm_run run;
@@ -97,7 +97,7 @@ static dsm_status check_node(dsm_verify *verify, unsigned node) {
   } else {
     status = dsm_arena_valid(verify->call, node, suspect, &found);
     if (status == DSM_CORRUPT && !dsm_space_present(verify->call->space, node))
-      status = DSM_OK; /* it has left since we began */
+      status = DSM_OK; /* the node left during the check */
     if (status == DSM_CORRUPT) {
       dsm_verify_fault(verify);
       status = DSM_OK;
@@ -144,7 +144,7 @@ dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *on_fault, 
   }
   for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++)
     status = check_stripe(verify, stripe);
-  DSM_CRASH_POINT("check.marked"); /* where tests let others change what was looked at */
+  DSM_CRASH_POINT("check.marked"); /* tests change already visited data here */
   for (uint32_t node = 0; node < space->node_count && status == DSM_OK; node++)
     if (verify->marked[node] && dsm_space_present(space, node)) status = check_node(verify, node);
   for (uint32_t node = 0; node < space->node_count; node++) free(verify->marked[node]);

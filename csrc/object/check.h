@@ -15,7 +15,8 @@
 
 #include "../mem/check_report.h"
 
-/* DSM_OK if the check ran, whatever it found; DSM_LOCK_TIMEOUT if a stripe could not be taken. */
+/* Returns DSM_OK if the check ran, even if it found problems. Returns DSM_LOCK_TIMEOUT if a stripe
+ * could not be locked. */
 dsm_status dsm_check(dsm_call *call, bool repair, dsm_check_callback *on_fault, void *context,
                      dsm_check_report *report);
 

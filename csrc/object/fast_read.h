@@ -17,7 +17,7 @@
 
 #include "read.h"
 
-#define DSM_FAST_READ_BYTES_MAX DSM_PAGE_BYTES /* longer values have a run of their own */
+#define DSM_FAST_READ_BYTES_MAX DSM_PAGE_BYTES /* longer values need the general path */
 _Static_assert(DSM_FAST_READ_BYTES_MAX < DSM_LAZY_BYTES_MIN, "small values carry their checksum");
 
 typedef struct dsm_fast_read {
@@ -29,14 +29,14 @@ typedef struct dsm_fast_read {
   const dsm_stripe_copy_shm *copy;
   dsm_table table;
   uint64_t offset; /* of the object */
-  int node;        /* -1: take the long way */
+  int node;        /* -1: use the general path */
 } dsm_fast_read;
 
 static inline uint8_t dsm_fast_read_codec(const dsm_fast_read *found) {
   return (uint8_t)(found->shape >> 40);
 }
 
-/* The steps, each of which asks for the line that the next one needs. */
+/* The lookup steps. Each one prefetches the cache line that the next one needs. */
 static inline void dsm_fast_read_head(const dsm_space *space, const dsm_key *key,
                                       dsm_fast_read *out) {
   out->stripe = dsm_key_stripe(space, key->hash);
@@ -69,7 +69,7 @@ static inline void dsm_fast_read_slot(const dsm_space *space, const dsm_key *key
     if (dsm_slot_tagged(slot, key->hash)) {
       out->offset = dsm_slot_offset(slot);
       if (DSM_UNLIKELY(!dsm_offset_fits(space, out->offset))) break;
-      /* The lines in which a small object may lie. */
+      /* Prefetch the cache lines that a small object may occupy. */
       const uint8_t *object =
           (const uint8_t *)dsm_object_at(space, (unsigned)out->node, out->offset);
       __builtin_prefetch(object);
@@ -83,7 +83,7 @@ static inline void dsm_fast_read_slot(const dsm_space *space, const dsm_key *key
   out->node = -1;
 }
 
-/* True if the object is a small one with that key, as far as its bytes tell. */
+/* True if the unvalidated bytes describe a small object with this key. */
 static inline bool dsm_fast_read_object(const dsm_space *space, const dsm_key *key,
                                         dsm_fast_read *out) {
   if (DSM_UNLIKELY(out->node < 0)) return false;
@@ -106,7 +106,7 @@ static inline bool dsm_fast_read_object(const dsm_space *space, const dsm_key *k
   return dsm_copy_compare(bytes + sizeof *object, key->bytes, key->length) == 0;
 }
 
-/* All steps at once. False: take the long way. */
+/* Runs all steps. If it returns false, use the general path. */
 static inline bool dsm_fast_read_find(const dsm_space *space, const dsm_key *key,
                                       dsm_fast_read *out) {
   dsm_fast_read_head(space, key, out);
@@ -115,7 +115,7 @@ static inline bool dsm_fast_read_find(const dsm_space *space, const dsm_key *key
   return dsm_fast_read_object(space, key, out);
 }
 
-/* True if nothing changed while the value was copied, and the copy is what was put. */
+/* True if nothing changed while the value was copied, and the copy matches the checksum. */
 static inline bool dsm_fast_read_valid(const dsm_space *space, const dsm_key *key,
                                        const dsm_fast_read *found, const void *copy) {
   dsm_fence_acquire();

@@ -14,8 +14,8 @@
 #include "stripe_lock.h"
 #include "../stripe/losses.h"
 
-#define ATTEMPTS_MAX 8u /* passes that writers may overtake; then one holds the lock to its end */
-/* After the loss of a primary: beyond any version that it may have given and nobody else knows. */
+#define ATTEMPTS_MAX 8u /* passes that writers may overtake; the next holds the lock throughout */
+/* The generation jump after losing a primary. It exceeds any version that only the primary knew. */
 #define LOSS_GAP (1ull << 24)
 
 void dsm_move_begin(dsm_move *self, uint32_t stripe, const uint8_t *nodes, uint32_t count,
@@ -37,8 +37,8 @@ static bool arrived(const dsm_move *self, const dsm_route *route) {
   return true;
 }
 
-/* The first node of the route that is not lost: the authority. Another one than last time means
- * that what was compared was compared with something else. */
+/* Chooses the first node of the route that is not lost as the source. If the source changes,
+ * earlier comparisons are invalid. */
 static dsm_status choose_source(dsm_call *call, dsm_move *self, const dsm_route *route) {
   for (uint32_t i = 0; i < route->count; i++) {
     unsigned node = route->nodes[i];
@@ -74,7 +74,7 @@ static dsm_status check_wanted(dsm_call *call, const dsm_move *self, const dsm_r
   return DSM_OK;
 }
 
-/* The highest generation of all that have been and will be asked. */
+/* The highest generation among the nodes of the old and the new route. */
 static dsm_status highest(dsm_call *call, const dsm_move *self, const dsm_route *route,
                           uint64_t *gen) {
   *gen = 0;
@@ -89,7 +89,7 @@ static dsm_status highest(dsm_call *call, const dsm_move *self, const dsm_route 
   return DSM_OK;
 }
 
-/* No node of the new route may give a version that was given before. */
+/* No node of the new route may issue a version that was issued before. */
 static dsm_status raise_generations(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint64_t gen;
   DSM_TRY(highest(call, self, route, &gen));
@@ -118,7 +118,7 @@ static dsm_status count_objects(dsm_call *call, const dsm_move *self, uint64_t r
   return DSM_OK;
 }
 
-/* What the lost primary alone had is gone, so the regions have what the source has. */
+/* Objects that only the lost primary had are gone, so recount the regions from the source. */
 static dsm_status recount(dsm_call *call, const dsm_move *self) {
   dsm_space *space = call->space;
   uint64_t regions;
@@ -171,7 +171,8 @@ static dsm_status source_moved(dsm_call *call, const dsm_move *self, bool *moved
   return DSM_OK;
 }
 
-/* Copies for one hold; *ready: in this hold every place has exactly what it needs. */
+/* Copies during one hold of the lock. Sets *ready if every position now has exactly what it
+ * needs. */
 static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, bool *ready) {
   bool complete = true, moved = true;
   *ready = false;
@@ -182,8 +183,8 @@ static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, b
     self->step_bytes = UINT64_MAX;
     self->step_objects = UINT32_MAX / 64;
   }
-  /* A pass that began in an earlier hold is finished; then either nothing has changed since it
-   * began, or one more pass, in this hold alone, catches up. */
+  /* Finish any pass that started in an earlier hold. If the source changed since it started, one
+   * more pass within this hold catches up. */
   if (self->passing || self->clean_gen == 0) DSM_TRY(dsm__move_pass(call, self, route, &complete));
   if (!complete) return DSM_OK;
   DSM_TRY(source_moved(call, self, &moved));
@@ -199,7 +200,8 @@ static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, b
   return DSM_OK;
 }
 
-/* Nodes whose surplus is to be erased: those that drain take theirs with them. */
+/* Finds the nodes whose leftovers must be erased. Draining nodes are skipped, because they will
+ * leave. */
 static dsm_status untidy(dsm_call *call, const dsm_move *self, const dsm_route *route,
                          uint64_t *nodes) {
   *nodes = dsm_leftovers_read(call->space, self->stripe) &
@@ -228,7 +230,8 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
   return DSM_OK;
 }
 
-/* Lost nodes aside, whoever takes a stripe repairs it first; what is marked still could not be. */
+/* Unless nodes are lost, locking a stripe repairs it. A remaining mark means that the repair
+ * failed. */
 static dsm_status check_repaired(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending);
   if (self->lost || self->salvages || !(pending & DSM_PENDING_CORRUPTION)) return DSM_OK;
@@ -257,7 +260,7 @@ dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done) {
   dsm_status status = step(call, self, &route, done);
   dsm_fault fault = call->fault;
   if (status == DSM_CORRUPT) dsm_repair_request(call->space, self->stripe);
-  /* The route may be another one by now; what is owed at its nodes is released by their next. */
+  /* The route may have changed. The next lock holder releases any reservations at its nodes. */
   dsm_route now;
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, self->stripe));
   if (!dsm_route_decode(word, self->stripe, &now)) now = route;

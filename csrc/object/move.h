@@ -28,23 +28,23 @@
 
 typedef struct dsm_move {
   uint32_t stripe, count;
-  uint8_t nodes[DSM_REPLICAS_MAX]; /* the route it is to have, primary first */
+  uint8_t nodes[DSM_REPLICAS_MAX]; /* the target route, primary first */
   uint64_t lost;                   /* bit per node that is neither read nor written */
-  bool salvages;                   /* there is nothing better than what could not be repaired */
-  uint64_t step_bytes;             /* about how much a hold may copy; a single value may be more */
-  uint32_t step_objects;           /* … and erase or copy */
+  bool salvages;         /* move even an unrepaired stripe, because no better replica exists */
+  uint64_t step_bytes;   /* approximate byte limit per step; one value may exceed it */
+  uint32_t step_objects; /* limit on the objects copied or erased per step */
 
   uint64_t bytes, objects; /* out: copied so far */
-  bool published;          /* out: the route is the wanted one */
+  bool published;          /* out: the target route has been published */
 
-  /* A pass over the source's slots, and what it has shown. */
+  /* The state and findings of a pass over the source's slots. */
   bool passing;
   uint32_t cursor, repairs, attempts;
   unsigned source;
   uint64_t table_word, began_gen;
   uint64_t clean_gen; /* objects up to this version have been compared */
   uint64_t wanted[DSM_REPLICAS_MAX];
-  uint64_t seen; /* keys of the source, as many as it says that it has or it is damaged */
+  uint64_t seen; /* keys seen at the source; a mismatch with its count means corruption */
 } dsm_move;
 
 #define DSM_MOVE_BYTES (256u << 10)
@@ -52,27 +52,31 @@ typedef struct dsm_move {
 
 void dsm_move_begin(dsm_move *self, uint32_t stripe, const uint8_t *nodes, uint32_t count,
                     uint64_t lost);
-/* One hold of the lock. *done: the route is as wanted and nothing is left to be tidied but at nodes
- * that drain. DSM_LOCK_TIMEOUT: somebody has the stripe (call->fault.process); DSM_STORE_FULL;
- * DSM_CORRUPT: no replica of an object holds; DSM_RETRY: a wanted node is not up. */
+/* Runs one step under one hold of the lock. Sets *done when the target route is published and
+ * leftovers remain only on draining nodes. Errors:
+ *   DSM_LOCK_TIMEOUT  the process in call->fault.process holds the stripe
+ *   DSM_STORE_FULL    a target node has no space
+ *   DSM_CORRUPT       an object has no valid replica
+ *   DSM_RETRY         a target node is not up
+ */
 dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done);
 
 /* Shared by move.c and move_copy.c. */
 
-/* Copies of an object of that region, at most `count`. */
+/* The number of replicas of the region's objects, limited to `count`. */
 uint32_t dsm__move_copies(const dsm_space *space, uint16_t region, uint32_t count);
-/* A pass, or a piece of one, with the lock held. *complete: it has come to the end of the
- * source. */
+/* Runs all or part of a pass, with the lock held. Sets *complete at the end of the source. */
 dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route, bool *complete);
-/* Before anything is erased for not being at the source: that it is whole. DSM_CORRUPT. */
+/* Verifies that the source is complete, or returns DSM_CORRUPT. Call it before erasing keys that
+ * the source lacks. */
 dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self);
-/* Erases at place p of the new route what the source does not have, if there is anything.
- * *complete: nothing of that kind is left. */
+/* Erases keys that the source lacks from position `place` of the new route. Sets *complete when no
+ * such key is left. */
 dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *complete);
-/* Erases what a node holds beyond its place, or everything if it has none. */
+/* Erases the objects that a node holds beyond its route position, or all if it has no position. */
 dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
                            bool *complete);
-/* True if the place of the new route lacks something that it needs there. */
+/* True if position `place` of the new route still lacks objects that it needs. */
 bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t place);
 
 #endif

@@ -5,7 +5,7 @@
 #include "write.h"
 #include "../stripe/put.h"
 
-#define VISITS_PER_OBJECT 16u /* slots looked at in the time that a copy takes */
+#define VISITS_PER_OBJECT 16u /* slot visits that take as long as copying one object */
 
 uint32_t dsm__move_copies(const dsm_space *space, uint16_t region, uint32_t count) {
   uint32_t copies =
@@ -18,8 +18,8 @@ bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t plac
   return node != self->source && dsm_route_place(route, node) > place;
 }
 
-/* A copy that the route does not name is given up: it is empty then, and its runs are found
- * unclaimed by a check. Only for one that is damaged. */
+/* Discards a corrupt stripe copy outside the route. It becomes empty, and a check later reclaims
+ * its runs. */
 static void give_up(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   bool ok;
@@ -28,7 +28,7 @@ static void give_up(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_sealed_store(call->space, node + 1, &copy->gen, gen + 1);
 }
 
-/* The slot of the same object, whole, at another node of the route. */
+/* Finds an intact replica of the same object at another node of the route. */
 static dsm_status find_intact(dsm_call *call, const dsm_move *self, const dsm_route *route,
                               const dsm_key *key, uint64_t version, unsigned *node, uint64_t *slot,
                               dsm_header *header) {
@@ -61,7 +61,7 @@ static dsm_status copy_object(dsm_call *call, dsm_move *self, const dsm_route *r
   return DSM_OK;
 }
 
-/* Makes sure that the object of a slot of the source is at the target. */
+/* Ensures that the target has the object in this slot of the source. */
 static dsm_status ensure(dsm_call *call, dsm_move *self, const dsm_route *route, unsigned target,
                          uint64_t slot, const dsm_key *key, const dsm_header *header) {
   dsm_found found;
@@ -92,8 +92,8 @@ static dsm_status visit(dsm_call *call, dsm_move *self, const dsm_route *route, 
   return DSM_OK;
 }
 
-/* Begins a pass, or goes on with one whose slots still stand where they stood. What a repair may
- * have put back has an old version, so after one everything is compared again. */
+/* Starts a pass, or resumes one whose table is unchanged. A repair may restore objects with old
+ * versions, so everything is compared again after one. */
 static dsm_status start_pass(dsm_call *call, dsm_move *self) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, self->source, self->stripe);
   uint32_t repairs = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->repairs);
@@ -123,15 +123,15 @@ dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route
         visits >= self->step_objects * VISITS_PER_OBJECT)
       return DSM_OK;
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[self->cursor]);
-    /* A zeroed slot is neither: it lost its key, which must not be taken for deleted. */
+    /* A zeroed slot is neither. It has lost its key, which must not be treated as deleted. */
     if (slot == DSM_SLOT_EMPTY || slot == DSM_SLOT_TOMBSTONE) continue;
     visits++;
     self->seen++;
     dsm_status status = visit(call, self, route, slot);
-    /* A slot that was counted and then failed would be counted again: from the beginning. */
+    /* A slot that failed after being counted would be counted twice, so restart the pass. */
     if (status != DSM_OK) self->passing = false;
     DSM_TRY(status);
-    if (!self->passing) return DSM_OK; /* a target was given up: from the beginning */
+    if (!self->passing) return DSM_OK; /* a target was discarded, so restart */
   }
   self->passing = false;
   self->clean_gen = self->began_gen;
@@ -197,7 +197,7 @@ static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uin
     if (erased++ == self->step_objects) return DSM_OK;
     DSM_TRY(dsm_erase(call, self->stripe, node, &key));
     DSM_CRASH_POINT("move.erased");
-    /* The table ends with its last object. */
+    /* Erasing the last object also removes the table. */
     DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
   }
   *complete = true;

@@ -53,9 +53,9 @@ static uint64_t checksum_of(const dsm_space *space, const dsm_read *read) {
   return dsm_load_relaxed_u64((const dsm_atomic_u64 *)(const void *)object + 3);
 }
 
-/* A value whose checksum is not filled in, in memory that was zeroed while it was copied: then the
- * words before it, which do not change while the object is pinned or its generation stands, have
- * gone too. */
+/* Detects memory that was zeroed during the copy of a value without a checksum. The header words
+ * would then be zero too, and they never change while the object is pinned or its generation
+ * holds. */
 static bool still_there(const dsm_space *space, const dsm_read *read) {
   const dsm_object_shm *object = (const dsm_object_shm *)(const void *)dsm_read_object(space, read);
   dsm_fence_acquire();
@@ -71,7 +71,7 @@ dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
   uint64_t filled_in = lazy ? checksum_of(space, read) : 0;
   bool zeroed = lazy && !filled_in && !still_there(space, read);
   if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read))) return DSM_RETRY;
-  DSM_CRASH_POINT("read.validated"); /* from here on, what is not pinned may be another's */
+  DSM_CRASH_POINT("read.validated"); /* from here on, unpinned memory may be reused */
   if (lazy) {
     if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
       return fail_corrupt(call, read, "checksum mismatch in the object's header");
@@ -127,7 +127,7 @@ dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *versio
   dsm_read read;
   dsm_status status = dsm_read_begin(call, key, &read);
   while (status == DSM_OK) {
-    bool lazy = read.header.flags & DSM_OBJECT_LAZY; /* then the header was verified */
+    bool lazy = read.header.flags & DSM_OBJECT_LAZY; /* if so, the header is already verified */
     if (lazy || dsm_read_header_valid(&read, dsm_value_hash(dsm_read_value(call->space, &read),
                                                             read.header.value_bytes))) {
       *version = read.header.version;

@@ -22,27 +22,28 @@
 
 #include "read_lookup.h"
 
-/* DSM_OK, DSM_NOT_FOUND (validated like a hit), DSM_CORRUPT if the route is damaged, or
- * DSM_NO_REPLICAS if no replica of the object validates. */
+/* Returns DSM_OK, DSM_NOT_FOUND (validated like a hit), DSM_CORRUPT if the route is corrupt, or
+ * DSM_NO_REPLICAS if the object has no valid replica. */
 dsm_status dsm_read_begin(dsm_call *call, const dsm_key *key, dsm_read *out);
 
-/* After DSM_CORRUPT from one of the functions below: as dsm_read_begin, without what was found. The
- * same replica is offered once more if it was repaired meanwhile. */
+/* Call this after DSM_CORRUPT from a function below. It works like dsm_read_begin, but skips the
+ * replica that failed. That replica is tried once more if it was repaired meanwhile. */
 dsm_status dsm_read_again(dsm_call *call, const dsm_key *key, dsm_read *read);
 
-/* As dsm_read_begin, for who wants the version and no value: it is verified. */
+/* Like dsm_read_begin, but returns only the verified version. */
 dsm_status dsm_read_version(dsm_call *call, const dsm_key *key, uint64_t *version);
 
-/* Copies header.value_bytes bytes. DSM_RETRY: begin again. DSM_CORRUPT: checksum differs. */
+/* Copies header.value_bytes bytes. Returns DSM_RETRY if the read must restart, or DSM_CORRUPT on a
+ * checksum mismatch. */
 dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target);
 
-/* Pins the value's run, so that it stays as it is until dsm_read_unpin. DSM_RETRY: begin again.
- * DSM_TOO_MANY: the pin table is full; DSM_USAGE: the value lies in a slab and is copied instead.
- */
+/* Pins the value's run, which then stays unchanged until dsm_read_unpin. Returns DSM_RETRY if the
+ * read must restart, DSM_TOO_MANY if the pin table is full, or DSM_USAGE if the value is in a slab
+ * and must be copied instead. */
 dsm_status dsm_read_pin(dsm_call *call, dsm_read *read);
 void dsm_read_unpin(dsm_space *space, dsm_read *read);
 
-/* Compares the filled in checksum of a pinned value; DSM_OK while it is not filled in. */
+/* Verifies the deferred checksum of a pinned value. Returns DSM_OK if it is not computed yet. */
 dsm_status dsm_read_verify(dsm_call *call, const dsm_read *read);
 
 #endif

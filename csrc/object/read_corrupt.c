@@ -8,11 +8,11 @@
 #include "repair.h"
 #include "../stripe/losses.h"
 
-#define SEEN (1u << 30)  /* in `tried`: the key was found, with a damaged value */
-#define ATTEMPTS_MAX 8   /* at a backup that is being changed */
-#define TIMEOUT_MS 1000u /* with who repairs the only copy */
+#define SEEN (1u << 30)  /* flag in `tried`: the key was found with a corrupt value */
+#define ATTEMPTS_MAX 8   /* attempts at a backup that is being changed */
+#define TIMEOUT_MS 1000u /* wait for the process that repairs the only replica */
 
-/* Copies of the region's objects; *sure: the record says so, otherwise it is a guess. */
+/* The region's replica count. *sure is false if its record is unreadable and this is a guess. */
 static uint32_t copies_of(const dsm_space *space, const dsm_key *key, uint32_t route_count,
                           bool *sure) {
   const dsm_region_shm *record = dsm_region_record(space, key->region);
@@ -35,14 +35,14 @@ static dsm_status lost(dsm_call *call, const dsm_read *read, const char *what) {
   return dsm_fail(call, DSM_NO_REPLICAS, what, (int)read->node, read->stripe, read->offset, 0);
 }
 
-/* A miss that nothing contradicts, unless the stripe has lost keys that nobody knows. */
+/* Accepts an uncontradicted miss, unless the stripe has lost unknown keys. */
 static dsm_status believed_absent(dsm_call *call, const dsm_read *read) {
   if (DSM_UNLIKELY(dsm_losses_count(call->space, read->stripe) != 0))
     return lost(call, read, "some keys of the stripe were lost, and this may be one of them");
   return DSM_NOT_FOUND;
 }
 
-/* What is remembered of a deletion or a loss, if the object is one, and true. */
+/* Verifies an object that marks a deletion or a loss. Returns DSM_NOT_FOUND if it is valid. */
 static dsm_status read_absent(const dsm_call *call, const dsm_read *read) {
   uint8_t bytes[DSM_SMALL_BYTES_MAX];
   uint64_t length = read->header.value_bytes;
@@ -52,8 +52,8 @@ static dsm_status read_absent(const dsm_call *call, const dsm_read *read) {
   return dsm_read_header_valid(read, dsm_value_hash(bytes, length)) ? DSM_NOT_FOUND : DSM_CORRUPT;
 }
 
-/* At the replicas that were not yet tried. A sound one that does not have the key speaks for its
- * absence, unless the key was seen. */
+/* Reads the replicas not yet tried. A valid replica without the key confirms a miss, unless the key
+ * was seen elsewhere. */
 static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out) {
   dsm_route route;
   bool sure, absent = false;
@@ -85,8 +85,9 @@ static dsm_status handle_corruption(dsm_call *call, const dsm_key *key, dsm_read
   return read_backups(call, key, out);
 }
 
-/* True if a backup has the key at a version that the primary has reached, so that the primary must
- * have lost it: a writer publishes at the backups first, with a version above the generation. */
+/* True if a backup has the key at a version that the primary has reached, so the primary must have
+ * lost it. A concurrent writer publishes at the backups first, but with a version above the
+ * generation. */
 static bool backup_has(dsm_call *call, const dsm_key *key, const dsm_read *primary) {
   const dsm_space *space = call->space;
   bool ok, sure;
@@ -102,7 +103,7 @@ static bool backup_has(dsm_call *call, const dsm_key *key, const dsm_read *prima
   return false;
 }
 
-/* With one copy, nothing but the slots that were passed bears out a miss. */
+/* With a single replica, only the slots on the probe path can confirm a miss. */
 static bool way_is_odd(dsm_call *call, const dsm_key *key, const dsm_read *read) {
   bool sure;
   uint32_t copies = copies_of(call->space, key, call->space->replicas, &sure);
@@ -115,10 +116,10 @@ static bool way_is_odd(dsm_call *call, const dsm_key *key, const dsm_read *read)
 static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) {
   uint32_t pending = dsm_load_acquire_u32(&dsm_space_lock(call->space, out->stripe)->pending);
   if (DSM_UNLIKELY(pending & DSM_PENDING_CORRUPTION) && !(out->tried & DSM_READ_REPAIRED)) {
-    /* The next who takes the stripe repairs it; who repairs it just now is waited for. */
+    /* The next lock holder repairs the stripe. Wait for a repair that is already running. */
     bool sure, alone = copies_of(call->space, key, call->space->replicas, &sure) == 1;
     dsm_call own = dsm_call_make(call->space, alone ? TIMEOUT_MS : DSM_LOCK_SLICE_MS);
-    out->tried |= DSM_READ_REPAIRED | 1; /* of a half-repaired table no miss is believed */
+    out->tried |= DSM_READ_REPAIRED | 1; /* never trust a miss in a half-repaired table */
     if (dsm_stripe_repair(&own, out->stripe) == DSM_OK) return DSM_RETRY;
     return read_backups(call, key, out);
   }

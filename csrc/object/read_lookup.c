@@ -7,15 +7,15 @@
 typedef enum probe {
   PROBE_HIT,
   PROBE_MISS,
-  PROBE_CHANGED, /* what was read does not hang together: validate, then repeat or report */
+  PROBE_CHANGED, /* the data was inconsistent: validate, then retry or report */
 } probe;
 
-/* Looks at one candidate slot: is it our key? Nothing read here is trusted before validation. */
+/* Compares one candidate slot with the key. Nothing read here is trusted before validation. */
 static probe candidate(const dsm_space *space, const dsm_key *key, uint64_t slot, dsm_read *out) {
   uint64_t offset = dsm_slot_offset(slot);
   if (DSM_UNLIKELY(!dsm_offset_fits(space, offset))) return PROBE_CHANGED;
   const dsm_object_shm *object = dsm_object_at(space, out->node, offset);
-  __builtin_prefetch((const uint8_t *)object + DSM_LINE_BYTES); /* the value's line, beside this */
+  __builtin_prefetch((const uint8_t *)object + DSM_LINE_BYTES); /* the value's cache line */
   dsm_header_read(object, &out->header);
   if (DSM_UNLIKELY(out->header.version == 0 || !dsm_object_fits(space, offset, &out->header)))
     return PROBE_CHANGED;
@@ -26,17 +26,17 @@ static probe candidate(const dsm_space *space, const dsm_key *key, uint64_t slot
       dsm_copy_compare((const uint8_t *)object + out->header.key_offset, key->bytes, key->length) ==
           0;
   if (DSM_LIKELY(same)) return PROBE_HIT;
-  /* Two keys may share a tag, but a key that does not have the slot's tag is damage. */
+  /* Two keys may share a tag, but a key that does not match the slot's tag is corruption. */
   uint64_t hash = dsm_object_key(space, out->node, offset, &out->header).hash;
   return dsm_slot_tagged(slot, hash) ? PROBE_MISS : PROBE_CHANGED;
 }
 
-/* True if the slot names what cannot be an object: it is damaged. */
+/* True if the slot cannot refer to an object, and is therefore corrupt. */
 static bool leftover(const dsm_space *space, uint64_t slot) {
   return slot != DSM_SLOT_TOMBSTONE && !dsm_offset_fits(space, dsm_slot_offset(slot));
 }
 
-/* Another key's slot on the way: does it name that key's object? */
+/* Checks that another key's slot on the probe path refers to that key's object. */
 static bool others_slot_holds(const dsm_space *space, unsigned node, uint64_t slot) {
   dsm_header header;
   uint64_t offset = dsm_slot_offset(slot);
@@ -45,7 +45,7 @@ static bool others_slot_holds(const dsm_space *space, unsigned node, uint64_t sl
          dsm_slot_tagged(slot, dsm_object_key(space, node, offset, &header).hash);
 }
 
-/* `alone`: no backup bears out a miss, so the slots on the way must. */
+/* With `alone`, no backup can confirm a miss, so the slots on the probe path are verified. */
 static probe probe_table(const dsm_space *space, const dsm_key *key, const dsm_table *table,
                          bool alone, dsm_read *out) {
   uint32_t at = dsm_slot_home(key->hash, table->capacity);
@@ -64,8 +64,8 @@ static probe probe_table(const dsm_space *space, const dsm_key *key, const dsm_t
   return odd ? PROBE_CHANGED : PROBE_MISS;
 }
 
-/* The caller makes room for as many bytes as the header says, so a long value's header is verified
- * before it is believed; a short one's is with its value. */
+/* The caller allocates the length in the header, so a long value's header is verified first. A
+ * short value's header is verified together with the value. */
 static bool length_holds(const dsm_read *read) {
   if (DSM_LIKELY(read->header.value_bytes < DSM_LAZY_BYTES_MIN)) return true;
   return read->header.flags & DSM_OBJECT_LAZY && dsm_read_header_valid(read, 0);
@@ -73,7 +73,7 @@ static bool length_holds(const dsm_read *read) {
 
 dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out) {
   const dsm_space *space = call->space;
-  DSM_CRASH_POINT("read.routed"); /* where tests let others change what is looked at */
+  DSM_CRASH_POINT("read.routed"); /* tests change the data here */
   out->copy = dsm_space_stripe_copy(space, out->node, out->stripe);
   out->gen_word = dsm_load_acquire_u64(&out->copy->gen);
   out->offset = 0;

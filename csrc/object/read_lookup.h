@@ -4,34 +4,36 @@
 
 #include "../stripe/table.h"
 
-#define DSM_READ_REPAIRED (1u << 31) /* in `tried`: the stripe was repaired, or could not be */
+#define DSM_READ_REPAIRED (1u << 31) /* flag in `tried`: a repair of the stripe was attempted */
 
 typedef struct dsm_read {
   const dsm_stripe_copy_shm *copy;
-  uint64_t epoch; /* that our mappings followed when the read began */
+  uint64_t epoch; /* epoch of this process's mappings when the read started */
   uint64_t route_word, gen_word;
   uint64_t offset;
   uint64_t key_hash;
   dsm_header header;
   uint32_t stripe;
   unsigned node;
-  uint32_t pin; /* DSM_PIN_NONE unless pinned */
-  uint32_t
-      tried; /* bit per replica of the route that is no longer looked at; 0: the primary holds */
+  uint32_t pin;   /* DSM_PIN_NONE unless pinned */
+  uint32_t tried; /* bit per replica of the route to skip; 0: the primary is valid */
 } dsm_read;
 
-/* Looks for the key at one replica of the route;
- * DSM_CORRUPT if what is there does not hold together, DSM_RETRY if it was changed meanwhile. */
+/* Looks up the key at one replica of the route. Returns DSM_CORRUPT if the data is inconsistent, or
+ * DSM_RETRY if it changed meanwhile. */
 dsm_status dsm_read_lookup(dsm_call *call, const dsm_key *key, uint32_t replica, dsm_read *out);
-/* The same at out->node. `alone`: no backup bears out a miss, so the slots on the way must. */
+/* Looks up the key at out->node. With `alone`, no backup can confirm a miss, so the slots on the
+ * probe path are verified instead. */
 dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alone, dsm_read *out);
-/* For read.c: what to make of a look that gave no value (read_corrupt.c). */
+/* For read.c: handles a lookup that returned no value (read_corrupt.c). */
 dsm_status dsm_read_doubted(dsm_call *call, const dsm_key *key, dsm_status status, dsm_read *out);
 
-/* After DSM_CORRUPT: DSM_RETRY if the stripe was repaired; else the object at another replica. */
+/* Handles DSM_CORRUPT. Returns DSM_RETRY if the stripe was repaired, and otherwise finds the object
+ * at another replica. */
 dsm_status dsm_read_elsewhere(dsm_call *call, const dsm_key *key, dsm_read *read);
 
-/* Where the object lies. By the copy, not by the node: a view may outlive the node's mapping. */
+/* The object's address. It is derived from the stripe copy, because a view may outlive the node's
+ * mapping. */
 static inline const uint8_t *dsm_read_object(const dsm_space *space, const dsm_read *read) {
   return (const uint8_t *)(read->copy - read->stripe) - space->layout.stripe_copies + read->offset;
 }

@@ -7,8 +7,7 @@
 
 dsm_status dsm_stripe_repair(dsm_call *call, uint32_t stripe) {
   dsm_route route;
-  /* Whoever takes a stripe that is marked so repairs it; so the mark alone would do, but for what
-   * the taker has to say of it. */
+  /* Marking the stripe and locking it would also repair it, but would not return the outcome. */
   DSM_TRY(dsm_stripe_take(call, stripe, &route));
   dsm_status status = dsm_stripe_repair_locked(call, stripe, &route);
   dsm_stripe_drop(call, stripe, &route);

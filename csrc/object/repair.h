@@ -4,16 +4,17 @@
 
 #include "../mem/space.h"
 
-/* Takes the stripe, repairs it and drops it. DSM_OK: it holds now, whatever was lost.
- * DSM_LOCK_TIMEOUT after call->wait_ms; DSM_CORRUPT: it cannot be repaired in place;
- * DSM_OS: by others, since we lack memory or a node's segment. */
+/* Locks, repairs and unlocks the stripe. DSM_OK means that it is now consistent, even if data was
+ * lost. Returns DSM_LOCK_TIMEOUT after call->wait_ms, or DSM_CORRUPT if it cannot be repaired in
+ * place. DSM_OS means that this process lacks memory or a node's segment, so another must repair
+ * it. */
 dsm_status dsm_stripe_repair(dsm_call *call, uint32_t stripe);
 
-/* Takes the stripe and counts what it has lost, as far as its keys are known. If nothing else is,
- * the mark of unknown losses goes. */
+/* Locks the stripe and counts its lost objects whose keys are known. Clears the stripe's loss flag
+ * if it has no other losses. */
 dsm_status dsm_losses_named(dsm_call *call, uint32_t stripe, uint64_t *named);
 
-/* Takes the stripe and accepts what it has lost. */
+/* Locks the stripe and accepts its losses. */
 dsm_status dsm_losses_accept(dsm_call *call, uint32_t stripe);
 
 #endif

@@ -11,24 +11,24 @@
 #include "stripe_lock.h"
 
 #define UNLOCKED_TRIES 16
-#define KEYS_BYTES 16384u /* of a stripe, to begin with */
+#define KEYS_BYTES 16384u /* initial size of a stripe's key buffer */
 
-/* What is asked for, and where it goes. */
+/* The selection of keys, and the output buffer. */
 typedef struct listing {
   uint16_t region;
   dsm_scan which;
   uint8_t *buffer;
   uint64_t capacity;
-  uint64_t used; /* beyond the capacity: so many bytes are needed */
-  bool narrow;   /* only the slots in which these hashes can be: */
+  uint64_t used; /* if above the capacity, the size required */
+  bool narrow;   /* visit only the slots that can hold the hashes below */
   uint64_t first_hash, last_hash;
 } listing;
 
-/* Appends the key of one slot. False if what was read does not hang together. */
+/* Appends the key of one slot. False if the data was inconsistent. */
 static bool append(const dsm_space *space, unsigned node, uint64_t slot, listing *self) {
   dsm_header header;
   if (!dsm_object_live(space, node, dsm_slot_offset(slot), &header)) return false;
-  /* A flipped bit must neither hide a key nor become a key that nobody stored. */
+  /* A flipped bit must neither hide a key nor produce one that was never stored. */
   dsm_key key = dsm_object_key(space, node, dsm_slot_offset(slot), &header);
   if (!dsm_slot_tagged(slot, key.hash)) return false;
   dsm_scan kind = header.codec == DSM_CODEC_ABSENT ? DSM_SCAN_ABSENT : DSM_SCAN_PRESENT;
@@ -79,7 +79,7 @@ static dsm_status scan_locked(dsm_call *call, listing *self, uint32_t stripe) {
   return outcome(call, intact, stripe, node, self);
 }
 
-/* One look without the lock, at a replica. DSM_RETRY: it was changed meanwhile. */
+/* One lock-free attempt at a replica. Returns DSM_RETRY if it changed meanwhile. */
 static dsm_status scan_at(dsm_call *call, listing *self, uint32_t stripe, const dsm_route *route,
                           uint32_t replica) {
   const dsm_space *space = call->space;
@@ -94,7 +94,7 @@ static dsm_status scan_at(dsm_call *call, listing *self, uint32_t stripe, const 
   return outcome(call, intact, stripe, node, self);
 }
 
-/* True if the primary's list of keys is to be believed: no repairing is under way. */
+/* True if the primary's list of keys can be trusted, because no repair is pending. */
 static bool at_rest(const dsm_space *space, uint32_t stripe) {
   return !(dsm_load_acquire_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION);
 }
@@ -115,7 +115,7 @@ static dsm_status scan_stripe(dsm_call *call, listing *self, uint32_t stripe) {
   }
   dsm_status locked = scan_locked(call, self, stripe);
   if (status != DSM_CORRUPT || locked != DSM_LOCK_TIMEOUT) return locked;
-  /* Damage, and somebody else has the lock: a backup tells as well, unless it lacks the region. */
+  /* The primary is corrupt and another thread holds the lock. Use a backup that has the region. */
   const dsm_region_shm *record = dsm_region_record(call->space, self->region);
   if (!record) return locked;
   for (uint32_t i = 1; i < route.count && i < record->replicas; i++) {

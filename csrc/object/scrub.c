@@ -13,7 +13,7 @@
 #include "repair.h"
 #include "../stripe/losses.h"
 
-/* A slot's object does not verify, and nothing was changed meanwhile. */
+/* True if a slot's object is invalid and the stripe did not change meanwhile. */
 static bool slot_corrupt(dsm_call *call, unsigned node, uint32_t stripe,
                          const dsm_atomic_u64 *slot_word, uint64_t table_word, uint64_t *bytes) {
   dsm_space *space = call->space;
@@ -31,7 +31,7 @@ static bool slot_corrupt(dsm_call *call, unsigned node, uint32_t stripe,
                         dsm_slot_verify(call, node, stripe, slot, &header, &key) == DSM_OK);
   if (same && good) *bytes += header.value_offset + header.value_bytes;
   dsm_fence_acquire();
-  /* A pinned value stays as it is; what is not pinned may have been reused. */
+  /* A pinned value is stable, but unpinned memory may have been reused. */
   bool stable = dsm_load_relaxed_u64(&copy->gen) == gen;
   if (pin != DSM_PIN_NONE) dsm_pin_release(space, pin);
   return !good && stable;
@@ -87,7 +87,7 @@ uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_sc
   if (*corrupt) {
     DSM_CRASH_POINT("scrub.found");
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
-    dsm_repair_request(call->space, stripe); /* if this comes to nothing, others know */
+    dsm_repair_request(call->space, stripe); /* others take over if this repair fails */
     dsm_stripe_repair(&own, stripe);
   }
   return bytes;

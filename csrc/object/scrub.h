@@ -18,8 +18,8 @@ typedef enum dsm_scrub_parts {
   DSM_SCRUB_ALL = 3,
 } dsm_scrub_parts;
 
-/* Returns the bytes looked at; *corrupt: something was found, repaired or not. Nothing if the route
- * does not name the node. */
+/* Returns the bytes verified. Sets *corrupt if corruption was found, even if it was repaired. Does
+ * nothing if the node is not in the route. */
 uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_scrub_parts parts,
                           bool *corrupt);
 

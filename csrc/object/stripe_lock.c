@@ -11,7 +11,8 @@
 
 #define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
 #define TURN_US 300u /* longer than it takes to wake a sleeper */
-#define PENDING_WORK (RESERVED | DSM_PENDING_CORRUPTION) /* what the next holder must do first */
+/* Work that the next holder must do first. */
+#define PENDING_WORK (RESERVED | DSM_PENDING_CORRUPTION)
 
 static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -26,7 +27,7 @@ static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_ro
   return DSM_OK;
 }
 
-/* The nodes of the route, and those at which a move may have been at work. */
+/* The nodes of the route, and those that a move may have touched. */
 static uint64_t touched_nodes(const dsm_space *space, uint32_t stripe, const dsm_route *route) {
   uint64_t nodes = dsm_leftovers_read(space, stripe) & dsm_load_relaxed_u64(&space->nodes_present);
   for (uint32_t i = 0; i < route->count; i++) nodes |= 1ull << route->nodes[i];
@@ -36,7 +37,8 @@ static uint64_t touched_nodes(const dsm_space *space, uint32_t stripe, const dsm
 static dsm_status repair(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   const dsm_space *space = call->space;
   uint64_t touched = touched_nodes(space, stripe, route);
-  /* First the arenas: their intents may hold words of our copies, and must not be stored later. */
+  /* Repair the arenas first. Their intents may store to this stripe's words, and must not do so
+   * later. */
   for (uint64_t left = touched; left; left &= left - 1)
     DSM_TRY(dsm_arena_repair(call, (unsigned)__builtin_ctzll(left)));
   DSM_TRY(dsm_intent_replay(call, dsm_space_intent(space, stripe), stripe));
@@ -44,7 +46,7 @@ static dsm_status repair(dsm_call *call, uint32_t stripe, const dsm_route *route
   dsm_route_copy(space, stripe, route->word);
   for (uint32_t i = 0; i < route->count; i++)
     dsm_stripe_defer_checksum(space, route->nodes[i], stripe);
-  /* What the dead one took for a transaction and what it unlinked goes back. */
+  /* Free the extents that the dead holder allocated or unlinked for a transaction. */
   dsm_fetch_or_acq_rel_u32(&dsm_space_lock(space, stripe)->pending, DSM_PENDING_EXTENTS);
   DSM_TRY(release_reserved(call, stripe, route));
   for (uint64_t left = touched; left; left &= left - 1) {
@@ -58,11 +60,12 @@ static bool behind(const dsm_space *space) {
   return !dsm_space_current(space, dsm_space_epoch(space));
 }
 
-/* With the lock in hand but mappings that are behind: the lock, with mappings that have every node
- * that the route names. */
+/* Called with the lock held and outdated mappings. Returns with the lock held and current
+ * mappings. */
 static dsm_status take_current(dsm_call *call, dsm_lock_shm *lock, bool *must_repair) {
   do {
-    /* Not under the lock: it takes system calls. What must be repaired stays marked. */
+    /* Update the mappings without the lock, because that makes system calls. Repair marks
+     * persist. */
     dsm_lock_drop(lock);
     dsm_nodes_follow(call);
     DSM_TRY(dsm_lock_take(call, lock, must_repair));
@@ -70,7 +73,7 @@ static dsm_status take_current(dsm_call *call, dsm_lock_shm *lock, bool *must_re
   return DSM_OK;
 }
 
-/* The lock, quarantined or not, with mappings that have every node. */
+/* Takes the lock, even if it is quarantined, with all nodes mapped. */
 static dsm_status take_with_all_nodes(dsm_call *call, dsm_lock_shm *lock) {
   bool must_repair;
   for (;;) {
@@ -82,7 +85,7 @@ static dsm_status take_with_all_nodes(dsm_call *call, dsm_lock_shm *lock) {
   }
 }
 
-/* The route without the nodes that are not to be touched. */
+/* The route without its lost nodes. */
 static dsm_route without(const dsm_route *route, uint64_t lost) {
   dsm_route surviving = {.word = route->word};
   for (uint32_t i = 0; i < route->count; i++)
@@ -99,9 +102,9 @@ static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lo
   return dsm_route_refuse(call, stripe, word, lost, route);
 }
 
-/* A stripe whose repair failed: its intent is finished or, if it does not verify, given up; then
- * what the replicas tell counts. Who leaves lost nodes aside leaves that for when the route names
- * them no more. */
+/* Takes a stripe whose repair failed. Completes its intent, or discards it if it is corrupt, and
+ * then repairs from the replicas. A caller that skips lost nodes defers that repair until they have
+ * left the route. */
 static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost,
                                    dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -123,8 +126,8 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
   return DSM_OK;
 }
 
-/* With the lock held: what the word `pending` asks for before anything else. Who leaves lost nodes
- * aside repairs nothing: that is for when the route names them no longer. */
+/* Does the work that `pending` requests, with the lock held. A caller that skips lost nodes defers
+ * repairs from replicas until those nodes have left the route. */
 static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
                          bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -138,11 +141,11 @@ static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_rou
   if (status == DSM_CORRUPT)
     dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
   status = dsm_stripe_repair_locked(call, stripe, route);
-  /* What cannot be repaired but was marked by a reader only is refused where it is met. */
+  /* Unrepairable corruption that only a reader marked fails just the accesses that meet it. */
   return status == DSM_CORRUPT && !must_repair ? DSM_OK : status;
 }
 
-/* Inlined, so that the usual take knows of no lost nodes. */
+/* Inlined, so that the common path has no code for lost nodes. */
 __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uint32_t stripe,
                                                              uint64_t lost, dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
@@ -173,11 +176,11 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
 dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route) {
   dsm_status status = take(call, stripe, 0, route);
   if (DSM_LIKELY(status != DSM_OS) || !dsm_nodes_catch_up(call)) return status;
-  return dsm_stripe_take(call, stripe, route); /* a node that was missed is there */
+  return dsm_stripe_take(call, stripe, route); /* a missing node is now mapped */
 }
 
-/* Who changes a stripe without a pause would take its lock again before who sleeps on it is awake.
- * One pause per request; one that a dead mover left costs no more than that. */
+/* A busy writer would retake the lock before a sleeping mover wakes up. So it pauses once per
+ * request. The request of a dead mover costs only that one pause. */
 static void give_way(dsm_lock_shm *lock) {
   uint32_t seen = dsm_load_relaxed_u32(&lock->pending);
   if (seen & DSM_PENDING_MOVER) dsm_os_word_wait(&lock->pending, seen, TURN_US);
@@ -203,11 +206,10 @@ dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lo
 
 void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  /* Who begins to wait at this very moment may be missed, and looks again after a slice. */
+  /* A thread that starts waiting right now may be missed, and checks again after a time slice. */
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (DSM_UNLIKELY(pending & RESERVED)) {
-    /* The change is done and published whatever comes of this; what stays is released by the next.
-     */
+    /* The change is already published. If this release fails, the next holder repeats it. */
     dsm_call own = *call;
     release_reserved(&own, stripe, route);
   }

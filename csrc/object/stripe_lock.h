@@ -11,13 +11,13 @@
 
 /* Takes the stripe's lock and reads its route. Blocks as dsm_lock_take. */
 dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route);
-/* The same for a mover: who holds the lock again and again lets it in. `lost`: a bit per node of
- * the route that is not to be touched, and may be absent. */
+/* Like dsm_stripe_take, but frequent lock holders yield to this caller. `lost` has a bit per node
+ * of the route that must not be touched and may be absent. */
 dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost,
                                     dsm_route *route);
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
                              const dsm_route *route);
-/* Releases what is reserved, then drops the lock. */
+/* Releases reserved space, then the lock. */
 void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route);
 
 #endif

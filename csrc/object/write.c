@@ -9,13 +9,13 @@
 #include "decide.h"
 #include "stripe_lock.h"
 
-/* Asks for the lines of the stripe, if the caller has not: as early as can be. */
+/* Prefetches the stripe's cache lines as early as possible, unless the caller has done so. */
 static inline void ask_ahead(const dsm_call *call, const dsm_key *key) {
   dsm_ahead ahead;
   if (!call->prefetched) dsm_ahead_heads(&ahead, call->space, key->hash);
 }
 
-/* Once per change: repairs the stripe and finds the key anew. False: nothing more can be done. */
+/* Repairs the stripe and repeats the lookup, once per change. False if nothing more can be done. */
 static bool repair(dsm_change *self) {
   if (self->repaired) return false;
   self->repaired = true;
@@ -24,7 +24,7 @@ static bool repair(dsm_change *self) {
          dsm_change_find(self) == DSM_OK;
 }
 
-/* Takes the stripe and finds the key. On failure nothing is held. */
+/* Locks the stripe and looks up the key. On failure, no lock is held. */
 static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, uint32_t replicas) {
   self->call = call;
   self->key = key;
@@ -40,7 +40,7 @@ static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, ui
   return status;
 }
 
-/* Drops the stripe; returns `status`. */
+/* Unlocks the stripe and returns `status`. */
 static dsm_status end(dsm_change *self, dsm_status status) {
   dsm_stripe_drop(self->call, self->stripe, &self->route);
   return status;
@@ -143,7 +143,7 @@ dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *val
   return end(&self.change, status);
 }
 
-/* Whether an older copy of the key may be put. */
+/* Checks whether the key is lost, so that an older value may be put. */
 static dsm_status check_for_loss(dsm_change *self, bool *lost) {
   const dsm_found *found = &self->found[0];
   self->finds = !found->offset && dsm_losses_count(self->call->space, self->stripe) > 0;
@@ -168,8 +168,9 @@ dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *val
   return end(&self.change, status);
 }
 
-/* The primary's object, verified; *there: whether there is one. What was lost counts as absent: who
- * decides has other copies to look at. Not so a loss that he has put himself, with a stamp. */
+/* Reads and verifies the primary's object, and sets *there if it exists. A lost object counts as
+ * absent, because the caller can consult other replicas. A loss marker that the caller stored
+ * itself, with a timestamp, counts as present. */
 static dsm_status read_primary(dsm_change *self, dsm_present *object, bool *there) {
   const dsm_found *found = &self->found[0];
   *there =

@@ -16,32 +16,34 @@
 
 #include "../stripe/change.h"
 
-/* Replicas wanted (at most those of the route) and the condition: DSM_ANY_VERSION, 0 for "only if
- * absent", or the version that the object must have. */
+/* The number of replicas, limited by the route, and the condition. `if_version` is DSM_ANY_VERSION,
+ * 0 for "only if absent", or the version that the object must have. */
 typedef struct dsm_condition {
   uint32_t replicas;
   uint64_t if_version;
 } dsm_condition;
 
-/* DSM_VERSION_CONFLICT: *version is what the key has now (0: absent). Blocks for the stripe's lock
- * at most call->wait_ms, then DSM_LOCK_TIMEOUT with nothing changed. */
+/* On DSM_VERSION_CONFLICT, *version is the key's current version (0 if absent). Waits at most
+ * call->wait_ms for the stripe's lock, then returns DSM_LOCK_TIMEOUT with nothing changed. */
 dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
                    dsm_condition condition, uint64_t *version);
-/* DSM_NOT_FOUND if absent. *version: the version at which the key ceased to be. */
+/* Returns DSM_NOT_FOUND if the key is absent. Sets *version to the version of the deletion. */
 dsm_status dsm_delete(dsm_call *call, const dsm_key *key, dsm_condition condition,
                       uint64_t *version);
-/* Adds to a signed 64-bit counter; an absent key counts as 0. DSM_OVERFLOW, DSM_WRONG_TYPE. */
+/* Adds to a signed 64-bit counter. An absent key counts as 0. Fails with DSM_OVERFLOW or
+ * DSM_WRONG_TYPE. */
 dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint32_t replicas,
                    int64_t *result, uint64_t *version);
 
-/* For a cluster that is being filled from a checkpoint: puts the object with the version that it
- * had, if the key is absent; *stored tells. The stripe's generation grows beyond it. */
+/* For restoring a checkpoint: puts the object with its original version if the key is absent, and
+ * sets *stored accordingly. The stripe's generation advances past that version. */
 dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
                         uint64_t version, uint32_t replicas, bool *stored);
 
-/* Puts an older copy in the place of an object that was lost: with a new version, and only if the
- * key is marked as lost, or is absent while the stripe has lost keys that nobody knows; those are
- * then one fewer, by the same store. *stored tells. What was put meanwhile is never replaced. */
+/* Replaces a lost object with an older value under a new version, and sets *stored accordingly. The
+ * key must be marked as lost, or be absent while the stripe has unknown lost keys. In the second
+ * case, the same change decrements their count. A value written since the loss is never
+ * replaced. */
 dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *value,
                         uint32_t replicas, bool *stored);
 

@@ -27,7 +27,7 @@
 #include "../base/atomic.h"
 #include "../base/status.h"
 
-/* Closes a descriptor that any call here has given; nothing for -1. */
+/* Closes a descriptor that a function here returned. Ignores -1. */
 void dsm_os_close(int descriptor);
 
 typedef struct dsm_os_process {
@@ -38,16 +38,17 @@ typedef struct dsm_os_process {
 typedef struct dsm_os_segment {
   uint8_t *base;
   uint64_t bytes;
-  uint64_t file; /* identity of what the handle meant: the program may have closed it */
+  uint64_t file; /* the file's identity, in case the program closes the descriptor */
   int handle;
 } dsm_os_segment;
 
-/* Creates a segment of zero bytes and maps it. When its name appears we are present, its first word
- * is `mark`, and, if wanted, file lock 0 is ours alone. DSM_EXISTS, DSM_STORE_FULL. */
+/* Creates a zero-filled segment and maps it. When its name appears, the caller holds the presence
+ * lock and the first word is `mark`. With `exclusive`, the caller also holds file lock 0
+ * exclusively. Can fail with DSM_EXISTS or DSM_STORE_FULL. */
 dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark, bool exclusive,
                                  dsm_os_segment *out);
-/* Maps an existing segment and takes the shared presence lock. DSM_NO_CLUSTER if there is none of
- * that name; DSM_CORRUPT if it was cut to nothing; DSM_OS. */
+/* Maps an existing segment and takes the shared presence lock. Returns DSM_NO_CLUSTER if it does
+ * not exist, DSM_CORRUPT if it was truncated to zero bytes, or DSM_OS. */
 dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out);
 void dsm_os_segment_close(dsm_os_segment *segment);
 /* Closes the file but keeps the address range, which then holds private zeros. Other threads may
@@ -62,54 +63,55 @@ dsm_status dsm_os_named_semaphore_create(const char *name, dsm_os_segment *out);
 void dsm_os_named_semaphore_post(const char *name);
 
 typedef enum dsm_os_lock_mode { DSM_OS_UNLOCKED, DSM_OS_SHARED, DSM_OS_EXCLUSIVE } dsm_os_lock_mode;
-/* Changes this mapping's lock at one instant. False, and nothing is changed, if another mapping's
- * is in the way. Forked children share the mapping's locks, until they have an heir's. */
+/* Atomically changes this mapping's lock. Returns false, and changes nothing, if another mapping's
+ * lock conflicts. A forked child shares the mapping's locks until dsm_os_segment_inherit. */
 bool dsm_os_file_lock(const dsm_os_segment *segment, uint32_t number, dsm_os_lock_mode mode);
-/* Whether another mapping has that file lock; true if it cannot be told. */
+/* True if another mapping holds that file lock, or if the query fails. */
 bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number);
-/* Before a fork: an heir, a second presence with the shared lock, for the child; -1 if there can
- * be none. Afterwards the child inherits: it puts the heir in the place of what it shares; the
- * parent closes it. */
+/* Before a fork, the first function opens a second descriptor with the presence lock and the shared
+ * lock, or returns -1. The child then calls the second function to replace its shared descriptor
+ * with that one. The parent closes it. */
 int dsm_os_segment_hand_over(const dsm_os_segment *segment, uint32_t number);
 void dsm_os_segment_inherit(const dsm_os_segment *segment, int successor);
 dsm_status dsm_os_segment_unlink(const char *name);
-/* Gives the segment one more name. DSM_NO_CLUSTER if it has none any more, DSM_EXISTS. */
+/* Adds a name to the segment. Returns DSM_NO_CLUSTER if it is already unlinked, or DSM_EXISTS. */
 dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name);
-/* Maps a segment that bore the name before it was unlinked, if that process still has it open; it
- * may have several: `nth` counts from 0. DSM_NOT_FOUND if it has not, DSM_NOT_OWNER if we may not
- * look, DSM_OS. */
+/* Maps an unlinked segment that had this name, through a process that still has it open. `nth`
+ * selects among several, starting at 0. Returns DSM_NOT_FOUND if the process has none,
+ * DSM_NOT_OWNER if access is denied, or DSM_OS. */
 dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process, uint32_t nth,
                                  dsm_os_segment *out);
-/* A file that was cut gets this size again, with memory; what was cut is zero. Who has it mapped no
- * longer ends by touching it. DSM_STORE_FULL. */
+/* Extends a truncated file to `bytes` with backed, zeroed memory, so that accesses to existing
+ * mappings no longer raise SIGBUS. Can fail with DSM_STORE_FULL. */
 dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes);
 /* Size of the named segment's file. DSM_NO_CLUSTER if there is none; DSM_OS. */
 dsm_status dsm_os_segment_size(const char *name, uint64_t *bytes);
-/* The same, but only if the name still means this segment, and not a later one. */
+/* Unlinks the name only if it still refers to this segment. */
 dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *segment);
-/* Takes memory for the range from the kernel, or fails with DSM_STORE_FULL and takes nothing. */
+/* Backs the range with memory. On DSM_STORE_FULL, nothing is allocated. */
 dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
-/* Gives the whole pages inside the range back to the kernel and zeroes what the range holds of its
- * first and last page. */
+/* Returns the whole pages inside the range to the kernel, and zeroes its partial first and last
+ * pages. */
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
-/* Shows the range, which must not change meanwhile, in a place of its own, where the process may
- * write and nobody else sees it: a page is copied by the first write to it. DSM_OS. */
+/* Maps the range copy-on-write at a new address, so that writes stay private. The shared bytes must
+ * not change while it is mapped. Can fail with DSM_OS. */
 dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes,
                                uint8_t **out);
 void dsm_os_private_close(uint8_t *start, uint64_t bytes);
-/* True if the file was cut below the mapped size: touching the rest would raise SIGBUS. */
+/* True if the file is shorter than the mapping. An access beyond its end would raise SIGBUS. */
 bool dsm_os_segment_truncated(const dsm_os_segment *segment);
-/* DSM_OK if the name still means this segment, DSM_NO_CLUSTER once it was unlinked or replaced;
- * DSM_OS. */
+/* Returns DSM_OK if the name still refers to this segment, DSM_NO_CLUSTER if it was unlinked or
+ * replaced, or DSM_OS. */
 dsm_status dsm_os_segment_named(const char *name, const dsm_os_segment *segment);
-/* DSM_OK and *alone if no other process holds the presence lock of the named segment.
- * DSM_NO_CLUSTER if there is none; DSM_OS. */
+/* Sets *alone if no other process holds the presence lock of the named segment. Returns
+ * DSM_NO_CLUSTER if the segment does not exist, or DSM_OS. */
 dsm_status dsm_os_segment_alone(const char *name, bool *alone);
-/* Unlinks the named segment if no process holds its presence lock; *removed tells. */
+/* Unlinks the named segment if no process holds its presence lock, and sets *removed
+ * accordingly. */
 dsm_status dsm_os_segment_sweep(const char *name, bool *removed);
-/* Room that the file system of the segments has left, in bytes. */
+/* The bytes still available for segments. */
 uint64_t dsm_os_available_bytes(void);
-/* Size of that file system, or of the machine's memory if that is less. */
+/* The size of the segments' file system, or of the machine's memory if that is less. */
 uint64_t dsm_os_capacity_bytes(void);
 /* The effective user id, the real user id and the effective group id of this process. */
 unsigned dsm_os_user(void);
@@ -132,24 +134,24 @@ typedef struct dsm_os_mutex_shm {
 } dsm_os_mutex_shm;
 
 typedef enum dsm_os_lock {
-  DSM_OS_LOCK_TAKEN,      /* ours */
-  DSM_OS_LOCK_OWNER_DIED, /* ours, and what it protects must be repaired first */
-  DSM_OS_LOCK_BUSY,       /* another thread's, still after the wait */
+  DSM_OS_LOCK_TAKEN,      /* acquired */
+  DSM_OS_LOCK_OWNER_DIED, /* acquired, but the protected data must be repaired first */
+  DSM_OS_LOCK_BUSY,       /* still held by another thread after the wait */
 } dsm_os_lock;
 
 dsm_status dsm_os_mutex_init(dsm_os_mutex_shm *mutex);
 dsm_os_lock dsm_os_mutex_try(dsm_os_mutex_shm *mutex);
 dsm_os_lock dsm_os_mutex_wait(dsm_os_mutex_shm *mutex, uint32_t wait_ms);
-/* After a repair: the mutex is an ordinary one again. Must precede the unlock. */
+/* Marks the mutex as consistent after a repair. Call it before unlocking. */
 void dsm_os_mutex_consistent(dsm_os_mutex_shm *mutex);
 void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex);
-/* Whether its bytes were damaged: nobody holds it, or it is of no kind. Then it is made what it
- * was, with an owner that died. One that a living thread may hold is left as it is. */
+/* Detects a corrupt mutex, which has a nonexistent holder or an invalid kind. Resets it to the
+ * state "owner died" and returns true. A mutex that a live thread may hold is not changed. */
 bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex);
 
-/* Sleeps while the word holds `expected`, until a wake, at most wait_us microseconds; may return
- * early. Who changes the word wakes afterwards; the word tells what happened, the wake only when to
- * look (I-4). */
+/* Sleeps for at most wait_us microseconds while the word holds `expected`. May return early. A
+ * writer changes the word and then wakes. The word carries the state, and the wake-up is only a
+ * signal to check it (I-4). */
 void dsm_os_word_wait(const dsm_atomic_u32 *word, uint32_t expected, uint32_t wait_us);
 /* Wakes up to `waiters` threads of any process that sleep on the word. */
 void dsm_os_word_wake(const dsm_atomic_u32 *word, uint32_t waiters);
@@ -165,101 +167,105 @@ void dsm_os_semaphore_post(dsm_os_semaphore_shm *semaphore);
 /* Takes a post, waiting at most wait_us microseconds. False after a timeout or a signal. */
 bool dsm_os_semaphore_wait(dsm_os_semaphore_shm *semaphore, uint32_t wait_us);
 
-/* DSM_OS if the kernel does not tell: nobody can join as a process that others would take for dead.
- */
+/* Returns DSM_OS if the identity cannot be read. A process must not join without it, because others
+ * would consider it dead. */
 dsm_status dsm_os_process_self(dsm_os_process *out);
-/* Identity of the process that has that pid now; start_ticks 0 if there is none, or unknown. */
+/* The identity of the process with that pid. start_ticks is 0 if there is none or it is unknown. */
 void dsm_os_process_of(uint32_t pid, dsm_os_process *out);
-/* False only if it has ended; true as well if it cannot be told. */
+/* False only if the process has exited. True if that cannot be determined. */
 bool dsm_os_process_alive(const dsm_os_process *process);
-/* The kernel's letter for its state: R, S, D, T (stopped), Z …; '?' if there is no such process, or
- * if it cannot be told. For messages, and for sparing somebody; never for a verdict of death. */
+/* The kernel's state code: R, S, D, T (stopped), Z and so on. Returns '?' if the process does not
+ * exist or its state is unknown. Use it for messages or to spare a process, never to declare one
+ * dead. */
 char dsm_os_process_state(const dsm_os_process *process);
 /* Identity of the pid namespace, since pids of two namespaces must not be compared. */
 uint64_t dsm_os_pid_namespace(void);
-/* A descriptor that becomes readable when whoever has that pid now ends; -1 and errno. */
+/* Returns a descriptor that becomes readable when the process with that pid exits, or -1 and
+ * errno. */
 int dsm_os_pidfd_open(uint32_t pid);
-/* A descriptor that becomes readable when the process ends; -1 if it has ended or cannot be
- * watched, which dsm_os_process_alive tells. */
+/* Returns a descriptor that becomes readable when the process exits. Returns -1 if it has exited or
+ * cannot be watched, which dsm_os_process_alive distinguishes. */
 int dsm_os_process_watch(const dsm_os_process *process);
-/* Asks the kernel to run this thread soon after it wakes, in exchange for short turns: for threads
- * that sleep, look and sleep again. A hint, which older kernels (before Linux 6.12) ignore. */
+/* Requests low wake-up latency in exchange for short time slices, for threads that mostly sleep.
+ * Kernels before Linux 6.12 ignore this hint. */
 void dsm_os_thread_prompt(void);
-/* The running thread's number, as the kernel counts threads. */
+/* The kernel's id of the calling thread. */
 uint32_t dsm_os_thread_number(void);
-/* Whether some thread of some process has that number; true if it cannot be told. */
+/* True if any process has a thread with that id, or if that cannot be determined. */
 bool dsm_os_thread_exists(uint32_t number);
-/* A descriptor that becomes readable when that thread of the process ends; -1 if there is none, or
- * where the kernel cannot tell (before Linux 6.9). */
+/* Returns a descriptor that becomes readable when that thread exits. Returns -1 if the thread does
+ * not exist or the kernel is older than Linux 6.9. */
 int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread);
 
 typedef enum dsm_os_signal {
-  DSM_OS_SIGNAL_KILL,     /* ends it, whatever it does */
-  DSM_OS_SIGNAL_STOP,     /* it does nothing until … */
-  DSM_OS_SIGNAL_CONTINUE, /* … this */
+  DSM_OS_SIGNAL_KILL,     /* terminates the process unconditionally */
+  DSM_OS_SIGNAL_STOP,     /* suspends it */
+  DSM_OS_SIGNAL_CONTINUE, /* resumes it */
   DSM_OS_SIGNAL_INTERRUPT,
 } dsm_os_signal;
 
-/* Signals the process that a descriptor watches, and never another that got its number. False if it
- * has ended or is not ours to signal. To kill it kills the process group that it leads, too: the
- * programs that it has started, unless they have a group or session of their own. */
+/* Signals the process that the descriptor watches, and never another that has reused its pid.
+ * Returns false if it has exited or permission is denied. A kill also reaches the process group
+ * that it leads, which includes its child programs unless they have their own group or session. */
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal);
-/* Starts a program that shares nothing with us: no descriptor but the null device, no signal mask,
- * a process group of its own. Lists end with NULL. It is our child, to be reaped. */
+/* Starts a program in its own process group, with an empty signal mask and no descriptors except
+ * the null device. Both lists end with NULL. The caller must reap the child. */
 dsm_status dsm_os_process_start(char *const *command, char *const *environment,
                                 dsm_os_process *out);
-/* The same as nobody's child, so that our process reaps nothing and gets no signal, and in a
- * session of its own. As its descriptor DSM_OS_LOCK_DESCRIPTOR the program has the exclusive lock
- * `number` on the segment, until it closes that or ends. DSM_EXISTS, and nothing is started, if
- * another process has that lock, or if by the time that we have it the word is not `expected` any
- * more. */
+/* Like dsm_os_process_start, but the program runs in its own session and is not the caller's child.
+ * The caller reaps nothing and receives no signal. The program holds the segment's exclusive lock
+ * `number` as descriptor DSM_OS_LOCK_DESCRIPTOR, until it closes that or exits. Returns DSM_EXISTS,
+ * and starts nothing, if another process holds that lock or if the word differs from `expected`
+ * once the lock is acquired. */
 #define DSM_OS_LOCK_DESCRIPTOR 3
 dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
                                   const dsm_atomic_u32 *word, uint32_t expected,
                                   char *const *command, char *const *environment);
-/* True if our child has ended; *status is its exit status, or minus the signal. */
+/* True if the child has exited. *status is its exit status, or minus the signal number. */
 bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status);
 
-/* A wakeup socket: others of this user wake, and who polls the descriptor looks. Nothing is left of
- * it when its process ends. -1 where there are none: then nobody is woken, and looks by himself. */
+/* Opens a socket through which this user's other processes can wake a poller. It disappears when
+ * its process exits. Returns -1 if such sockets are unavailable, and the caller must then poll. */
 int dsm_os_wakeup_socket_open(uint64_t number);
 void dsm_os_wakeup_socket_wake(const uint64_t *numbers, unsigned count);
-/* Takes back the wakes that have come. */
+/* Consumes the pending wake-ups. */
 void dsm_os_wakeup_socket_clear(int wakeup);
 
-/* A pipe of messages: who made it reads, any process of this user writes. A message arrives whole
- * or not at all, and nobody waits: one that finds no room is lost. Both ends are open here, so that
- * writing never tells who lives; the pipe ends with this process. */
+/* A message pipe. Its creator reads, and any process of this user may write. A message arrives
+ * completely or not at all. Writes never block, so a message is lost if the pipe is full. The
+ * creator keeps both ends open, so a write does not reveal whether it is alive. The pipe ends with
+ * that process. */
 #define DSM_OS_MESSAGE_BYTES 4096u
 bool dsm_os_pipe_open(int *reader, int *writer);
-/* The writing end of another's pipe, by the number that it has there; -1: it cannot be had. */
+/* Opens the write end of another process's pipe, given its descriptor there. Returns -1 on
+ * failure. */
 int dsm_os_pipe_reach(const dsm_os_process *process, int writer);
 bool dsm_os_pipe_write(int writer, const void *message, size_t bytes);
-/* As many bytes as there are, at most `capacity`: messages end to end, the last one perhaps in
- * part. */
+/* Reads the available bytes that fit the buffer. Messages are concatenated, and the last one may be
+ * partial. */
 size_t dsm_os_pipe_read(int reader, void *bytes, size_t capacity);
 
 uint64_t dsm_os_monotonic_ns(void);
-/* What the same clock showed at most 10 ms ago, in a fifth of the time. */
+/* The monotonic clock, at most 10 ms stale, at a fifth of the cost. */
 uint64_t dsm_os_recent_ns(void);
 uint64_t dsm_os_realtime_ns(void);
 uint64_t dsm_os_random_u64(void);
 void dsm_os_yield(void);
 /* Sleeps about that long. */
 void dsm_os_pause(uint32_t wait_us);
-/* The processor that the calling thread runs on; UINT32_MAX if that cannot be told. */
+/* The CPU that runs the calling thread, or UINT32_MAX if it is unknown. */
 uint32_t dsm_os_processor(void);
-/* Moves the calling thread to another processor, if it may run on one; where it may run stays. */
+/* Migrates the calling thread to another allowed CPU, if there is one. Its affinity is
+ * preserved. */
 void dsm_os_processor_leave(void);
-/* Waiting for many descriptors at once. The set is kept by the kernel, so a wait costs the same for
- * one as for hundreds. A descriptor is removed before it is closed: a forked child may hold a copy.
- */
+/* A poller waits for many descriptors at once. The kernel stores the set, so the cost of a wait
+ * does not depend on its size. Remove a descriptor before closing it, because a forked child may
+ * hold a copy. */
 int dsm_os_poller_open(void);
 bool dsm_os_poller_add(int poller, int descriptor, uint32_t tag);
 void dsm_os_poller_remove(int poller, int descriptor);
-/* Waits until one is readable, at most wait_ms; the tags of up to `capacity` that are. Returns how
- * many.
- */
+/* Waits at most wait_ms for a readable descriptor. Stores as many tags of readable descriptors as
+ * fit, and returns their number. */
 unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned capacity, uint32_t wait_ms);
 
 /* A counter that is readable while it is above zero; used to wake and to stop a service thread. */
@@ -271,7 +277,7 @@ typedef struct dsm_os_thread dsm_os_thread;
 dsm_status dsm_os_thread_start(void (*run)(void *), void *argument, dsm_os_thread **out);
 void dsm_os_thread_join(dsm_os_thread *thread);
 
-/* A word that reads 1 in this process and 0 in a child forked from it; NULL without memory. */
+/* Returns a word that reads 1 in this process and 0 in a forked child, or NULL without memory. */
 const volatile uint32_t *dsm_os_fork_flag_open(void);
 void dsm_os_fork_flag_close(const volatile uint32_t *flag);
 

@@ -27,7 +27,7 @@
 #define PRESENCE_POLLS 3
 #define PRESENCE_POLL_US 1000
 
-/* The mapping begins at a multiple of a huge page, or none of it could be mapped by one. */
+/* The mapping is aligned to a huge page. Otherwise no part of it could use huge pages. */
 static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
   struct stat info;
   if (fstat(descriptor, &info) < 0) return DSM_OS;
@@ -50,7 +50,7 @@ static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment 
   return DSM_OK;
 }
 
-/* Takes no descriptor, so that it answers also where none is left. */
+/* Needs no descriptor, so it works even if none is available. */
 static dsm_status stat_named(const char *name, struct stat *out) {
   char path[512];
   snprintf(path, sizeof path, SHM_FOLDER "%s", name);
@@ -58,7 +58,7 @@ static dsm_status stat_named(const char *name, struct stat *out) {
   return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
 }
 
-/* The name may have been swept between open and flock: DSM_OK if it still means this file. */
+/* The name may have been swept between open and flock. DSM_OK if it still refers to this file. */
 static dsm_status still_named(uint64_t file, const char *name) {
   struct stat named;
   DSM_TRY(stat_named(name, &named));
@@ -72,7 +72,7 @@ static int lock_shared(int descriptor) {
   return result;
 }
 
-/* Without a name, so that nobody meets the file before our locks are on it. */
+/* Creates the file without a name, so that no other process sees it before it is locked. */
 static int create_nameless(uint64_t bytes) {
   int descriptor = open(SHM_FOLDER, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
   dsm_os_segment locked = {.handle = descriptor};
@@ -86,7 +86,8 @@ static int create_nameless(uint64_t bytes) {
   return -1;
 }
 
-/* Others find a segment that lost its name by our descriptor, which must have been opened by it. */
+/* Other processes find an unlinked segment through this descriptor, so it must be opened by
+ * name. */
 static bool reopen_by_name(const char *name, int *descriptor) {
   int named = shm_open(name, O_RDWR | O_CLOEXEC, 0);
   bool good = named >= 0 && lock_shared(named) == 0;
@@ -147,7 +148,7 @@ void dsm_os_segment_close(dsm_os_segment *segment) {
 }
 
 dsm_status dsm_os_segment_unlink(const char *name) {
-  int before = errno; /* callers clean up with it before they tell why */
+  int before = errno; /* callers clean up with this before they report errno */
   if (shm_unlink(name) < 0 && errno != ENOENT) return DSM_OS;
   errno = before;
   return DSM_OK;
@@ -163,13 +164,13 @@ dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name) 
   return errno == ENOENT ? DSM_NO_CLUSTER : errno == EEXIST ? DSM_EXISTS : DSM_OS;
 }
 
-/* Why something of another process cannot be looked at. */
+/* Maps errno to the reason why another process's files cannot be accessed. */
 static dsm_status unseen(void) {
   if (errno == ENOENT || errno == ESRCH) return DSM_NOT_FOUND;
   return errno == EACCES || errno == EPERM ? DSM_NOT_OWNER : DSM_OS;
 }
 
-/* The file behind one descriptor of another process, as a descriptor of ours. */
+/* Opens the file behind another process's descriptor. */
 static dsm_status borrow_descriptor(const char *path, dsm_os_segment *out) {
   struct stat info;
   int descriptor = open(path, O_RDWR | O_CLOEXEC);
@@ -236,8 +237,8 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
                                     : status;
 }
 
-/* Room for the range beside what is kept for late readers of memory that was given back: who finds
- * no page there would be ended by the kernel. */
+/* Whether the range fits, with a reserve for late readers of released memory. The kernel would kill
+ * a reader for which it has no page. */
 static bool has_space(uint64_t bytes) {
   struct statvfs info;
   if (bytes > dsm_os_linux_memory_available(bytes)) return false;
@@ -251,7 +252,7 @@ dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, u
   if (offset > segment->bytes || bytes > segment->bytes - offset) return DSM_USAGE;
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;
-  /* What has its memory already needs no room. */
+  /* A range that is already backed needs no space. */
   if (!has_space(bytes) &&
       lseek(segment->handle, (off_t)offset, SEEK_HOLE) < (off_t)(offset + bytes))
     return DSM_STORE_FULL;
@@ -271,7 +272,7 @@ void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint
                              (off_t)offset, (off_t)bytes)) < 0 &&
          errno == EINTR)
     continue;
-  /* Zeroed in any case: who takes the range next relies on it. */
+  /* The range must be zero in any case, because its next user relies on that. */
   if (result < 0 && segment->base) memset(segment->base + offset, 0, bytes);
 }
 
@@ -284,7 +285,7 @@ dsm_status dsm_os_segment_alone(const char *name, bool *alone) {
   int descriptor = shm_open(name, O_RDWR | O_CLOEXEC, 0);
   *alone = false;
   if (descriptor < 0) return errno == ENOENT ? DSM_NO_CLUSTER : DSM_OS;
-  /* A sweeper holds the lock for some microseconds: that is no presence, so look again. */
+  /* A sweeper holds the lock for a few microseconds. That is not presence, so retry. */
   dsm_status status = DSM_OK;
   for (int attempt = 0; attempt < PRESENCE_POLLS && !*alone; attempt++) {
     if (attempt > 0) usleep(PRESENCE_POLL_US);

@@ -13,8 +13,8 @@ static inline uint64_t identity(const struct stat *info) {
   return (uint64_t)info->st_ino ^ (uint64_t)info->st_dev << 40;
 }
 
-/* Whether the handle is still what we opened. Programs that become daemons close all descriptors,
- * and the next file that they open gets the number. */
+/* True if the descriptor still refers to the segment's file. A program that daemonizes closes all
+ * descriptors, and the next file that it opens reuses the number. */
 static inline bool ours(const dsm_os_segment *segment, struct stat *info) {
   if (fstat(segment->handle, info) == 0 && identity(info) == segment->file) return true;
   errno = EBADF;

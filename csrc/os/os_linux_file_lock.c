@@ -15,7 +15,7 @@
 
 #define FIRST_BYTE (1ll << 48)
 
-/* Only a mapping knows its file. */
+/* Only a mapped segment records its file's identity. */
 static bool may_lock(const dsm_os_segment *segment) {
   struct stat info;
   return !segment->base || ours(segment, &info);

@@ -29,7 +29,7 @@ int dsm_os_pipe_reach(const dsm_os_process *process, int writer) {
   snprintf(path, sizeof path, "/proc/%u/fd/%d", process->pid, writer);
   int end = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
   struct stat found;
-  /* Its number may have gone to another process before we opened it, or the pipe's to a file. */
+  /* The pid may have been reused before the open, or the descriptor number reused for a file. */
   if (end < 0 ||
       (fstat(end, &found) == 0 && S_ISFIFO(found.st_mode) && dsm_os_process_alive(process)))
     return end;

@@ -23,7 +23,7 @@
 #ifndef SYS_pidfd_open
 #define SYS_pidfd_open 434
 #endif
-#define PROMPT_TURN_NS 100000u /* the shortest that the kernel grants */
+#define PROMPT_TURN_NS 100000u /* the shortest time slice that the kernel grants */
 
 #ifndef PIDFD_THREAD
 #define PIDFD_THREAD O_EXCL
@@ -61,7 +61,7 @@ static dsm_status read_stat(uint32_t pid, process_stat *out) {
   }
   if (length <= 0) return DSM_NOT_FOUND;
   text[length] = 0;
-  char *at = strrchr(text, ')'); /* the command's name may hold blanks and brackets */
+  char *at = strrchr(text, ')'); /* the command name may contain spaces and parentheses */
   if (!at || at[1] != ' ') return DSM_OS;
   out->state = at[2];
   for (int field = 3; field < 22 && at; field++) {
@@ -92,7 +92,7 @@ char dsm_os_process_state(const dsm_os_process *process) {
   return found ? stat.state : '?';
 }
 
-/* A zombie with threads is one whose first thread has ended before the others. */
+/* A zombie that still has threads is alive. Only its main thread has exited. */
 bool dsm_os_process_alive(const dsm_os_process *process) {
   process_stat stat;
   dsm_status status = process->pid ? read_stat(process->pid, &stat) : DSM_NOT_FOUND;
@@ -113,7 +113,7 @@ int dsm_os_pidfd_open(uint32_t pid) {
 int dsm_os_process_watch(const dsm_os_process *process) {
   int descriptor = dsm_os_pidfd_open(process->pid);
   if (descriptor < 0) return -1;
-  /* The pid may have been reused before the open: what we hold must be whom we meant. */
+  /* The pid may have been reused before the open, so verify the process's identity. */
   char state = dsm_os_process_state(process);
   if (state != '?') return descriptor;
   close(descriptor);
@@ -129,8 +129,8 @@ typedef struct schedule {
   uint64_t runtime_ns, deadline_ns, period_ns;
 } schedule;
 
-/* For a thread of the usual policy the run time is the length of its turns; who asks for a shorter
- * one than the running thread's may interrupt that. No privilege is needed. */
+/* Under the default policy, the run time is the time slice. A thread with a shorter slice than the
+ * running thread may preempt it. No privilege is needed. */
 void dsm_os_thread_prompt(void) {
   schedule own = {.size = sizeof own};
   if (syscall(SYS_sched_getattr, 0, &own, sizeof own, 0u) != 0 || own.policy != SCHED_OTHER) return;
@@ -155,7 +155,7 @@ int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
   char path[48];
   int descriptor = (int)syscall(SYS_pidfd_open, (pid_t)thread, (unsigned)PIDFD_THREAD);
   if (descriptor < 0) return -1;
-  /* As with processes: the number may be another's by now. */
+  /* As with processes, the id may have been reused. */
   snprintf(path, sizeof path, "/proc/%u/task/%u", process->pid, thread);
   if (access(path, F_OK) == 0 && dsm_os_process_state(process) != '?') return descriptor;
   close(descriptor);

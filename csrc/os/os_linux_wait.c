@@ -55,8 +55,8 @@ dsm_os_lock dsm_os_mutex_try(dsm_os_mutex_shm *mutex) {
   return outcome(pthread_mutex_trylock(as_mutex(mutex)));
 }
 
-/* ThreadSanitizer does not know pthread_mutex_clocklock, so that it would take every lock after a
- * wait for one that is not held; it knows the call with the adjustable clock. */
+/* ThreadSanitizer does not intercept pthread_mutex_clocklock, and would consider such locks not
+ * held. It does intercept the call that uses the realtime clock. */
 #ifdef DSM_COPY_ATOMIC
 #define WAIT_CLOCK CLOCK_REALTIME
 #define LOCK_UNTIL(mutex, until) pthread_mutex_timedlock(mutex, until)
@@ -83,8 +83,8 @@ void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex) {
   DSM_ASSERT(result == 0);
 }
 
-/* Since the kernel marks the locks of a thread before its number becomes free, the number of no
- * thread in a lock means damage. glibc's layout; with another library nothing is repaired. */
+/* The kernel marks a thread's locks before its id is freed, so a lock with a nonexistent holder is
+ * corrupt. This relies on glibc's layout. With another C library, nothing is repaired. */
 bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
 #ifdef __GLIBC__
   dsm_os_mutex_shm initial = {0};
@@ -94,7 +94,7 @@ bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
   if (dsm_os_mutex_init(&initial) != DSM_OK) return false;
   int kind = as_mutex(&initial)->__data.__kind;
   bool sound = real->__data.__kind == kind;
-  /* A mutex of another kind has no number in its word, but beside it. */
+  /* A mutex of another kind stores its holder's id next to the lock word. */
   uint32_t holder = sound ? seen & FUTEX_TID_MASK : (uint32_t)real->__data.__owner & FUTEX_TID_MASK;
   bool idle = sound ? seen == 0 || seen & FUTEX_OWNER_DIED : seen != 0;
   if (holder ? dsm_os_thread_exists(holder) : idle) return false;

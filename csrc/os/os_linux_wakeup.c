@@ -40,8 +40,7 @@ void dsm_os_wakeup_socket_wake(const uint64_t *numbers, unsigned count) {
   for (unsigned i = 0; i < count; i++) {
     struct sockaddr_un address;
     socklen_t length = address_of(numbers[i], &address);
-    /* A full queue means that wakes are waiting already; no such wakeup socket, that nobody is
-     * there. */
+    /* A full queue means that wake-ups are already pending. A missing socket means no listener. */
     (void)!sendto(out, "", 0, MSG_DONTWAIT | MSG_NOSIGNAL, (const struct sockaddr *)&address,
                   length);
   }

@@ -49,7 +49,7 @@ dsm_status dsm_anti_entropy_respond(const dsm_digest_tree *tree,
   return DSM_OK;
 }
 
-/* Opens one node that differs: its differing children are buckets, or nodes to ask about next. */
+/* Expands a differing node. Its differing children are buckets, or nodes to query next. */
 static void open_node(dsm_anti_entropy *exchange, uint32_t node, const uint64_t *theirs,
                       uint32_t *buckets, uint32_t *bucket_count) {
   const dsm_digest_tree *tree = exchange->tree;
@@ -72,7 +72,7 @@ dsm_status dsm_anti_entropy_receive(dsm_anti_entropy *exchange,
   *bucket_count = 0;
   if (query->count == 0 || answer->round != query->round) return DSM_OK;
   if (answer->count != query->count || answer->depth != query->depth) return DSM_USAGE;
-  /* The query took the deepest nodes first; opened in reverse, the deepest end up on top again. */
+  /* The query took the deepest nodes first. Expanding in reverse puts the deepest on top again. */
   for (uint32_t i = query->count; i-- > 0;)
     if (answer->differs >> i & 1)
       open_node(exchange, query->nodes[i], answer->children[i], buckets, bucket_count);

@@ -40,24 +40,25 @@ typedef struct dsm_anti_entropy {
   const dsm_digest_tree *tree;
   dsm_anti_entropy_query query;
   uint32_t pending_count;
-  uint32_t pending[DSM_ANTI_ENTROPY_PENDING_MAX]; /* deeper nodes nearer to the end */
+  uint32_t pending[DSM_ANTI_ENTROPY_PENDING_MAX]; /* deeper nodes are nearer to the end */
 } dsm_anti_entropy;
 
-/* Begins an exchange. Rounds count up from first_round, so that a new exchange with the same peer
- * does not take answers to an old one for its own. */
+/* Starts an exchange. Rounds count up from first_round, so that a new exchange with the same peer
+ * ignores answers to an old one. */
 void dsm_anti_entropy_start(dsm_anti_entropy *exchange, const dsm_digest_tree *tree,
                             uint64_t first_round);
 
-/* The query to send now, or again; NULL when the exchange is complete. */
+/* Returns the query to send or resend, or NULL when the exchange is complete. */
 const dsm_anti_entropy_query *dsm_anti_entropy_next(const dsm_anti_entropy *exchange);
 
-/* The other side. DSM_USAGE for a query that no tree of this depth can have sent. */
+/* Answers a query. Returns DSM_USAGE if the query is invalid for a tree of this depth. */
 dsm_status dsm_anti_entropy_respond(const dsm_digest_tree *tree,
                                     const dsm_anti_entropy_query *query,
                                     dsm_anti_entropy_answer *answer);
 
-/* Takes an answer; buckets that differ go to buckets (room for DSM_ANTI_ENTROPY_CHILDREN_MAX) and
- * their number to bucket_count. DSM_USAGE for an answer of the wrong shape to the current query. */
+/* Processes an answer. Writes the differing buckets to `buckets`, which must have space for
+ * DSM_ANTI_ENTROPY_CHILDREN_MAX, and their number to bucket_count. Returns DSM_USAGE if the
+ * answer's shape does not match the current query. */
 dsm_status dsm_anti_entropy_receive(dsm_anti_entropy *exchange,
                                     const dsm_anti_entropy_answer *answer, uint32_t *buckets,
                                     uint32_t *bucket_count);

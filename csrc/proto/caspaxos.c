@@ -1,11 +1,12 @@
-/* The proposer's side of a CASPaxos register. */
+/* Implements the proposer of a CASPaxos register: prepare, accept, retries and backoff. */
 #include "caspaxos.h"
 
 #include <string.h>
 
-/* Wait before the attempt-th retry: drawn from the seed, doubling up to 64 times the base. */
+/* The delay before retry number `attempt`. It is drawn from the seed, and its range doubles up to
+ * 64 times the base. */
 static uint64_t backoff_us(uint64_t base_us, uint64_t seed, uint32_t attempt) {
-  /* One step of Vigna's splitmix64, so that duelling proposers fall out of step. */
+  /* One step of Vigna's splitmix64, so that dueling proposers desynchronize. */
   uint64_t mixed = seed + (attempt + UINT64_C(1)) * UINT64_C(0x9e3779b97f4a7c15);
   mixed = (mixed ^ mixed >> 30) * UINT64_C(0xbf58476d1ce4e5b9);
   mixed = (mixed ^ mixed >> 27) * UINT64_C(0x94d049bb133111eb);
@@ -65,7 +66,8 @@ dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity
     prepare(reg, identity, now_us, outputs);
     return DSM_OK;
   }
-  /* The acceptors promised `next` as they took our last value, so that one is the highest. */
+  /* The acceptors promised `next` when they accepted the last value, so that value is the
+   * highest. */
   reg->stable = false;
   reg->round.highest = reg->round.ballot;
   reg->round.ballot = reg->round.next;
@@ -85,10 +87,10 @@ dsm_status dsm_register_change(dsm_register *reg, dsm_proposer_identity *identit
   return DSM_OK;
 }
 
-/* A quorum has promised. If this change was sent before, its fate is decided here. The highest
- * ballot is one of ours: it is the change itself, carry it on. Lower than ours: no acceptor of this
- * quorum took ours and none ever will, so the change starts afresh. Anything else may or may not
- * build on ours. */
+/* A quorum has promised. If this change was sent before, the highest accepted ballot shows its
+ * outcome. If that ballot is one of this change's, the change continues. If it is lower, no
+ * acceptor of this quorum accepted the change or ever will, so it restarts. Any other ballot may or
+ * may not build on the change. */
 static void promised(dsm_register *reg, dsm_proposer_identity *identity, uint64_t now_us,
                      dsm_paxos_outputs *outputs) {
   dsm_ballot highest = reg->round.highest;

@@ -29,19 +29,19 @@ typedef struct dsm_register {
   uint64_t deadline_us;
   uint32_t attempt;
   bool busy;       /* a change is running */
-  bool repeatable; /* the running change may be applied twice without harm */
-  bool waiting;    /* for dsm_register_change */
-  bool stable;     /* the last change carried a promise: the next one needs one round only */
+  bool repeatable; /* the running change is idempotent */
+  bool waiting;    /* waiting for dsm_register_change */
+  bool stable;     /* the last change carried a promise, so the next needs only one round */
 } dsm_register;
 
-/* `nodes`: the acceptors. */
+/* `nodes` is the set of acceptors. */
 void dsm_register_init(dsm_register *reg, uint64_t nodes, const dsm_paxos_options *options);
-/* `repeatable`: a read, or a function that checks what it changes. It is computed anew instead of
- * ending as unknown when somebody else's change came between. */
+/* Set `repeatable` for a read, or for a function that checks the value that it changes. If another
+ * proposer's change intervenes, such a change is recomputed instead of ending as unknown. */
 dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity, bool repeatable,
                               uint64_t now_us, uint64_t deadline_us, dsm_paxos_outputs *outputs);
-/* The changed value, or the same: for a read, and for a function that refuses, since only so is the
- * value that it refused known to be current. */
+/* Supplies the new value. A read or a function that declines to change must pass the unchanged
+ * value, because only its acceptance proves that the value was current. */
 dsm_status dsm_register_change(dsm_register *reg, dsm_proposer_identity *identity,
                                const dsm_paxos_value *value, uint64_t now_us,
                                dsm_paxos_outputs *outputs);

@@ -17,9 +17,9 @@
 #include "../base/status.h"
 
 typedef struct dsm_conflict_version {
-  uint64_t stamp; /* of a hybrid clock */
+  uint64_t stamp; /* a hybrid clock timestamp */
   uint64_t checksum;
-  uint64_t handle; /* the caller's own; neither compared nor read */
+  uint64_t handle; /* for the caller's use; never compared or read */
   uint32_t node;
 } dsm_conflict_version;
 
@@ -29,19 +29,18 @@ typedef enum dsm_conflict_policy {
   DSM_CONFLICT_CUSTOM,
 } dsm_conflict_policy;
 
-/* Index of the winner among count ascending, distinct versions. */
+/* Returns the index of the winner among `count` distinct versions in ascending order. */
 typedef size_t dsm_conflict_resolver(const dsm_conflict_version *versions, size_t count,
                                      void *context);
 
-/* Below, at or above 0 as left lies to right in the total order. */
+/* Returns a negative, zero or positive number if `left` is before, equal to or after `right`. */
 int dsm_conflict_compare(const dsm_conflict_version *left, const dsm_conflict_version *right);
 
 /* Sorts the versions, drops repeated ones and returns how many are left. */
 size_t dsm_conflict_order(dsm_conflict_version *versions, size_t count);
 
-/* Orders the versions as above and names the winner. resolver and context are read for
- * DSM_CONFLICT_CUSTOM alone. DSM_USAGE without versions, or when the resolver names none of them.
- */
+/* Orders the versions as above and selects the winner. `resolver` and `context` are used only for
+ * DSM_CONFLICT_CUSTOM. Returns DSM_USAGE if there are no versions or the resolver selects none. */
 dsm_status dsm_conflict_resolve(dsm_conflict_policy policy, dsm_conflict_version *versions,
                                 size_t count, dsm_conflict_resolver *resolver, void *context,
                                 dsm_conflict_version *winner);

@@ -25,14 +25,14 @@ enum { DSM_DIGEST_CHILDREN = 16, DSM_DIGEST_CHILD_BITS = 4, DSM_DIGEST_DEPTH_MAX
 
 typedef struct dsm_digest_tree {
   uint64_t *digests;
-  uint32_t depth; /* levels below the root: 16 to the power of depth buckets */
+  uint32_t depth; /* levels below the root; there are 16^depth buckets */
   uint32_t leaf_base;
 } dsm_digest_tree;
 
 /* Words that a tree of this depth needs. */
 size_t dsm_digest_tree_words(uint32_t depth);
 
-/* A tree of nothing. DSM_USAGE unless depth is 1 to DSM_DIGEST_DEPTH_MAX. */
+/* Initializes an empty tree. Returns DSM_USAGE unless depth is 1 to DSM_DIGEST_DEPTH_MAX. */
 dsm_status dsm_digest_tree_init(dsm_digest_tree *tree, uint64_t *words, uint32_t depth);
 
 /* Whether every node is the sum of its children. */
@@ -41,7 +41,8 @@ bool dsm_digest_tree_valid(const dsm_digest_tree *tree);
 void dsm_digest_tree_add(dsm_digest_tree *tree, uint64_t key_hash, uint64_t item);
 void dsm_digest_tree_remove(dsm_digest_tree *tree, uint64_t key_hash, uint64_t item);
 
-/* The digest of one version of one key; all that sets versions and keys apart enters it. */
+/* The digest of one version of one key. It covers every field that distinguishes versions or
+ * keys. */
 static inline uint64_t dsm_digest_item(uint64_t key_hash, uint64_t key_check,
                                        const dsm_conflict_version *version) {
   uint64_t words[5] = {key_hash, key_check, version->stamp, version->checksum, version->node};

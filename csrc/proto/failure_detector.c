@@ -1,4 +1,4 @@
-/* Missed beats, phi accrual and the observer's own health. */
+/* Implements missed-heartbeat detection, phi accrual and the observer's local health. */
 #include "failure_detector.h"
 
 #include <math.h>
@@ -64,7 +64,7 @@ double dsm_phi_window_mean(const dsm_phi_window *window) {
 
 double dsm_phi_window_variance(const dsm_phi_window *window) {
   if (window->count == 0) return 0.0;
-  /* n·Σx² - (Σx)² in integers: no cancellation, however regular the beats are. */
+  /* n·Σx² - (Σx)² in integers, which avoids cancellation when the intervals are very regular. */
   unsigned __int128 spread =
       window->sum_of_squares * window->count - (unsigned __int128)window->sum * window->sum;
   return (double)spread / window->count / window->count;
@@ -101,13 +101,13 @@ bool dsm_detector_heartbeat(dsm_detector *detector, uint64_t incarnation, uint64
   if (incarnation < detector->incarnation) return false;
   bool was_alive = detector->state == DSM_PEER_ALIVE;
   if (incarnation > detector->incarnation) {
-    /* The options were valid once, so the new life's detector cannot be refused. */
+    /* The options were validated before, so this cannot fail for the new incarnation. */
     dsm_detector_options options = detector->options;
     (void)dsm_detector_init(detector, incarnation, &options, now_us);
     return !was_alive;
   }
   if (detector->state == DSM_PEER_DEAD) return false;
-  /* The silence that raised a suspicion is an outlier, not a sample. */
+  /* An interval that raised a suspicion is an outlier and is not sampled. */
   if (detector->options.accrual && was_alive && now_us > detector->last_heartbeat_us)
     dsm_phi_window_add(&detector->window, now_us - detector->last_heartbeat_us);
   if (now_us > detector->last_heartbeat_us) detector->last_heartbeat_us = now_us;
@@ -143,7 +143,7 @@ bool dsm_detector_check(dsm_detector *detector, const dsm_local_health *health, 
   dsm_peer_state before = detector->state;
   if (before == DSM_PEER_ALIVE && suspicious) detector->state = DSM_PEER_SUSPECTED;
   if (before == DSM_PEER_SUSPECTED && hopeless) detector->state = DSM_PEER_DEAD;
-  /* Health that improved, or silence that was forgiven, is a reason to take a suspicion back. */
+  /* Improved health or a forgiven stall can clear a suspicion. */
   if (before == DSM_PEER_SUSPECTED && !suspicious) detector->state = DSM_PEER_ALIVE;
   return detector->state != before;
 }

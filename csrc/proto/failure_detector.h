@@ -22,7 +22,7 @@
 
 enum { DSM_PHI_SAMPLES_MAX = 256 };
 
-/* Lifeguard section IV.A: 0 is healthy; every time-out is stretched by score + 1. */
+/* Lifeguard section IV.A. A score of 0 is healthy. Every timeout is multiplied by score + 1. */
 typedef struct dsm_local_health {
   uint32_t score, score_max;
 } dsm_local_health;
@@ -31,8 +31,7 @@ void dsm_local_health_init(dsm_local_health *health, uint32_t score_max);
 void dsm_local_health_note(dsm_local_health *health, int32_t delta);
 uint64_t dsm_local_health_stretch_us(const dsm_local_health *health, uint64_t timeout_us);
 
-/* The observer watches its own clock: a tick that comes late shows that it was starved, or stopped.
- */
+/* An observer monitors its own ticks. A late tick shows that it was starved of CPU or stopped. */
 typedef struct dsm_observer {
   dsm_local_health health;
   uint64_t period_us, last_tick_us;
@@ -40,11 +39,12 @@ typedef struct dsm_observer {
 
 void dsm_observer_init(dsm_observer *observer, uint64_t period_us, uint32_t score_max,
                        uint64_t now_us);
-/* Returns how long this process itself was away: to be forgiven to every peer. A tick more than one
- * period late worsens the health by one, one in time improves it by one. */
+/* Returns how long this process was stalled. Pass that time to dsm_detector_forgive for every peer.
+ * A tick more than one period late worsens the health by one, and a punctual tick improves it by
+ * one. */
 uint64_t dsm_observer_tick(dsm_observer *observer, uint64_t now_us);
 
-/* The last intervals between beats, with exact sums, so that they cannot drift. */
+/* The most recent heartbeat intervals. The sums are exact, so they cannot drift. */
 typedef struct dsm_phi_window {
   unsigned __int128 sum_of_squares;
   uint64_t sum;
@@ -56,21 +56,21 @@ dsm_status dsm_phi_window_init(dsm_phi_window *window, uint32_t capacity);
 void dsm_phi_window_add(dsm_phi_window *window, uint64_t interval_us);
 double dsm_phi_window_mean(const dsm_phi_window *window);
 double dsm_phi_window_variance(const dsm_phi_window *window);
-/* -log10 of the chance that a beat still comes after `elapsed`, for normally distributed intervals;
- * the tail by the logistic approximation of Bowling et al. (2009). Never infinite, never NaN for
- * deviation > 0. */
+/* Returns -log10 of the probability that a heartbeat still arrives after `elapsed`, assuming
+ * normally distributed intervals. The tail uses the logistic approximation of Bowling et al.
+ * (2009). The result is finite if deviation > 0. */
 double dsm_phi(double elapsed, double mean, double deviation);
 
 typedef enum dsm_peer_state { DSM_PEER_ALIVE, DSM_PEER_SUSPECTED, DSM_PEER_DEAD } dsm_peer_state;
 
 typedef struct dsm_detector_options {
-  uint64_t interval_us; /* expected between beats */
-  /* Missed beats. */
+  uint64_t interval_us; /* expected time between heartbeats */
+  /* Thresholds in missed heartbeats. */
   uint32_t missed_suspected, missed_dead;
-  /* Phi accrual, when `accrual`. */
+  /* Phi thresholds, used if `accrual` is set. */
   double phi_suspected, phi_dead;
-  uint64_t deviation_min_us; /* against a window so regular that any jitter looks like death */
-  uint64_t pause_us;         /* silence beyond the mean that is acceptable */
+  uint64_t deviation_min_us; /* prevents false alarms when the intervals are very regular */
+  uint64_t pause_us;         /* acceptable delay beyond the mean interval */
   uint32_t samples;
   bool accrual;
 } dsm_detector_options;
@@ -83,7 +83,7 @@ typedef struct dsm_detector {
   dsm_peer_state state;
 } dsm_detector;
 
-/* Counts `now_us` as the first beat, with intervals guessed at interval ± a quarter of it. */
+/* Treats `now_us` as the first heartbeat, and assumes intervals of interval_us ± 25%. */
 dsm_status dsm_detector_init(dsm_detector *detector, uint64_t incarnation,
                              const dsm_detector_options *options, uint64_t now_us);
 /* Returns true when the state changed. */

@@ -23,12 +23,12 @@
 enum {
   DSM_HASH_RING_VIRTUAL_NODES = 160,   /* default number of points per unit of weight */
   DSM_HASH_RING_WEIGHT_ONE = 1000,     /* weights are in thousandths */
-  DSM_HASH_RING_POINTS_MAX = 20000000, /* of all members together */
+  DSM_HASH_RING_POINTS_MAX = 20000000, /* total for all members */
   DSM_HASH_RING_KIND_INTEGER = 3,      /* the key kind of node ids and stripe numbers */
 };
 
 typedef struct dsm_hash_ring_member {
-  uint64_t position; /* of the member's name */
+  uint64_t position; /* position of the member's name */
   uint32_t points;   /* 0: the member is not on the ring */
 } dsm_hash_ring_member;
 

@@ -67,9 +67,9 @@ typedef enum dsm_logged_record_kind {
 
 typedef struct dsm_logged_record {
   uint64_t transaction;
-  uint64_t participants; /* COMMIT: who must acknowledge */
+  uint64_t participants; /* COMMIT: the nodes that must acknowledge */
   uint32_t kind;
-  uint32_t coordinator; /* PREPARED: whom to ask after a crash */
+  uint32_t coordinator; /* PREPARED: the node to ask after a crash */
   bool forced;
 } dsm_logged_record;
 
@@ -78,11 +78,11 @@ typedef struct dsm_logged_outputs {
   dsm_logged_message once_durable[DSM_TWO_PHASE_NODES_MAX];
   dsm_logged_record records[DSM_TWO_PHASE_RECORDS_MAX];
   uint32_t now_count, once_durable_count, record_count;
-  dsm_logged_outcome outcome; /* what became of the transaction, told once per side */
-  bool outcome_once_durable;  /* the outcome, too, may only be told once durable */
+  dsm_logged_outcome outcome; /* the transaction's outcome, reported once per side */
+  bool outcome_once_durable;  /* report the outcome only after the records are durable */
   bool vote_wanted;           /* participant: answer with dsm_logged_participant_vote */
-  /* Non-blocking mode: compare-and-swap the decision word to this, and feed what it then holds to
-   * the side's `_decided`. */
+  /* Non-blocking mode: compare-and-swap the decision word to this value, and pass the word's
+   * resulting value to this side's `_decided` function. */
   dsm_logged_outcome decide;
 } dsm_logged_outputs;
 
@@ -90,7 +90,7 @@ typedef struct dsm_logged_options {
   uint64_t vote_timeout_us;    /* coordinator: abort when a vote is missing this long */
   uint64_t work_timeout_us;    /* participant: abort when PREPARE is missing this long */
   uint64_t resend_us;          /* coordinator: repeat PREPARE and COMMIT */
-  uint64_t inquire_timeout_us; /* prepared participant: ask, or decide, after this silence */
+  uint64_t inquire_timeout_us; /* prepared participant: inquire or decide after this long */
   bool non_blocking;
 } dsm_logged_options;
 
@@ -118,7 +118,7 @@ dsm_status dsm_logged_coordinator_init(dsm_logged_coordinator *coordinator, uint
                                        const dsm_logged_options *options);
 dsm_status dsm_logged_coordinator_begin(dsm_logged_coordinator *coordinator, uint64_t now_us,
                                         dsm_logged_outputs *outputs);
-/* The application gives up; refused with DSM_RETRY once the votes are complete. */
+/* Aborts at the application's request. Returns DSM_RETRY once all votes have arrived. */
 dsm_status dsm_logged_coordinator_abort(dsm_logged_coordinator *coordinator,
                                         dsm_logged_outputs *outputs);
 dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
@@ -129,14 +129,14 @@ void dsm_logged_coordinator_tick(dsm_logged_coordinator *coordinator, uint64_t n
 dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator,
                                           dsm_logged_outcome held, uint64_t now_us,
                                           dsm_logged_outputs *outputs);
-/* After a restart: feed the transaction's COMMIT and END records in log order to an initialised
- * coordinator, then tick it. A transaction without a COMMIT record needs no coordinator.
- * DSM_CORRUPT: a record that no coordinator writes. */
+/* After a restart, pass the transaction's COMMIT and END records in log order to an initialized
+ * coordinator, then tick it. A transaction without a COMMIT record needs no coordinator. Returns
+ * DSM_CORRUPT for a record that a coordinator never writes. */
 dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
                                           const dsm_logged_record *record);
-/* The answer of a node that has no record of the transaction: true when one is due. `held` is
- * DSM_OUTCOME_ABORTED (presumed abort); in the non-blocking mode, where the COMMIT record may be
- * lost after the decision, it is what the decision word holds. */
+/* Builds the answer of a node that has no record of the transaction, and returns true if one is
+ * due. `held` is DSM_OUTCOME_ABORTED (presumed abort). In non-blocking mode it is the value of the
+ * decision word, because the COMMIT record may be lost after the decision. */
 bool dsm_logged_coordinator_presume(const dsm_logged_message *message, dsm_logged_outcome held,
                                     dsm_logged_message *answer);
 
@@ -152,7 +152,7 @@ typedef enum dsm_logged_participant_state {
 typedef struct dsm_logged_participant {
   dsm_logged_options options;
   uint64_t transaction;
-  uint64_t deadline_us; /* WORKING, ASKED: give up; PREPARED: inquire or decide */
+  uint64_t deadline_us; /* WORKING, ASKED: abort; PREPARED: inquire or decide */
   uint32_t node, coordinator;
   dsm_logged_participant_state state;
 } dsm_logged_participant;
@@ -160,7 +160,7 @@ typedef struct dsm_logged_participant {
 dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction,
                                        uint32_t node, uint32_t coordinator,
                                        const dsm_logged_options *options, uint64_t now_us);
-/* DSM_CORRUPT: a COMMIT for what this side never prepared; the state does not change. */
+/* Returns DSM_CORRUPT, without changing state, for a COMMIT of an unprepared transaction. */
 dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
                                           const dsm_logged_message *message, uint64_t now_us,
                                           dsm_logged_outputs *outputs);

@@ -126,7 +126,7 @@ static void receive_vote(dsm_logged_coordinator *coordinator, const dsm_logged_m
   uint64_t voter = UINT64_C(1) << message->from;
   if (coordinator->state == DSM_COORDINATOR_DONE && coordinator->outcome == DSM_OUTCOME_ABORTED &&
       message->vote == DSM_VOTE_YES) {
-    /* A yes that crossed our ABORT, or came after it was lost. */
+    /* This yes crossed the ABORT, or arrived after the ABORT was lost. */
     send_to_all(coordinator, voter, DSM_TWO_PHASE_ABORT, outputs->now, &outputs->now_count);
     return;
   }
@@ -167,7 +167,7 @@ dsm_status dsm_logged_coordinator_receive(dsm_logged_coordinator *coordinator,
   if (message->from >= DSM_TWO_PHASE_NODES_MAX) return DSM_USAGE;
   if (message->transaction != coordinator->transaction) return DSM_USAGE;
   uint64_t sender = UINT64_C(1) << message->from;
-  /* After a recovery those that only read are no longer known; they need no answer either. */
+  /* After a recovery, read-only participants are no longer known. They need no answer. */
   if ((sender & coordinator->participants) == 0) return DSM_OK;
   switch (message->kind) {
   case DSM_TWO_PHASE_VOTE:
@@ -218,7 +218,7 @@ dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
   if (record->transaction != coordinator->transaction) return DSM_USAGE;
   switch (record->kind) {
   case DSM_RECORD_COMMIT:
-    /* With nobody to acknowledge no record is written, and none could end it. */
+    /* A record without participants is never written, and could never be ended. */
     if (record->participants == 0) return DSM_CORRUPT;
     coordinator->outcome = DSM_OUTCOME_COMMITTED;
     coordinator->participants = record->participants;

@@ -28,11 +28,11 @@ static inline dsm_logged_outcome dsm_logged_decision_read(const dsm_atomic_u64 *
                                                           uint64_t transaction) {
   uint64_t held = dsm_load_acquire_u64(word);
   if (held >> 2 != transaction) return DSM_OUTCOME_ABORTED;
-  /* Bits that no one writes are damage; refusing to commit on them is the safe reading. */
+  /* An invalid outcome means corruption, and aborting is the safe interpretation. */
   return (held & 3) <= DSM_OUTCOME_ABORTED ? (dsm_logged_outcome)(held & 3) : DSM_OUTCOME_ABORTED;
 }
 
-/* Returns what the word holds afterwards, which need not be what was wanted. */
+/* Returns the word's resulting outcome, which may differ from `wanted`. */
 static inline dsm_logged_outcome
 dsm_logged_decision_decide(dsm_atomic_u64 *word, uint64_t transaction, dsm_logged_outcome wanted) {
   uint64_t expected = transaction << 2;

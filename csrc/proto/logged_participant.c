@@ -28,7 +28,7 @@ static void say_once_durable(const dsm_logged_participant *participant, uint32_t
 static void finish(dsm_logged_participant *participant, dsm_logged_participant_state state,
                    dsm_logged_outputs *outputs) {
   bool committed = state == DSM_PARTICIPANT_COMMITTED;
-  /* What never prepared left no record, and presumed abort needs none. */
+  /* A participant that never prepared has no record, and presumed abort needs none. */
   if (participant->state == DSM_PARTICIPANT_PREPARED)
     dsm__logged_log(outputs, participant->transaction,
                     committed ? DSM_RECORD_COMMITTED : DSM_RECORD_ABORTED, participant->coordinator,
@@ -83,8 +83,8 @@ static dsm_status receive_commit(dsm_logged_participant *participant, dsm_logged
   return DSM_OK;
 }
 
-/* An ABORT that meets a committed participant answers an inquiry that it overtook: the coordinator
- * has forgotten the transaction because this very participant acknowledged it. */
+/* An ABORT that reaches a committed participant answers a stale inquiry. The coordinator has
+ * forgotten the transaction because this participant acknowledged it. */
 static void receive_abort(dsm_logged_participant *participant, dsm_logged_outputs *outputs) {
   if (participant->state == DSM_PARTICIPANT_WORKING ||
       participant->state == DSM_PARTICIPANT_ASKED || participant->state == DSM_PARTICIPANT_PREPARED)

@@ -78,7 +78,7 @@ static void put(dsm_membership *membership, const dsm_member_update *update, uin
   report_change(member, update->node, update->accuser, outputs);
 }
 
-/* A further accuser of a standing suspicion shortens it, and is worth telling. */
+/* An additional accuser shortens a suspicion, so the update is gossiped again. */
 static void confirm(dsm_membership *membership, const dsm_member_update *update) {
   dsm_member *member = &membership->members[update->node];
   if (member->confirmer_count > membership->options.confirmations) return;
@@ -88,8 +88,9 @@ static void confirm(dsm_membership *membership, const dsm_member_update *update)
   member->transmits = 0;
 }
 
-/* SWIM section 4.2: an accused member outbids the accusation; Lifeguard: being accused is a sign
- * that this node itself is slow. A member that left does not come back in the same life. */
+/* An accused member refutes with a higher incarnation (SWIM section 4.2). An accusation also
+ * suggests that this node is slow (Lifeguard). A member that has left cannot return with the same
+ * incarnation. */
 static void refute(dsm_membership *membership, const dsm_member_update *update, uint64_t now_us,
                    dsm_membership_outputs *outputs) {
   const dsm_member *self = &membership->members[membership->node];
@@ -126,7 +127,7 @@ dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64
   if (member->state != DSM_MEMBER_UNKNOWN) return DSM_USAGE;
   member->state = DSM_MEMBER_ALIVE;
   member->incarnation = incarnation;
-  member->transmits = UINT32_MAX / 2; /* above every limit, and rotation may still count on */
+  member->transmits = UINT32_MAX / 2; /* above every limit, with headroom for further increments */
   count_member(membership, DSM_MEMBER_ALIVE, 1);
   return DSM_OK;
 }
@@ -152,7 +153,7 @@ static bool carried(const dsm_membership_message *message, uint32_t node) {
   return false;
 }
 
-/* A suspicion is passed on under its latest accuser, so that each confirmation travels. */
+/* A suspicion is gossiped with its latest accuser, so that each confirmation spreads. */
 static void carry(dsm_membership *membership, uint32_t node, dsm_membership_message *message) {
   const dsm_member *member = &membership->members[node];
   if (member->state == DSM_MEMBER_UNKNOWN || carried(message, node)) return;
@@ -163,7 +164,7 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
   membership->members[node].transmits++;
 }
 
-/* One pass over the table, which keeps the best few by insertion. */
+/* Selects the least transmitted updates in one pass, by insertion into a short list. */
 static void carry_least_sent(dsm_membership *membership, dsm_membership_message *message) {
   uint32_t limit = transmit_limit(membership), count = 0;
   uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->update_count;
@@ -182,9 +183,9 @@ static void carry_least_sent(dsm_membership *membership, dsm_membership_message 
   for (uint32_t i = 0; i < count; i++) carry(membership, best[i], message);
 }
 
-/* A message carries first what its target must know to defend itself, then the news told least
- * often, and in the room that is left the whole table in rotation: so lost gossip is made good, and
- * whoever joins learns of those who are long known. */
+/* A message first carries what its target needs to refute a claim, and then the least transmitted
+ * updates. The remaining space rotates through the whole table. That makes up for lost gossip, and
+ * lets a new node learn of long-standing members. */
 void dsm__membership_compose(dsm_membership *membership, uint32_t kind, uint32_t to,
                              uint64_t sequence, uint32_t about, dsm_membership_outputs *outputs) {
   DSM_ASSERT(outputs->message_count < DSM_MEMBERSHIP_MESSAGES_MAX);

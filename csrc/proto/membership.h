@@ -37,7 +37,7 @@ typedef enum dsm_member_state {
 typedef struct dsm_member_update {
   uint64_t incarnation;
   uint32_t node;
-  uint32_t accuser; /* SUSPECT: who says so */
+  uint32_t accuser; /* SUSPECT: the member that raised the suspicion */
   uint32_t state;
 } dsm_member_update;
 
@@ -51,14 +51,14 @@ typedef struct dsm_membership_message {
   uint64_t sequence;
   uint32_t kind;
   uint32_t from, to;
-  uint32_t about; /* PING_REQ: whom to ping; ACK: who is alive */
+  uint32_t about; /* PING_REQ: the member to ping; ACK: the member that is alive */
   uint32_t update_count;
   dsm_member_update updates[DSM_MEMBERSHIP_UPDATES_MAX];
 } dsm_membership_message;
 
 typedef struct dsm_membership_outputs {
   dsm_membership_message messages[DSM_MEMBERSHIP_MESSAGES_MAX];
-  dsm_member_update changes[DSM_MEMBERSHIP_CHANGES_MAX]; /* of the table, in order */
+  dsm_member_update changes[DSM_MEMBERSHIP_CHANGES_MAX]; /* changes of the table, in order */
   uint32_t message_count, change_count;
 } dsm_membership_outputs;
 
@@ -67,7 +67,7 @@ typedef struct dsm_member {
   uint64_t suspect_since_us;
   uint32_t confirmers[DSM_MEMBERSHIP_CONFIRMERS_MAX]; /* SUSPECT: the first is the accuser */
   uint32_t confirmer_count;
-  uint32_t transmits; /* how many messages have carried this news */
+  uint32_t transmits; /* number of messages that have carried this update */
   dsm_member_state state;
 } dsm_member;
 
@@ -75,11 +75,12 @@ typedef struct dsm_membership_options {
   uint64_t probe_interval_us, probe_timeout_us;
   uint64_t suspicion_min_us, suspicion_max_us;
   uint64_t seed;
-  uint32_t confirmations; /* that bring the suspicion time-out down to its minimum; a cluster too
-                           * small to give them has the minimum at once */
-  uint32_t indirect;      /* members asked to ping in our stead */
-  uint32_t retell;        /* each news is told retell × ceil(log10(members + 1)) times */
-  uint32_t dead_every;    /* every so many probes go to a dead member: how partitions heal */
+  /* Confirmations that reduce the suspicion timeout to its minimum. A cluster that is too small to
+   * provide them uses the minimum immediately. */
+  uint32_t confirmations;
+  uint32_t indirect;   /* members asked to ping on this node's behalf */
+  uint32_t retell;     /* each update is sent retell × ceil(log10(members + 1)) times */
+  uint32_t dead_every; /* every n-th probe goes to a dead member, so that partitions heal */
   uint32_t health_max;
 } dsm_membership_options;
 
@@ -90,39 +91,39 @@ typedef struct dsm_membership_relay {
 
 typedef struct dsm_membership {
   dsm_membership_options options;
-  dsm_member *members; /* one per node number, the caller's */
+  dsm_member *members; /* one per node number; owned by the caller */
   dsm_local_health health;
   dsm_membership_relay relays[DSM_MEMBERSHIP_RELAYS_MAX];
   uint64_t random;
   uint64_t sequence;
   uint64_t probe_sequence, probe_timeout_at_us, probe_end_us;
   uint32_t capacity, node;
-  uint32_t alive_count, suspect_count; /* of members other than this node */
+  uint32_t alive_count, suspect_count; /* excluding this node */
   uint32_t probes, next_relay, next_filler;
   uint32_t order_start, order_stride, order_done; /* a round of probing is start + i·stride */
   uint32_t probed; /* the member being probed; `capacity` when none */
-  bool asked;      /* the indirect probes are out */
+  bool asked;      /* the indirect probes have been sent */
 } dsm_membership;
 
-/* Lifeguard section IV.B: from max down to min, by the logarithm of independent confirmations;
- * rounded down to whole milliseconds. */
+/* Lifeguard section IV.B. The timeout falls from max to min with the logarithm of the independent
+ * confirmations. It is rounded down to whole milliseconds. */
 uint64_t dsm_suspicion_timeout_us(uint32_t confirmations, uint32_t expected, uint64_t min_us,
                                   uint64_t max_us);
 
 dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, uint32_t capacity,
                                uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us);
-/* Takes `update` as heard from outside: how a node learns of its first members. */
+/* Applies an update from an external source. A node learns of its first members this way. */
 dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
                                uint64_t now_us, dsm_membership_outputs *outputs);
-/* Takes a member as alive from a list that everybody has, so that nobody is told of it: how many
- * nodes start at once. DSM_USAGE for this node itself and for one that is known already. */
+/* Adds a live member without gossip, from a list that all nodes share. Use it to start many nodes
+ * at once. Returns DSM_USAGE for this node itself or for a known member. */
 dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64_t incarnation);
 dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membership_message *message,
                                   uint64_t now_us, dsm_membership_outputs *outputs);
 void dsm_membership_tick(dsm_membership *membership, uint64_t now_us,
                          dsm_membership_outputs *outputs);
-/* Tells `indirect` members at once that this node leaves. */
+/* Immediately notifies `indirect` members that this node is leaving. */
 void dsm_membership_leave(dsm_membership *membership, dsm_membership_outputs *outputs);
 void dsm_membership_outputs_clear(dsm_membership_outputs *outputs);
 

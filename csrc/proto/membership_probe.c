@@ -28,8 +28,8 @@ static bool may_probe(const dsm_membership *membership, uint32_t node) {
   return node != membership->node && (state == DSM_MEMBER_ALIVE || state == DSM_MEMBER_SUSPECT);
 }
 
-/* SWIM section 4.3: every member once per round, in an order that nobody can foresee. A stride
- * without a common divisor with the capacity visits every number, so no list has to be kept. */
+/* SWIM section 4.3: probes every member once per round, in random order. A stride that is coprime
+ * to the capacity visits every number, so no list is needed. */
 static uint32_t next_in_order(dsm_membership *membership) {
   for (uint32_t tries = 0; tries < 2 * membership->capacity; tries++) {
     if (membership->order_done == membership->capacity) {
@@ -111,7 +111,7 @@ static void bury(dsm_membership *membership, uint64_t now_us, dsm_membership_out
     const dsm_member *member = &membership->members[node];
     if (node == membership->node || member->state != DSM_MEMBER_SUSPECT) continue;
     left--;
-    /* Two places stay free for what the probe of this tick may change; the rest is buried next. */
+    /* Leave two entries for this tick's probe. Remaining suspects are handled at the next tick. */
     if (outputs->change_count + 2 >= DSM_MEMBERSHIP_CHANGES_MAX) return;
     uint64_t timeout_us =
         dsm_suspicion_timeout_us(member->confirmer_count - 1, expected, options->suspicion_min_us,
@@ -166,7 +166,7 @@ dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membersh
     return DSM_OK;
   case DSM_MEMBERSHIP_PING_REQ:
     if (message->about == membership->node) return DSM_USAGE;
-    /* The oldest relay gives way: its origin has long stopped waiting. */
+    /* Overwrite the oldest relay, whose origin has long stopped waiting. */
     membership->relays[membership->next_relay] =
         (dsm_membership_relay){++membership->sequence, message->sequence, message->from};
     membership->next_relay = (membership->next_relay + 1) % DSM_MEMBERSHIP_RELAYS_MAX;

@@ -1,4 +1,4 @@
-/* Ballots, the acceptor, and the proposer's side of one round. */
+/* Implements ballots, the Paxos acceptor, and the proposer's side of one round. */
 #include "paxos.h"
 #include "../base/check.h"
 #include "quorum.h"
@@ -42,7 +42,7 @@ static dsm_paxos_message *say(dsm_paxos_message *list, uint32_t *count, uint32_t
   return message;
 }
 
-/* A refusal promises nothing, so it need not wait for the disk. */
+/* A refusal promises nothing, so it is sent without waiting for durability. */
 static void refuse(const dsm_acceptor *acceptor, uint32_t node, const dsm_paxos_message *message,
                    dsm_paxos_outputs *outputs) {
   dsm_paxos_message *answer =
@@ -76,8 +76,7 @@ static void receive_prepare(dsm_acceptor *acceptor, uint32_t node, const dsm_pax
 
 static void receive_accept(dsm_acceptor *acceptor, uint32_t node, const dsm_paxos_message *message,
                            dsm_paxos_outputs *outputs) {
-  /* A repeated ACCEPT is answered even when a later promise stands: that it was accepted stays
-   * true. */
+  /* A repeated ACCEPT is answered even after a later promise, because it was in fact accepted. */
   bool repeated = dsm_ballot_compare(message->ballot, acceptor->accepted) == 0;
   if (!repeated) {
     if (dsm_ballot_compare(message->ballot, acceptor->promised) < 0) {
@@ -186,7 +185,7 @@ bool dsm__round_receive(dsm_round *round, dsm_proposer_identity *identity,
   if (message->from >= DSM_PAXOS_NODES_MAX || message->value.size > DSM_PAXOS_VALUE_BYTES_MAX)
     return false;
   uint64_t sender = UINT64_C(1) << message->from;
-  /* Whatever is refused for, the next ballot must be above it. */
+  /* The next ballot must exceed the promise that caused any refusal. */
   if (message->kind == DSM_PAXOS_REFUSE && message->accepted.counter > identity->counter)
     identity->counter = message->accepted.counter;
   if (dsm_ballot_compare(message->ballot, round->ballot) != 0 || !(sender & round->nodes))

@@ -34,7 +34,7 @@ typedef struct dsm_ballot {
 
 int dsm_ballot_compare(dsm_ballot left, dsm_ballot right);
 
-/* `present` false is the empty value, of a register that was never written. */
+/* If `present` is false, this is the empty value of a register that was never written. */
 typedef struct dsm_paxos_value {
   uint32_t size;
   bool present;
@@ -49,14 +49,14 @@ typedef enum dsm_paxos_kind {
   DSM_PAXOS_ACCEPT,
   DSM_PAXOS_ACCEPTED,
   DSM_PAXOS_REFUSE,
-  DSM_PAXOS_CHOSEN, /* between members: the core neither sends nor takes it */
+  DSM_PAXOS_CHOSEN, /* used between members; the core neither sends nor receives it */
 } dsm_paxos_kind;
 
 typedef struct dsm_paxos_message {
   uint64_t to;
-  dsm_ballot ballot;   /* the round that this belongs to */
-  dsm_ballot accepted; /* PROMISE: of the value; REFUSE: the promise that stands in the way */
-  dsm_ballot next;     /* ACCEPT, ACCEPTED: the ballot promised along with it */
+  dsm_ballot ballot;   /* the message's round */
+  dsm_ballot accepted; /* PROMISE: the value's ballot; REFUSE: the conflicting promise */
+  dsm_ballot next;     /* ACCEPT, ACCEPTED: the piggybacked promise */
   uint32_t kind, from;
   dsm_paxos_value value;
 } dsm_paxos_message;
@@ -72,7 +72,7 @@ typedef struct dsm_paxos_outputs {
   dsm_paxos_message now[DSM_PAXOS_MESSAGES_MAX];
   dsm_paxos_message once_durable[DSM_PAXOS_MESSAGES_MAX];
   uint32_t now_count, once_durable_count;
-  bool persist;               /* the acceptor changed: write it */
+  bool persist;               /* the acceptor changed and must be persisted */
   bool change_wanted;         /* register: answer with dsm_register_change */
   dsm_change_outcome outcome; /* register: how its change ended */
 } dsm_paxos_outputs;
@@ -84,12 +84,13 @@ typedef struct dsm_acceptor {
   dsm_paxos_value value;
 } dsm_acceptor;
 
-/* PREPARE, ACCEPT; `node` is the acceptor's own number. A new acceptor is all zero. */
+/* Handles PREPARE and ACCEPT. `node` is the acceptor's own number. A new acceptor is all zeros. */
 dsm_status dsm_acceptor_receive(dsm_acceptor *acceptor, uint32_t node,
                                 const dsm_paxos_message *message, dsm_paxos_outputs *outputs);
 
-/* What one proposing process is: shared by all its rounds, durable but for the counter's growth.
- * The incarnation grows with each restart, so the counter may fall back to what was persisted. */
+/* The identity of a proposing process, shared by all its rounds. It is durable, except for
+ * increments of the counter. Each restart increments the incarnation, so the counter may safely
+ * revert to its persisted value. */
 typedef struct dsm_proposer_identity {
   uint64_t counter;
   uint32_t node, incarnation;
@@ -98,16 +99,17 @@ typedef struct dsm_proposer_identity {
 typedef enum dsm_round_phase {
   DSM_ROUND_IDLE,
   DSM_ROUND_PREPARING,
-  DSM_ROUND_PROMISED, /* a quorum promised; `value` is the highest accepted that it reported */
+  DSM_ROUND_PROMISED, /* a quorum promised; `value` is the highest accepted value reported */
   DSM_ROUND_ACCEPTING,
   DSM_ROUND_ACCEPTED,
-  DSM_ROUND_REFUSED, /* so many refused that no quorum is left */
+  DSM_ROUND_REFUSED, /* too many acceptors refused for a quorum to be possible */
 } dsm_round_phase;
 
 typedef struct dsm_round {
-  uint64_t nodes;                     /* the acceptors */
-  uint64_t replied, refused, carried; /* agreed to this phase; refused; promised `next` */
-  dsm_ballot ballot, next, highest;   /* highest: ballot of the highest accepted value reported */
+  uint64_t nodes; /* the acceptors */
+  /* Acceptors that agreed to this phase, refused, or promised `next`. */
+  uint64_t replied, refused, carried;
+  dsm_ballot ballot, next, highest; /* highest: ballot of the highest accepted value reported */
   dsm_paxos_value value;
   dsm_round_phase phase;
   bool is_carried; /* ACCEPTED: a quorum has promised `next` */
@@ -115,7 +117,7 @@ typedef struct dsm_round {
 
 void dsm__round_prepare(dsm_round *round, dsm_proposer_identity *identity,
                         dsm_paxos_outputs *outputs);
-/* Asks for a promise to a next ballot along with the acceptance. */
+/* Sends ACCEPT, and also requests a promise for the next ballot. */
 void dsm__round_accept(dsm_round *round, dsm_proposer_identity *identity,
                        dsm_paxos_outputs *outputs);
 /* Returns true when the phase changed. */

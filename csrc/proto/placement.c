@@ -173,7 +173,8 @@ static bool swap(plan *self, uint32_t stripe, uint32_t place, uint32_t node) {
   return true;
 }
 
-/* Brings the receiver up to `wanted` of a place, from donors above their `minimum`. */
+/* Raises the receiver's load at a place to `wanted`, taking from donors above their given
+ * minimum. */
 static void receive(plan *self, uint32_t place, uint32_t node, uint32_t wanted,
                     const uint32_t *minimum) {
   rank(self, node);

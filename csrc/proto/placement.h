@@ -33,7 +33,7 @@ enum {
   DSM_PLACEMENT_NO_NODE = 0xFF,
 };
 
-/* The nodes of a stripe, primary first; NOBODY where there is none. */
+/* The nodes of a stripe, primary first. Empty places hold DSM_PLACEMENT_NO_NODE. */
 typedef struct dsm_placement_list {
   uint8_t nodes[DSM_PLACEMENT_COPIES_MAX];
 } dsm_placement_list;
@@ -47,7 +47,7 @@ typedef struct dsm_placement {
 /* The scratch memory that planning needs. */
 size_t dsm_placement_bytes(const dsm_placement *placement);
 /* Changes the lists from the current placement to the planned one. Places beyond the number of
- * usable nodes hold NOBODY. Returns DSM_USAGE if no node is usable or a number is out of range. */
+ * usable nodes hold NO_NODE. Returns DSM_USAGE if no node is usable or a number is out of range. */
 dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
                               dsm_placement_list *lists);
 

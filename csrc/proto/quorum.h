@@ -17,14 +17,14 @@ typedef enum dsm_vote_result {
   DSM_VOTE_WON,
 } dsm_vote_result;
 
-/* Whether more than half of the voters are among the nodes. */
+/* True if `nodes` includes more than half of the voters. */
 bool dsm_quorum_reached(uint64_t voters, uint64_t nodes);
 
-/* Result of a vote in which yes and no have answered, disjoint sets of nodes. */
+/* The result of a vote. `yes` and `no` are the disjoint sets of nodes that have answered. */
 dsm_vote_result dsm_quorum_vote(uint64_t voters, uint64_t yes, uint64_t no);
 
-/* The highest index that a majority has acknowledged. acknowledged has an entry per node id that is
- * a voter; 0 where nothing is known. */
+/* The highest index that a majority has acknowledged. `acknowledged` is indexed by node id, and
+ * holds 0 for a voter whose progress is unknown. */
 uint64_t dsm_quorum_committed(uint64_t voters, const uint64_t *acknowledged);
 
 #endif

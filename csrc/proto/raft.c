@@ -84,7 +84,7 @@ void dsm__raft_set_vote(dsm_raft *raft, uint64_t term, uint8_t vote) {
   raft->vote_changed = true;
 }
 
-/* What every change of role has in common. */
+/* The steps that all role changes share. */
 void dsm__raft_reset_role(dsm_raft *raft, uint64_t term) {
   if (term != raft->term) dsm__raft_set_vote(raft, term, DSM_RAFT_NONE);
   raft->leader = DSM_RAFT_NONE;
@@ -102,15 +102,15 @@ void dsm__raft_become_follower(dsm_raft *raft, uint64_t term, uint8_t leader) {
   raft->leader = leader;
 }
 
-/* What is committed is applied at once, by whoever takes the outputs. */
+/* Committed entries are output for applying immediately. */
 void dsm__raft_commit_to(dsm_raft *raft, uint64_t index) {
   if (index <= raft->commit) return;
   DSM_ASSERT(index <= raft->log.last);
   raft->commit = raft->apply_last = index;
 }
 
-/* A node that heard from a leader a moment ago lets nobody disturb it (6, end).
- * The term makes no difference: an old reply can have raised it since the promise was given. */
+/* A node that recently heard from a leader ignores vote requests (end of section 6). The term is
+ * irrelevant, because an old reply may have raised it since the promise. */
 static bool promise_forbids(const dsm_raft *raft, const dsm_raft_message *m) {
   bool vote = m->kind == DSM_RAFT_VOTE || m->kind == DSM_RAFT_PRE_VOTE;
   bool promised = raft->config.check_quorum && raft->now < raft->promised_until;
@@ -122,7 +122,7 @@ static bool only_leaders_send(uint8_t kind) {
 }
 
 static void meet_newer_term(dsm_raft *raft, const dsm_raft_message *m) {
-  /* Neither a question whether one might win, nor the answer yes, means that the term exists. */
+  /* Neither a pre-vote request nor a granted pre-vote means that the term exists. */
   if (m->kind == DSM_RAFT_PRE_VOTE) return;
   if (m->kind == DSM_RAFT_PRE_VOTE_REPLY && !m->reject) return;
   dsm__raft_become_follower(raft, m->term, only_leaders_send(m->kind) ? m->source : DSM_RAFT_NONE);
@@ -131,8 +131,8 @@ static void meet_newer_term(dsm_raft *raft, const dsm_raft_message *m) {
 static void answer_older_term(dsm_raft *raft, const dsm_raft_message *m) {
   dsm_raft_message reply = {.target = m->source, .term = raft->term};
   if (only_leaders_send(m->kind) && (raft->config.check_quorum || raft->config.pre_vote)) {
-    /* This node's term grew while it was cut off; without its votes counting against a live leader
-     * only an answer of the newer term lets it back in. */
+    /* This node's term grew while it was partitioned. Its vote requests cannot displace a live
+     * leader, so only a reply with the newer term lets it rejoin. */
     reply.kind = DSM_RAFT_APPEND_REPLY;
     dsm__raft_send_durable(raft, &reply);
   } else if (m->kind == DSM_RAFT_PRE_VOTE) {
@@ -148,7 +148,7 @@ static bool message_well_formed(const dsm_raft *raft, const dsm_raft_message *m)
   if (m->term == 0 || m->term > DSM_RAFT_TERM_MAX) return false;
   if (m->entry_count > 0 && m->entries == NULL) return false;
   if (m->kind == DSM_RAFT_SNAPSHOT && (m->log_term > m->term || m->index >= UINT64_MAX / 2))
-    return false; /* or the log after it would pass the end of numbers */
+    return false; /* later log indexes would overflow */
   uint64_t term = m->log_term;
   for (uint32_t i = 0; i < m->entry_count; i++) {
     const dsm_raft_entry *entry = &m->entries[i];
@@ -188,7 +188,7 @@ dsm_status dsm_raft_step(dsm_raft *raft, const dsm_raft_message *message, uint64
     return DSM_OK;
   }
   dsm_status status = dispatch(raft, message);
-  /* What a refused message told of terms stays true; its outputs are not looked at. */
+  /* A term learned from a rejected message stays valid, but this call's outputs are ignored. */
   raft->vote_unsaved = status != DSM_OK && raft->vote_changed;
   return status;
 }

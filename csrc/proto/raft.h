@@ -34,7 +34,7 @@
 
 enum { DSM_RAFT_NODES_MAX = 64, DSM_RAFT_NONE = 255 };
 
-#define DSM_RAFT_TERM_MAX (UINT64_MAX / 2) /* so that no candidate counts past the end */
+#define DSM_RAFT_TERM_MAX (UINT64_MAX / 2) /* prevents overflow when a candidate increments it */
 
 typedef enum dsm_raft_role {
   DSM_RAFT_FOLLOWER,
@@ -43,7 +43,7 @@ typedef enum dsm_raft_role {
   DSM_RAFT_LEADER
 } dsm_raft_role;
 
-/* What a message is. Columns: NAME, name in traces. */
+/* The message kinds. The columns are the NAME and the name in traces. */
 #define DSM_RAFT_MESSAGE_LIST(X)                                                                   \
   X(PRE_VOTE, "pre_vote")                                                                          \
   X(PRE_VOTE_REPLY, "pre_vote_reply")                                                              \
@@ -66,8 +66,8 @@ typedef enum dsm_raft_message_kind {
 } dsm_raft_message_kind;
 
 typedef enum dsm_raft_entry_kind {
-  DSM_RAFT_EMPTY,   /* what a new leader appends (5.4.2, 8); nothing for the application */
-  DSM_RAFT_COMMAND, /* the application's */
+  DSM_RAFT_EMPTY,   /* appended by a new leader (5.4.2, 8); the application ignores it */
+  DSM_RAFT_COMMAND, /* an application command */
   DSM_RAFT_ENTRY_KINDS
 } dsm_raft_entry_kind;
 
@@ -79,18 +79,21 @@ typedef struct dsm_raft_entry {
   uint8_t kind;
 } dsm_raft_entry;
 
-/* Of the last entry in it. What the application had then the driver keeps with it. */
+/* The index and term of a snapshot's last entry. The driver stores the application's state. */
 typedef struct dsm_raft_snapshot {
   uint64_t index;
   uint64_t term;
 } dsm_raft_snapshot;
 
-/* index and log_term: VOTE the candidate's last entry; APPEND the entry before the first one sent;
- * APPEND_REPLY what is matched or, with reject, the index that was probed, and the hint's term;
- * SNAPSHOT the snapshot's, which the driver sends along.
- * Of a message that goes out, entries is NULL: they are log entries index + 1 .. index +
- * entry_count (dsm_raft_entry_at). Of a message that comes in, entries points to entry_count of
- * them. */
+/* The meaning of `index` and `log_term` depends on the kind:
+ *   VOTE          the candidate's last entry
+ *   APPEND        the entry before the first one sent
+ *   APPEND_REPLY  the matched index; with `reject`, the probed index and the hint's term
+ *   SNAPSHOT      the snapshot's last entry; the driver sends the snapshot's data
+ *
+ * In an outgoing message, `entries` is NULL and stands for log entries index + 1 to index +
+ * entry_count (dsm_raft_entry_at). In an incoming message, it points to entry_count entries.
+ */
 typedef struct dsm_raft_message {
   uint64_t term;
   uint64_t index;
@@ -104,7 +107,7 @@ typedef struct dsm_raft_message {
   uint8_t source;
   uint8_t target;
   bool reject;
-  bool force; /* VOTE: asked for by the leader itself, so promises do not stand against it */
+  bool force; /* VOTE: the leader requested this election, so leader promises do not apply */
 } dsm_raft_message;
 
 typedef struct dsm_raft_read {
@@ -115,8 +118,9 @@ typedef struct dsm_raft_read {
 typedef struct dsm_raft_outputs {
   const dsm_raft_message *send_now;
   const dsm_raft_message *send_after_persist;
-  const dsm_raft_read *reads; /* confirmed; to be served after apply */
-  uint64_t persist_first;     /* cut the durable log before this index, then write up to last */
+  const dsm_raft_read *reads; /* confirmed reads; serve them after applying */
+  /* Truncate the durable log from this index, then write up to persist_last. */
+  uint64_t persist_first;
   uint64_t persist_last;
   uint64_t apply_first;
   uint64_t apply_last;
@@ -125,31 +129,32 @@ typedef struct dsm_raft_outputs {
   uint32_t read_count;
   bool persist_vote;
   bool persist_entries;
-  bool persist_snapshot; /* dsm_raft_last_snapshot */
-  bool apply_snapshot;   /* the application's state is replaced by the snapshot's, before entries */
+  bool persist_snapshot; /* see dsm_raft_last_snapshot */
+  bool apply_snapshot;   /* load the snapshot into the application before applying entries */
 } dsm_raft_outputs;
 
 typedef struct dsm_raft_config {
   uint64_t seed;
-  uint64_t election_timeout_us; /* a node's own time-out is drawn from [this, twice this) */
+  uint64_t election_timeout_us; /* each node draws its timeout from [this, 2 * this) */
   uint64_t heartbeat_us;
   uint32_t log_capacity; /* entries; a power of two */
   uint32_t payload_capacity_bytes;
   uint32_t entries_per_message_max;
   uint32_t payload_bytes_per_message_max;
-  uint32_t inflight_max;     /* APPENDs under way to one follower */
-  uint32_t message_capacity; /* what finds no room is as good as lost on the way */
+  uint32_t inflight_max;     /* APPENDs in flight to one follower */
+  uint32_t message_capacity; /* messages beyond this are dropped, as if lost in transit */
   uint32_t read_capacity;
   uint8_t node;
   bool pre_vote;
   bool check_quorum;
-  uint64_t voters;   /* bit i stands for node i; this node is one of them, … */
-  uint64_t learners; /* … or of those who only get the log (dissertation 4.2.1) */
+  uint64_t voters;   /* bit i stands for node i; this node is a voter or a learner */
+  uint64_t learners; /* nodes that only receive the log (dissertation 4.2.1) */
 } dsm_raft_config;
 
 typedef struct dsm_raft dsm_raft;
 
-/* Life: init, then load_* in this order with what an earlier run made durable, then start. */
+/* Call init, then the load functions in this order with an earlier run's durable state, then
+ * start. */
 size_t dsm_raft_bytes(const dsm_raft_config *config);
 dsm_status dsm_raft_init(void *memory, size_t bytes, const dsm_raft_config *config, dsm_raft **out);
 dsm_status dsm_raft_load_vote(dsm_raft *raft, uint64_t term, uint8_t vote);
@@ -157,18 +162,23 @@ dsm_status dsm_raft_load_snapshot(dsm_raft *raft, const dsm_raft_snapshot *snaps
 dsm_status dsm_raft_load_entry(dsm_raft *raft, const dsm_raft_entry *entry);
 dsm_status dsm_raft_start(dsm_raft *raft, uint64_t now); /* INPUT */
 
-/* INPUT. step: DSM_CORRUPT when a message contradicts what is committed; nothing has changed then,
- * but for a newer term, which the next outputs persist.
- * propose: index, term of the entries are filled in; DSM_RETRY when another node leads or when
- * leadership is being handed over, DSM_STORE_FULL when the log has no room for all of them. */
+/* Each of these is an INPUT.
+ *
+ * dsm_raft_step returns DSM_CORRUPT if a message contradicts committed entries. Nothing has changed
+ * then, except for a newer term, which the next outputs persist.
+ *
+ * dsm_raft_propose fills in the entries' index and term. It returns DSM_RETRY if another node leads
+ * or leadership is being transferred, and DSM_STORE_FULL if the log cannot hold all entries.
+ */
 dsm_status dsm_raft_step(dsm_raft *raft, const dsm_raft_message *message, uint64_t now);
 dsm_status dsm_raft_tick(dsm_raft *raft, uint64_t now);
 dsm_status dsm_raft_propose(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count, uint64_t now);
 dsm_status dsm_raft_transfer(dsm_raft *raft, uint8_t target, uint64_t now);
 dsm_status dsm_raft_read_index(dsm_raft *raft, uint64_t context, uint64_t now);
-/* The application's state at commit is saved by the driver; the log may then be compacted. */
+/* The driver saves the application's state at the commit index. The log may then be compacted. */
 dsm_status dsm_raft_take_snapshot(dsm_raft *raft, uint64_t now);
-dsm_status dsm_raft_compact(dsm_raft *raft, uint64_t index); /* no outputs; index <= snapshot's */
+/* No outputs; index <= snapshot index. */
+dsm_status dsm_raft_compact(dsm_raft *raft, uint64_t index);
 
 /* Adapts the timers to slow links. `extra_us` extends the fixed part of the election timeout.
  * `stagger_us` delays only this node's campaigns, so that votes are not split. No outputs. */
@@ -176,10 +186,10 @@ void dsm_raft_extend_timeouts(dsm_raft *raft, uint64_t extra_us, uint64_t stagge
 
 const dsm_raft_outputs *dsm_raft_outputs_get(dsm_raft *raft);
 
-/* Looks only. An entry's payload points into the log: good until the next INPUT. */
+/* Read-only queries. An entry's payload points into the log and is valid until the next INPUT. */
 typedef struct dsm_raft_state {
   uint64_t term;
-  uint64_t commit; /* also what has been handed out to apply */
+  uint64_t commit; /* also the last index that was output for applying */
   uint64_t first_index;
   uint64_t election_at; /* when this node campaigns unless it hears from a leader */
   uint8_t vote;

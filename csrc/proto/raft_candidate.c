@@ -17,7 +17,7 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
   for (uint64_t rest = raft->config.voters; rest != 0; rest &= rest - 1) {
     ask.target = (uint8_t)__builtin_ctzll(rest);
     if (ask.target == raft->config.node) {
-      /* Its own vote comes back to it like any other, once it is durable. */
+      /* The candidate receives its own vote as a message, once that vote is durable. */
       dsm_raft_message own = {.kind = pre_vote ? DSM_RAFT_PRE_VOTE_REPLY : DSM_RAFT_VOTE_REPLY,
                               .target = ask.target,
                               .term = ask.term};
@@ -29,12 +29,12 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
 }
 
 void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
-  if (!(raft->config.voters & dsm__raft_bit(raft->config.node))) { /* a learner waits on */
+  if (!(raft->config.voters & dsm__raft_bit(raft->config.node))) { /* a learner never campaigns */
     dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
     return;
   }
   if (pre_vote) {
-    /* Neither term nor vote change: it only asks whether an election could be won. */
+    /* A pre-vote changes neither term nor vote. It only asks whether an election could be won. */
     dsm__raft_reset_role(raft, raft->term);
     raft->role = DSM_RAFT_PRE_CANDIDATE;
   } else {

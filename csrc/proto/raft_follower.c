@@ -38,7 +38,8 @@ static void acknowledge(dsm_raft *raft, const dsm_raft_message *m, uint64_t inde
                                                    .index = index});
 }
 
-/* Says where to probe next: the last index at which the logs can agree, given the probe's term. */
+/* Rejects an APPEND with a hint: the last index at which the logs can agree, given the probe's
+ * term. */
 static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
   uint64_t from = m->index < raft->log.last ? m->index : raft->log.last;
   uint64_t hint_term;
@@ -52,7 +53,7 @@ static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
                                                    .log_term = hint_term});
 }
 
-/* Appends what is not there yet, and cuts what conflicts; *last is the last index that agrees. */
+/* Appends missing entries and truncates conflicting ones. *last is the last matching index. */
 static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64_t *last) {
   dsm__raft_log *log = &raft->log;
   uint32_t i = 0;
@@ -68,7 +69,7 @@ static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64
     raft->persist_first = *last + 1;
   }
   for (; i < m->entry_count; i++) {
-    /* A full log takes what fits; the leader sends the rest again when there is room. */
+    /* A full log takes the entries that fit. The leader resends the rest later. */
     if (!dsm__raft_log_append(log, &m->entries[i])) break;
     if (raft->persist_first == 0) raft->persist_first = log->last;
     *last = log->last;
@@ -94,7 +95,7 @@ static dsm_status take_append(dsm_raft *raft, const dsm_raft_message *m) {
 }
 
 static dsm_status take_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
-  /* The leader says no more than this node has acknowledged as durable. */
+  /* A leader never sends a commit index above what this node has acknowledged as durable. */
   if (m->commit > raft->log.last) return DSM_CORRUPT;
   dsm__raft_commit_to(raft, m->commit);
   dsm__raft_send(raft, &(dsm_raft_message){.kind = DSM_RAFT_HEARTBEAT_REPLY,
@@ -129,6 +130,6 @@ dsm_status dsm__raft_follower_step(dsm_raft *raft, const dsm_raft_message *m) {
     dsm__raft_read_done(raft, raft->config.node, m->context, m->index);
     return DSM_OK;
   default:
-    return DSM_OK; /* answers to what this node asked in another role */
+    return DSM_OK; /* replies to requests that this node sent in another role */
   }
 }

@@ -11,13 +11,14 @@ static uint64_t peers(const dsm_raft *raft) {
   return (raft->config.voters | raft->config.learners) & ~dsm__raft_bit(raft->config.node);
 }
 
-/* Whether an entry of this term is committed: only then does a leader know all that is (8). */
+/* Whether an entry of this term is committed. Only then does a leader know all commits (section
+ * 8). */
 bool dsm__raft_leader_owns_commit(const dsm_raft *raft) {
   uint64_t term;
   return dsm__raft_log_term(&raft->log, raft->commit, &term) && term == raft->term;
 }
 
-/* The caller has seen that they fit. */
+/* The caller has checked that the entries fit. */
 static void append_own(dsm_raft *raft, dsm_raft_entry *entries, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) {
     entries[i].index = raft->log.last + 1;
@@ -36,7 +37,7 @@ static uint32_t entries_to_send(const dsm_raft *raft, const dsm__raft_progress *
   uint64_t bytes = 0;
   for (uint64_t index = p->next; index <= raft->log.last; index++) {
     bytes += dsm__raft_log_slot(&raft->log, index)->payload_bytes;
-    /* One entry always goes, however large. */
+    /* Always send at least one entry, however large. */
     if (count > 0 && bytes > config->payload_bytes_per_message_max) break;
     if (++count == config->entries_per_message_max) break;
   }
@@ -76,7 +77,8 @@ static void broadcast_append(dsm_raft *raft) {
 void dsm__raft_become_leader(dsm_raft *raft) {
   dsm_raft_entry empty = {.kind = DSM_RAFT_EMPTY};
   if (!dsm__raft_log_fits(&raft->log, &empty, 1, 0)) {
-    /* Without its empty entry it could commit nothing; another node may have compacted more. */
+    /* Without its empty entry, this leader could commit nothing. Another node may have more
+     * space. */
     dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
     return;
   }
@@ -88,7 +90,7 @@ void dsm__raft_become_leader(dsm_raft *raft) {
     raft->round_confirmed[i] = 0;
     dsm__raft_progress_reset(&raft->progress[i], 0, raft->log.last + 1);
   }
-  /* Its vote for itself was durable before it counted, and its log is as it was then. */
+  /* Its own vote was durable before it counted, and its log has not changed since. */
   dsm__raft_progress *own = &raft->progress[raft->config.node];
   dsm__raft_progress_reset(own, raft->log.last, raft->log.last + 1);
   own->recently_active = true;
@@ -146,7 +148,7 @@ static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   uint64_t hint = m->hint;
   if (m->log_term > 0) {
-    /* The follower's term there rules out every entry of ours with a greater one. */
+    /* The follower's term at that index rules out every local entry with a greater term. */
     uint64_t from = hint < raft->log.last ? hint : raft->log.last;
     uint64_t term;
     hint = dsm__raft_log_match_index(&raft->log, from, m->log_term, &term);
@@ -157,7 +159,7 @@ static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
 static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   bool known = m->index == p->match && p->mode == DSM_RAFT_PROBE;
-  if (m->index > raft->log.last) return; /* never written by this leader: damaged or forged */
+  if (m->index > raft->log.last) return; /* this leader never wrote it, so the reply is invalid */
   if (!dsm__raft_progress_matched(p, m->index, raft->config.inflight_max) && !known) return;
   bool snapshot_done = p->mode == DSM_RAFT_SENDING_SNAPSHOT && p->match + 1 >= raft->log.first;
   if (p->mode == DSM_RAFT_PROBE || snapshot_done) dsm__raft_progress_replicate(p);
@@ -172,7 +174,7 @@ static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
 static void take_heartbeat_reply(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   if (p->mode == DSM_RAFT_SENDING_SNAPSHOT) {
-    /* It lives and has not answered: the snapshot, or the answer, is taken for lost. */
+    /* The follower is alive but has not answered, so assume that the snapshot or reply was lost. */
     if (raft->now - p->snapshot_sent_at >= raft->config.election_timeout_us)
       dsm__raft_progress_probe(p);
   } else {
@@ -199,7 +201,7 @@ void dsm__raft_leader_step(dsm_raft *raft, const dsm_raft_message *m) {
     take_heartbeat_reply(raft, m);
 }
 
-/* A leader that has not heard from a majority for an election time-out steps down (6.2). */
+/* A leader that has not heard from a majority for an election timeout steps down (section 6.2). */
 static bool still_has_quorum(dsm_raft *raft) {
   uint64_t active = dsm__raft_bit(raft->config.node);
   for (uint32_t i = 0; i < DSM_RAFT_NODES_MAX; i++) {

@@ -96,7 +96,7 @@ uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uin
   for (uint64_t at = index;; at--) {
     uint64_t here;
     if (!dsm__raft_log_term(log, at, &here)) {
-      /* Compacted, or not there yet: nothing is known about it, so it is the answer. */
+      /* The entry is compacted or not present yet. Nothing rules it out, so return it. */
       *match_term = 0;
       return at;
     }

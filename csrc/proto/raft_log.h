@@ -12,7 +12,7 @@
 
 typedef struct dsm__raft_slot {
   uint64_t term;
-  uint64_t payload_at; /* grows without end; modulo the capacity it is a place in the byte ring */
+  uint64_t payload_at; /* only increases; modulo the capacity, it is an offset in the byte ring */
   uint32_t payload_bytes;
   uint8_t kind;
 } dsm__raft_slot;
@@ -32,14 +32,14 @@ typedef struct dsm__raft_log {
 void dsm__raft_log_reset(dsm__raft_log *log, uint64_t base_index, uint64_t base_term);
 bool dsm__raft_log_fits(const dsm__raft_log *log, const dsm_raft_entry *entries, uint32_t count,
                         uint32_t slots_reserved);
-/* Entry last + 1; false and nothing changed when there is no room. */
+/* Appends entry last + 1. Returns false and changes nothing if there is no space. */
 bool dsm__raft_log_append(dsm__raft_log *log, const dsm_raft_entry *entry);
 void dsm__raft_log_cut(dsm__raft_log *log, uint64_t last);
 void dsm__raft_log_compact(dsm__raft_log *log, uint64_t index);
 bool dsm__raft_log_term(const dsm__raft_log *log, uint64_t index, uint64_t *term);
 bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entry *out);
-/* The largest index <= index whose term is <= term: where two logs can agree at the latest (the
- * fast backing-up at the end of section 5.3). */
+/* The largest index <= `index` whose term is <= `term`. This is the latest point at which two logs
+ * can agree (the fast backtracking at the end of section 5.3). */
 uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uint64_t term,
                                    uint64_t *match_term);
 

@@ -22,7 +22,7 @@ void dsm__raft_progress_reset(dsm__raft_progress *p, uint64_t match, uint64_t ne
 }
 
 void dsm__raft_progress_probe(dsm__raft_progress *p) {
-  /* A snapshot that was on its way may have arrived: probing starts right after it. */
+  /* A snapshot in transit may have arrived, so probing starts right after it. */
   uint64_t snapshot_index = p->mode == DSM_RAFT_SENDING_SNAPSHOT ? p->snapshot_index : 0;
   change_mode(p, DSM_RAFT_PROBE);
   p->next = (p->match > snapshot_index ? p->match : snapshot_index) + 1;
@@ -49,7 +49,7 @@ bool dsm__raft_progress_is_paused(const dsm__raft_progress *p) {
 void dsm__raft_progress_sent(dsm__raft_progress *p, uint64_t last, uint32_t count,
                              uint32_t inflight_max) {
   if (p->mode == DSM_RAFT_PROBE) {
-    /* Also an empty probe is answered, so another one before the next heartbeat says no more. */
+    /* Even an empty probe is answered, so a second one before the next heartbeat adds nothing. */
     p->paused = true;
     return;
   }
@@ -58,8 +58,8 @@ void dsm__raft_progress_sent(dsm__raft_progress *p, uint64_t last, uint32_t coun
     p->inflight[(p->inflight_start + p->inflight_count) % inflight_max] = last;
     p->inflight_count++;
   }
-  /* A full window lets one empty APPEND through per heartbeat answered: were the whole window
-   * lost, nothing else would ever be refused and so set it right. */
+  /* A full window still allows one empty APPEND per heartbeat reply. If the whole window was lost,
+   * the rejection of that APPEND is the only way to recover. */
   p->paused = p->inflight_count >= inflight_max;
 }
 
@@ -77,12 +77,12 @@ bool dsm__raft_progress_matched(dsm__raft_progress *p, uint64_t index, uint32_t 
 
 bool dsm__raft_progress_refused(dsm__raft_progress *p, uint64_t probed, uint64_t hint) {
   if (p->mode == DSM_RAFT_REPLICATE) {
-    /* What is at most match was acknowledged once, so the refusal is older than that. */
+    /* Indexes up to `match` were acknowledged, so this rejection is stale. */
     if (probed <= p->match) return false;
     dsm__raft_progress_probe(p);
     return true;
   }
-  /* A probe is refused at next - 1; everything else answers a message of the past. */
+  /* A probe is rejected at next - 1. Any other rejection is stale. */
   if (p->mode != DSM_RAFT_PROBE || p->next - 1 != probed) return false;
   uint64_t next = hint + 1 < probed ? hint + 1 : probed;
   p->next = next > p->match ? next : p->match + 1;

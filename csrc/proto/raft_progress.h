@@ -22,14 +22,14 @@ typedef enum dsm_raft_progress_mode {
 typedef struct dsm__raft_progress {
   uint64_t match;
   uint64_t next;
-  uint64_t sent_commit; /* the largest commit index sent: a follower need not be told twice */
+  uint64_t sent_commit; /* the largest commit index sent, to avoid resending it */
   uint64_t snapshot_index;
   uint64_t snapshot_sent_at;
   uint64_t *inflight; /* ring of the last index of each unanswered APPEND that carried entries */
   uint32_t inflight_start;
   uint32_t inflight_count;
   uint8_t mode;
-  bool paused; /* PROBE: one is under way; REPLICATE: the window is full */
+  bool paused; /* PROBE: a probe is in flight; REPLICATE: the window is full */
   bool recently_active;
 } dsm__raft_progress;
 
@@ -38,12 +38,12 @@ void dsm__raft_progress_probe(dsm__raft_progress *p);
 void dsm__raft_progress_replicate(dsm__raft_progress *p);
 void dsm__raft_progress_snapshot(dsm__raft_progress *p, uint64_t index, uint64_t now);
 bool dsm__raft_progress_is_paused(const dsm__raft_progress *p);
-/* An APPEND left with count entries, the last of them at last. */
+/* Records a sent APPEND with `count` entries, ending at index `last`. */
 void dsm__raft_progress_sent(dsm__raft_progress *p, uint64_t last, uint32_t count,
                              uint32_t inflight_max);
-/* An acknowledgement up to index; false when it tells nothing new. */
+/* Records an acknowledgment up to `index`. False if it carries no new information. */
 bool dsm__raft_progress_matched(dsm__raft_progress *p, uint64_t index, uint32_t inflight_max);
-/* A refusal of the entry at probed; false when it is an old message. hint is where to try next. */
+/* Records a rejection of the entry at `probed`. `hint` is the next index to try. False if stale. */
 bool dsm__raft_progress_refused(dsm__raft_progress *p, uint64_t probed, uint64_t hint);
 
 #endif

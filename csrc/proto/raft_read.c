@@ -35,7 +35,7 @@ void dsm__raft_read_request(dsm_raft *raft, uint8_t source, uint64_t context) {
   read->round = raft->round;
 }
 
-/* The reads that came before this term's first commit are as good as asked for now. */
+/* Reads that arrived before this term's first commit are treated as requested now. */
 void dsm__raft_read_first_commit(dsm_raft *raft) {
   if (raft->read_count == 0) return;
   dsm__raft_leader_broadcast_heartbeat(raft);

@@ -38,7 +38,7 @@ bool dsm__raft_snapshot_send(dsm_raft *raft, uint8_t node) {
       .index = raft->snapshot.index,
       .log_term = raft->snapshot.term,
   };
-  /* Others may install it, so it must be one that this node cannot lose. */
+  /* Other nodes may install the snapshot, so it must be durable here first. */
   if (!dsm__raft_send_durable(raft, &message)) return false;
   dsm__raft_progress_snapshot(p, raft->snapshot.index, raft->now);
   return true;
@@ -47,7 +47,7 @@ bool dsm__raft_snapshot_send(dsm_raft *raft, uint8_t node) {
 void dsm__raft_snapshot_receive(dsm_raft *raft, const dsm_raft_message *m) {
   uint64_t term;
   if (dsm__raft_log_term(&raft->log, m->index, &term) && term == m->log_term) {
-    /* Everything in it is in the log already. */
+    /* The log already has every entry that the snapshot covers. */
     dsm__raft_commit_to(raft, m->index);
   } else if (m->index > raft->commit) {
     dsm__raft_log_reset(&raft->log, m->index, m->log_term);

@@ -64,7 +64,7 @@ dsm_status dsm_raft_init(void *memory, size_t bytes, const dsm_raft_config *conf
   dsm_raft *raft = memory;
   memset(raft, 0, sizeof *raft);
   raft->config = *config;
-  /* One seed may serve a whole cluster: equal time-outs would collide for ever. */
+  /* A whole cluster may share one seed, and equal timeouts would collide forever. */
   raft->random = config->seed ^ ((uint64_t)config->node << 56);
   raft->vote = DSM_RAFT_NONE;
   raft->leader = DSM_RAFT_NONE;
@@ -119,7 +119,7 @@ dsm_status dsm_raft_start(dsm_raft *raft, uint64_t now) {
   uint64_t last_term = dsm__raft_log_last_term(&raft->log);
   if (last_term > raft->term) dsm__raft_set_vote(raft, last_term, DSM_RAFT_NONE);
   dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
-  /* An earlier run may have answered a leader just before it ended. */
+  /* An earlier run may have answered a leader just before it exited. */
   raft->promised_until = raft->now + raft->config.election_timeout_us;
   return DSM_OK;
 }

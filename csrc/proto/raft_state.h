@@ -17,8 +17,8 @@
 #include "raft_log.h"
 #include "raft_progress.h"
 
-/* Slots that proposals leave free, so that the empty entries of new leaders still find room in a
- * log that clients have filled. */
+/* Slots that proposals leave free, so that new leaders can append their empty entries to a log that
+ * clients have filled. */
 enum { DSM__RAFT_SLOTS_RESERVED = 8 };
 
 typedef struct dsm__raft_pending_read {
@@ -46,7 +46,7 @@ struct dsm_raft {
   uint8_t transfer_target;
   bool started;
 
-  /* Time. A node that heard from a leader promises until then to vote for nobody else. */
+  /* Deadlines. A node that heard from a leader grants no vote before `promised_until`. */
   uint64_t election_at;
   uint64_t heartbeat_at;
   uint64_t quorum_check_at;
@@ -62,12 +62,12 @@ struct dsm_raft {
 
   /* Leader. */
   dsm__raft_progress progress[DSM_RAFT_NODES_MAX];
-  uint64_t round; /* of heartbeats; confirmed rounds confirm reads */
+  uint64_t round; /* heartbeat round; a confirmed round confirms its reads */
   uint64_t round_confirmed[DSM_RAFT_NODES_MAX];
   dsm__raft_pending_read *reads;
   uint32_t read_count;
 
-  /* Outputs of the present input. */
+  /* Outputs of the current input. */
   dsm__raft_outbox now_box;
   dsm__raft_outbox after_box;
   dsm_raft_read *reads_done;
@@ -77,7 +77,7 @@ struct dsm_raft {
   uint64_t apply_last;
   uint32_t reads_done_count;
   bool vote_changed;
-  bool vote_unsaved; /* changed by a message that was then refused: in the next outputs */
+  bool vote_unsaved; /* changed by a rejected message; persist with the next outputs */
   bool snapshot_changed;
   bool snapshot_restored;
   dsm_raft_outputs outputs;

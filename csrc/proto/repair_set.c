@@ -33,7 +33,7 @@ static const dsm_repair_item *least_key(const dsm_repair_set *set) {
   return least;
 }
 
-/* The winner of one key, and who lacks it; moves past the key in every list. */
+/* Finds one key's winner and the replicas that lack it, and advances every list past the key. */
 static void settle_key(dsm_repair_set *set, const dsm_repair_item *key, dsm_repair_move *move) {
   *move = (dsm_repair_move){.targets = (UINT32_C(1) << set->list_count) - 1};
   uint32_t holders = 0;

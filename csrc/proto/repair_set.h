@@ -42,12 +42,12 @@ typedef struct dsm_repair_set {
   size_t next[DSM_REPAIR_REPLICAS_MAX];
 } dsm_repair_set;
 
-/* DSM_USAGE for more lists than DSM_REPAIR_REPLICAS_MAX, for a list out of order, and for a custom
- * policy, whose answer may be a version that no replica holds. */
+/* Returns DSM_USAGE for more than DSM_REPAIR_REPLICAS_MAX lists or an unsorted list. A custom
+ * policy is also rejected, because it may return a version that no replica holds. */
 dsm_status dsm_repair_set_start(dsm_repair_set *set, const dsm_repair_list *lists,
                                 uint32_t list_count, dsm_conflict_policy policy);
 
-/* The next key that has to move; false when there is none left. */
+/* Returns the next key to transfer. False if there is none left. */
 bool dsm_repair_set_next(dsm_repair_set *set, dsm_repair_move *move);
 
 #endif

@@ -59,7 +59,7 @@ dsm_status dsm_coordinator_begin(dsm_coordinator *coordinator, uint64_t now_us,
   return DSM_OK;
 }
 
-/* Only this side could have it committed, so to abort it nothing need be written. */
+/* Only the coordinator can commit, so an abort needs no write. */
 dsm_status dsm_coordinator_abort(dsm_coordinator *coordinator, dsm_two_phase_outputs *outputs) {
   if (coordinator->state != DSM_COORDINATOR_PREPARING) return DSM_RETRY;
   finish(coordinator, DSM_OUTCOME_ABORTED, outputs);
@@ -75,7 +75,7 @@ dsm_status dsm_coordinator_receive(dsm_coordinator *coordinator,
   uint64_t voter = UINT64_C(1) << message->from & coordinator->participants;
   bool yes = message->vote == DSM_VOTE_YES;
   if (coordinator->outcome == DSM_OUTCOME_ABORTED && yes)
-    /* It crossed our ABORT, or came after that was lost. */
+    /* The vote crossed the ABORT, or arrived after the ABORT was lost. */
     send_to_all(coordinator, voter, DSM_TWO_PHASE_ABORT, outputs);
   if (coordinator->state != DSM_COORDINATOR_PREPARING || voter == 0) return DSM_OK;
   if (!yes) {

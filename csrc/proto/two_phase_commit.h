@@ -32,7 +32,8 @@ typedef enum dsm_two_phase_kind {
   DSM_TWO_PHASE_VOTE,
   DSM_TWO_PHASE_COMMIT,
   DSM_TWO_PHASE_ABORT,
-  DSM_TWO_PHASE_ACKNOWLEDGE, /* of a COMMIT; tells who answers, and the coordinator needs none */
+  /* Shows that a participant is responsive; the coordinator does not need it. */
+  DSM_TWO_PHASE_ACKNOWLEDGE,
 } dsm_two_phase_kind;
 
 typedef enum dsm_two_phase_vote { DSM_VOTE_NONE, DSM_VOTE_YES, DSM_VOTE_NO } dsm_two_phase_vote;
@@ -53,8 +54,8 @@ typedef struct dsm_two_phase_message {
 typedef struct dsm_two_phase_outputs {
   dsm_two_phase_message messages[DSM_TWO_PHASE_NODES_MAX];
   uint32_t message_count;
-  dsm_two_phase_outcome outcome; /* coordinator: what became of the transaction, told once */
-  bool decide;      /* coordinator: write the commit, unless something else was written before */
+  dsm_two_phase_outcome outcome; /* coordinator: the transaction's outcome, reported once */
+  bool decide;      /* coordinator: write the commit, unless a decision was already written */
   bool vote_wanted; /* participant: answer with dsm_participant_vote */
 } dsm_two_phase_outputs;
 
@@ -87,15 +88,15 @@ dsm_status dsm_coordinator_init(dsm_coordinator *coordinator, uint64_t transacti
                                 uint64_t participants, const dsm_two_phase_options *options);
 dsm_status dsm_coordinator_begin(dsm_coordinator *coordinator, uint64_t now_us,
                                  dsm_two_phase_outputs *outputs);
-/* The application gives up; refused with DSM_RETRY once the votes are complete. */
+/* Aborts at the application's request. Returns DSM_RETRY once all votes have arrived. */
 dsm_status dsm_coordinator_abort(dsm_coordinator *coordinator, dsm_two_phase_outputs *outputs);
-/* VOTE. */
+/* Handles a VOTE. */
 dsm_status dsm_coordinator_receive(dsm_coordinator *coordinator,
                                    const dsm_two_phase_message *message,
                                    dsm_two_phase_outputs *outputs);
 void dsm_coordinator_tick(dsm_coordinator *coordinator, uint64_t now_us,
                           dsm_two_phase_outputs *outputs);
-/* What is written now, which need not be the commit. */
+/* Passes in the written decision, which may be an abort. */
 dsm_status dsm_coordinator_decided(dsm_coordinator *coordinator, dsm_two_phase_outcome held,
                                    dsm_two_phase_outputs *outputs);
 
@@ -115,10 +116,11 @@ typedef struct dsm_participant {
 
 dsm_status dsm_participant_init(dsm_participant *participant, uint64_t transaction, uint32_t node,
                                 uint32_t coordinator);
-/* For one that has forgotten the transaction, and hears a COMMIT: it must have prepared it. */
+/* For a participant that has forgotten the transaction but receives a COMMIT, which proves that it
+ * had prepared. */
 void dsm_participant_recover(dsm_participant *participant);
-/* PREPARE, COMMIT, ABORT. DSM_CORRUPT: a COMMIT for what this side never prepared; the state does
- * not change. */
+/* Handles PREPARE, COMMIT and ABORT. Returns DSM_CORRUPT, without changing state, for a COMMIT of
+ * an unprepared transaction. */
 dsm_status dsm_participant_receive(dsm_participant *participant,
                                    const dsm_two_phase_message *message,
                                    dsm_two_phase_outputs *outputs);

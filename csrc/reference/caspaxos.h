@@ -26,9 +26,9 @@ typedef struct ref_register {
   uint64_t deadline_us;
   uint32_t attempt;
   bool busy;       /* a change is running */
-  bool repeatable; /* the running change may be applied twice without harm */
+  bool repeatable; /* the running change is idempotent */
   bool waiting;    /* for ref_register_change */
-  bool stable;     /* the last change carried a promise: the next one needs one round only */
+  bool stable;     /* the last change carried a promise, so the next needs only one round */
 } ref_register;
 
 dsm_status ref_register_init(ref_register *reg, uint64_t key, const ref_paxos_config *config,

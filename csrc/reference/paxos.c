@@ -44,7 +44,7 @@ ref_paxos_message *ref__paxos_emit(ref_paxos_message *list, uint32_t *count, uin
 }
 
 uint64_t ref__paxos_backoff_us(uint64_t base_us, uint64_t seed, uint32_t attempt) {
-  /* One step of Vigna's splitmix64, so that duelling proposers fall out of step. */
+  /* One step of Vigna's splitmix64, so that dueling proposers desynchronize. */
   uint64_t mixed = seed + (attempt + UINT64_C(1)) * UINT64_C(0x9e3779b97f4a7c15);
   mixed = (mixed ^ mixed >> 30) * UINT64_C(0xbf58476d1ce4e5b9);
   mixed = (mixed ^ mixed >> 27) * UINT64_C(0x94d049bb133111eb);
@@ -86,7 +86,7 @@ bool ref_acceptor_empty(const ref_acceptor *acceptor) {
   return no_ballot(acceptor->promised) && no_ballot(acceptor->accepted);
 }
 
-/* A refusal promises nothing, so it need not wait for the disk. */
+/* A refusal promises nothing, so it is sent without waiting for durability. */
 static void refuse(const ref_acceptor *acceptor, uint32_t node, const ref_paxos_message *message,
                    ref_paxos_outputs *outputs) {
   ref_paxos_message *answer = ref__paxos_emit(outputs->now, &outputs->now_count, REF_PAXOS_REFUSE,

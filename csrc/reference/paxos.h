@@ -63,9 +63,9 @@ typedef struct ref_paxos_message {
   uint64_t key;
   uint64_t to;
   uint64_t age;        /* of the sending proposer, see caspaxos.h */
-  ref_ballot ballot;   /* the round that this belongs to */
+  ref_ballot ballot;   /* the message's round */
   ref_ballot accepted; /* PROMISE: the value's ballot; REFUSE: the higher promise */
-  ref_ballot next;     /* ACCEPT, ACCEPTED: the ballot promised along with it */
+  ref_ballot next;     /* ACCEPT, ACCEPTED: the piggybacked promise */
   uint32_t kind, from;
   uint32_t about; /* FENCE, FENCED: the proposer whose age this is */
   ref_paxos_value value;
@@ -122,7 +122,7 @@ typedef struct ref_proposer_identity {
 typedef enum ref_round_phase {
   REF_ROUND_IDLE,
   REF_ROUND_PREPARING,
-  REF_ROUND_PROMISED, /* a quorum promised; `value` is the highest accepted that it reported */
+  REF_ROUND_PROMISED, /* a quorum promised; `value` is the highest accepted value reported */
   REF_ROUND_ACCEPTING,
   REF_ROUND_ACCEPTED,
   REF_ROUND_REFUSED, /* too many refusals remain for a quorum */

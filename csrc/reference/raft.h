@@ -169,7 +169,7 @@ typedef struct ref_raft_read {
 typedef struct ref_raft_outputs {
   const ref_raft_message *send_now;
   const ref_raft_message *send_after_persist;
-  const ref_raft_read *reads; /* confirmed; to be served after apply */
+  const ref_raft_read *reads; /* confirmed reads; serve them after applying */
   uint64_t persist_first;     /* truncate the durable log from here, then write up to last */
   uint64_t persist_last;
   uint64_t apply_first;
@@ -231,7 +231,8 @@ dsm_status ref_raft_report_unreachable(ref_raft *raft, uint8_t node, uint64_t no
 dsm_status ref_raft_report_snapshot(ref_raft *raft, uint8_t node, bool arrived, uint64_t now);
 /* The driver saves the application's state at `applied`. The log may then be compacted. */
 dsm_status ref_raft_take_snapshot(ref_raft *raft, uint64_t now);
-dsm_status ref_raft_compact(ref_raft *raft, uint64_t index); /* no outputs; index <= snapshot's */
+/* No outputs; index <= snapshot index. */
+dsm_status ref_raft_compact(ref_raft *raft, uint64_t index);
 
 const ref_raft_outputs *ref_raft_outputs_get(ref_raft *raft);
 

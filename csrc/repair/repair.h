@@ -17,8 +17,9 @@
 
 #include "../stripe/table.h"
 
-/* With the lock held. DSM_OK: the stripe holds now, whatever was lost. DSM_CORRUPT: it cannot be
- * repaired in place; DSM_OS: by others, since we lack memory or a node's segment. */
+/* Needs the stripe's lock. DSM_OK means that the stripe is now consistent, even if data was lost.
+ * Returns DSM_CORRUPT if it cannot be repaired in place. DSM_OS means that this process lacks
+ * memory or a node's segment, so another must repair it. */
 dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *route);
 
 #endif

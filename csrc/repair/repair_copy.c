@@ -8,8 +8,8 @@
 #include "../stripe/stripe.h"
 #include "repair_stripe.h"
 
-#define GEN_LEAP (1ull << 32) /* above any generation that a damaged word can have had */
-#define LEAPS_MAX 1000u       /* of them, and half of what a generation can be is left */
+#define GEN_LEAP (1ull << 32) /* exceeds any generation that a corrupt word can have held */
+#define LEAPS_MAX 1000u       /* this many leaps still leave half of the generation range */
 
 /* The version of the newest valid object at a node. */
 static uint64_t newest_at(dsm_verify *verify, unsigned node) {
@@ -27,7 +27,7 @@ static uint64_t newest_at(dsm_verify *verify, unsigned node) {
   return newest;
 }
 
-/* A generation that no version of the stripe has reached: from the other replicas, or by a leap. */
+/* A generation above all of the stripe's versions, taken from the other replicas or by a leap. */
 static uint64_t next_gen(dsm_verify *verify) {
   dsm_space *space = verify->call->space;
   uint64_t highest = 0, newest = 0;
@@ -42,13 +42,13 @@ static uint64_t next_gen(dsm_verify *verify) {
     if (ok && gen > highest) highest = gen;
     if (version > newest) newest = version;
   }
-  /* Who has leapt before must leap further: the stripe may be lost with all its replicas again. */
+  /* Each leap must exceed the previous one, because all replicas may be lost again. */
   uint64_t leaps = 1 + dsm_load_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs);
   if (!any) highest = (leaps < LEAPS_MAX ? leaps : LEAPS_MAX) * GEN_LEAP;
   return (newest > highest || !any ? newest + highest : highest) + 1;
 }
 
-/* Words that do not verify become empty ones; *dead: the table's place was among them. */
+/* Resets corrupt words to empty. Sets *dead if the table word was among them. */
 static bool reset_words(dsm_verify *verify, unsigned node, bool *dead) {
   dsm_space *space = verify->call->space;
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
@@ -78,8 +78,8 @@ static bool reset_words(dsm_verify *verify, unsigned node, bool *dead) {
   return repaired || *dead;
 }
 
-/* The run of pages that goes with a slot: a value's run of this stripe that holds no valid object
- * and that no other slot names; 0 for none. */
+/* Returns the slot's run if it can be freed with the slot: a value run of this stripe that has no
+ * valid object and that no other slot refers to. Otherwise returns 0. */
 static uint64_t run_of(dsm_verify *verify, unsigned node, const dsm_table *table, uint32_t index) {
   uint64_t slot = dsm_load_relaxed_u64(&table->slots[index]);
   uint64_t offset = dsm_slot_offset(slot), page = offset / DSM_ARENA_PAGE_BYTES;
@@ -110,7 +110,7 @@ static bool drop_slot(dsm_verify *verify, unsigned node, const dsm_table *table,
   return true;
 }
 
-/* False without memory: then the slot stays for who has some. */
+/* Returns false if there is no memory. The slot is then left for another process. */
 static bool remember_key(dsm_repair *repair, unsigned node, uint64_t slot) {
   dsm_verify *verify = repair->verify;
   dsm_header header;
@@ -169,7 +169,8 @@ static bool slot_holds(dsm_verify *verify, unsigned node, const dsm_atomic_u64 *
       dsm_table_find(verify->call, node, verify->stripe, &key, &found) != DSM_OK ||
       found.slot != slot_word)
     return false;
-  /* What lies where the page map knows of nothing is readable; it stays if it is the only one. */
+  /* An object outside the page map's runs is still readable. Retain it if no other replica has
+   * it. */
   return placed(verify, node, slot, &header) || !elsewhere(verify, node, &key, header.version);
 }
 
@@ -184,7 +185,7 @@ static void remember_slab(dsm_repair *repair, unsigned node, uint64_t slot) {
     repair->pages[repair->page_count++] = page;
 }
 
-/* Slabs in which nothing is left go back: the rebuilt lists do not have them. */
+/* Frees the slabs that have become empty, because the rebuilt lists do not include them. */
 static void give_empty_slabs(dsm_repair *repair, unsigned node) {
   dsm_verify *verify = repair->verify;
   dsm_space *space = verify->call->space;
@@ -258,8 +259,8 @@ static bool derive_slab(const dsm_verify *verify, const dsm_verify_group *group,
   return false;
 }
 
-/* Rebuilds bits and lists of the copy's slabs from the extents that are referred to, or will be.
- * Slabs without any become unclaimed runs, which the walk over the arena gives back. */
+/* Rebuilds the bitmaps and lists of the slabs from the extents that are or will be referenced.
+ * Slabs without extents become unreferenced runs, which the arena walk frees. */
 static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_orphan *orphans,
                           uint64_t orphan_count) {
   dsm_space *space = verify->call->space;
@@ -270,7 +271,7 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   if (sound && orphan_count == 0) return false;
   for (uint64_t i = 0; i < orphan_count; i++)
     if (!orphans[i].aligned) dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);
-  if (verify->starved) return false; /* what is not remembered would be given away */
+  if (verify->starved) return false; /* an unrecorded extent would be freed */
   dsm_verify_sort(verify);
   uint64_t heads[DSM_FIT_COUNT] = {0};
   dsm_log log = dsm_stripe_log(verify->call, verify->stripe);
@@ -302,7 +303,7 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
   bool repaired = reset_words(verify, node, &dead);
   repaired |= drop_bad_slots(repair, node);
   repaired |= recount(verify, node);
-  /* The one who repaired before may have been killed between dropping a slot and this. */
+  /* An earlier repair may have been killed between dropping a slot and this step. */
   if (dead || repair->resumed || repair->unknown > unknown)
     count = dsm_repair_orphans(verify, node, &orphans);
   if (rebuild_slabs(verify, node, orphans, count)) {
@@ -316,14 +317,13 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
   }
   free(orphans);
   repaired |= recount(verify, node);
-  /* Who has looked at the copy while it was repaired must look again. */
+  /* Force readers that saw the stripe copy during the repair to retry. */
   dsm_atomic_u64 *gen = &dsm_space_stripe_copy(space, node, verify->stripe)->gen;
   dsm_sealed_store(space, node + 1, gen, dsm_sealed_load(space, node + 1, gen, &dead) + 1);
   return repaired;
 }
 
-/* A copy that the route does not name: it becomes empty, and its runs are found unclaimed by the
- * walk over the arena. */
+/* Empties a stripe copy outside the route. The arena walk later frees its unreferenced runs. */
 static void give_up(dsm_verify *verify, unsigned node) {
   dsm_space *space = verify->call->space;
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
@@ -338,7 +338,7 @@ void dsm_repair_leftover(dsm_verify *verify, unsigned node) {
     give_up(verify, node);
   else
     dsm_leftovers_add(verify->call->space, verify->stripe,
-                      1ull << node); /* the next move tidies it */
+                      1ull << node); /* the next move erases it */
   dsm_verify_report_repair(verify,
                            "scheduled the removal of stripe data from a node outside its route",
                            (int)node, verify->stripe);

@@ -64,8 +64,8 @@ static void keep(finds *self, uint64_t offset, uint64_t extent_bytes) {
 
 uint64_t dsm_repair_orphans(dsm_verify *verify, unsigned node, dsm_repair_orphan **found) {
   finds self = {.verify = verify, .node = node};
-  /* A damaged counter or list of the arena must not hide what its runs hold; where the runs
-   * themselves are broken, as far as they go. */
+  /* A corrupt arena counter or list must not hide the runs' contents. If the chain of runs itself
+   * is broken, search the reachable part. */
   if (dsm_arena_valid(verify->call, node, visit, &self) == DSM_CORRUPT &&
       dsm_arena_rebuild(verify->call, node) == DSM_OK) {
     self.run_count = 0;

@@ -46,7 +46,7 @@ static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *complet
   return repaired;
 }
 
-/* Keys that were dropped with their damaged objects, and that no replica has brought back. */
+/* Marks as lost the keys that were dropped with corrupt objects and that no replica restored. */
 static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
   static const dsm_value nothing = {.codec = DSM_CODEC_LOST};
   for (uint64_t i = 0; i < repair->key_count; i++) {
@@ -65,7 +65,8 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
   }
 }
 
-/* Corrects the counters from what the primary holds; more counted than held means lost keys. */
+/* Corrects the counters from the primary's contents. A counter that was too high means lost
+ * keys. */
 static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
   dsm_space *space = verify->call->space;
   dsm_verify_region *regions = verify->regions;
@@ -116,20 +117,20 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   dsm_fetch_or_acq_rel_u32(pending, DSM_PENDING_CORRUPTION);
   DSM_CRASH_POINT("repair.begun");
   for (uint32_t i = verify->route.count; i-- > 0;)
-    /* A copy that a dead repairer left may look sound, and lack what it had not yet put back. */
+    /* A stripe copy left by a killed repair may look valid, but lack objects not yet restored. */
     if (unsound >> i & 1 || repair.resumed) repaired |= dsm_repair_copy(&repair, i);
   DSM_CRASH_POINT("repair.stripe_copies");
   bool complete = !verify->starved;
   for (uint32_t from = 0; from < verify->route.count; from++)
     for (uint32_t to = 0; to < verify->route.count; to++)
       if (from != to) repaired |= refill(verify, from, to, &complete);
-  /* What a replica lacks because it cannot take it is not lost. */
+  /* An object that a replica failed to store is not lost. */
   if (complete) mark_lost(verify, &repair);
   if (complete) repaired |= recount_regions(verify, &repair);
   forget_keys(&repair);
   if (repaired) {
     dsm_verify_report_repair(verify, "repaired the stripe from its replicas", -1, verify->stripe);
-    /* What was put back may have an old version: a move that compares by version begins again. */
+    /* Restored objects may have old versions, so a move that compares versions must restart. */
     dsm_fetch_add_relaxed_u32(&dsm_space_lock(space, verify->stripe)->repairs, 1);
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(space)->stripes_repaired, 1);
   }

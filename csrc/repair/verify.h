@@ -12,7 +12,7 @@ typedef struct dsm_verify_extent {
 } dsm_verify_extent;
 
 typedef struct dsm_verify_region {
-  uint32_t replicas, objects; /* objects: in the stripe under examination */
+  uint32_t replicas, objects; /* objects: the count in the current stripe */
 } dsm_verify_region;
 
 typedef struct dsm_verify {
@@ -21,28 +21,27 @@ typedef struct dsm_verify {
   void *context;
   dsm_check_report *report;
   bool repair;
-  bool shallow;                    /* objects were verified: headers and keys are enough */
-  uint64_t *marked[DSM_NODES_MAX]; /* bit per page: some copy refers to its run; NULL: not asked */
+  bool shallow; /* objects are already verified, so check only headers and keys */
+  uint64_t *marked[DSM_NODES_MAX]; /* bit per page whose run is referenced; NULL: not tracked */
   dsm_verify_extent *extents;      /* small extents that the copy refers to, sorted */
   uint64_t extent_count, extent_capacity;
-  bool starved; /* we have no memory to go on: nothing is wrong by that, and nothing is repaired */
-  dsm_verify_region *regions; /* freed by who made this, as the extents are */
+  bool starved;               /* out of memory: this is not corruption, and nothing is repaired */
+  dsm_verify_region *regions; /* the creator frees this array and `extents` */
   uint32_t region_count;
-  /* of the stripe under examination */
+  /* The stripe being verified. */
   uint32_t stripe;
   dsm_route route;
 } dsm_verify;
 
-/* Reports a problem; the fault is made from the arguments. Returns false for `return dsm_verify_…`.
- */
+/* Reports a problem built from the arguments. Returns false, for use in a return statement. */
 bool dsm_verify_problem(dsm_verify *verify, const char *what, unsigned node, uint64_t left,
                         uint64_t right);
-/* Counts and tells what was put right. */
+/* Counts and reports a repair. */
 void dsm_verify_report_repair(dsm_verify *verify, const char *what, int node, int64_t stripe);
 /* Reports the fault that the check's call carries. */
 bool dsm_verify_fault(dsm_verify *verify);
 
-/* Between these two nothing is told or counted. */
+/* Reporting and counting are suspended between the next two functions. */
 typedef struct dsm_verify_voice {
   dsm_check_callback *on_fault;
   dsm_check_report report;
@@ -59,8 +58,8 @@ static inline void dsm_verify_unhush(dsm_verify *verify, const dsm_verify_voice 
   *verify->report = voice->report;
 }
 
-/* A list of `count` items with room for one more: the same, or a larger one. Without memory it
- * stays as it is, *capacity too, and the check is starved. */
+/* Returns the list, reallocated if it has no space for another item. If memory runs out, the list
+ * and its capacity stay unchanged, and `starved` is set. */
 void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t *capacity,
                       size_t item_bytes);
 
@@ -68,11 +67,11 @@ void *dsm_verify_grow(dsm_verify *verify, void *items, uint64_t count, uint64_t 
 bool dsm_verify_object(dsm_verify *verify, unsigned node, uint64_t slot, dsm_header *header,
                        dsm_key *key);
 
-/* Examines one copy; the stripe's lock is held. Returns whether everything holds. Marks the pages
- * that the copy refers to. */
+/* Verifies one stripe copy and marks the pages that it refers to. Returns whether it is valid. The
+ * stripe's lock must be held. */
 bool dsm_verify_copy(dsm_verify *verify, unsigned node);
-/* Examines what nodes hold of the stripe that its route does not name: parts of moves, whole in
- * themselves, where the leftovers say so, and nothing anywhere else. */
+/* Verifies the stripe at the nodes outside its route. Nodes with a leftovers bit may hold a
+ * consistent part of a move. All other nodes must hold nothing. */
 bool dsm_verify_leftovers(dsm_verify *verify);
 
 /* The extents from `first` to before `end`, which the page map places in one slab. */
@@ -90,26 +89,27 @@ uint64_t dsm_verify_slab_bits(const dsm_verify *verify, const dsm_verify_group *
 /* Compares the backups with the primary, and the region counters with the primary. */
 bool dsm_verify_replicas(dsm_verify *verify);
 
-/* Both for the whole stripe, with the settings of regions read anew; *unsound has a bit per replica
- * whose copy does not hold. */
+/* Rereads the region settings, then verifies all stripe copies and compares them. *unsound gets a
+ * bit per replica whose stripe copy is invalid. */
 bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound);
-/* Repairs and examines again: true if everything holds afterwards. PENDING_DAMAGE is set meanwhile,
- * and stays if not. */
+/* Repairs the stripe and verifies it again. True if it is then valid. DSM_PENDING_CORRUPTION is set
+ * during the repair, and stays set if the repair fails. */
 bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound);
 
-/* Small extents that the copy refers to, as they are met; then in the order of their offsets. */
+/* Collect the small extents that the stripe copy refers to, and then sort them by offset. */
 void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes);
 void dsm_verify_sort(dsm_verify *verify);
 
-/* Repairs, all under the stripe's lock. `unsound` has a bit per replica whose copy did not hold. */
+/* Repairs the stripe under its lock. `unsound` has a bit per replica whose stripe copy is
+ * invalid. */
 void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound);
-/* A copy that the route does not name and that does not hold: it is given up, or left to a move. */
+/* Discards an invalid stripe copy outside the route, or leaves it to the next move. */
 void dsm_repair_leftover(dsm_verify *verify, unsigned node);
-/* Gives a run of the stripe back that nothing refers to; false if it could not. */
+/* Frees an unreferenced run of the stripe. False if it could not be freed. */
 bool dsm_repair_leak(dsm_verify *verify, unsigned node, uint64_t page);
 
 static inline bool dsm_verify_marked(const dsm_verify *verify, unsigned node, uint64_t page) {
-  /* A node that came while the check runs has no map, and is left to the next one. */
+  /* A node that joined during the check has no bitmap, and is left to the next check. */
   return !verify->marked[node] || (verify->marked[node][page / 64] >> (page % 64) & 1);
 }
 

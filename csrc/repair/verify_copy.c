@@ -46,7 +46,7 @@ void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes) {
     verify->extents[verify->extent_count++] = (dsm_verify_extent){offset, bytes};
 }
 
-/* A run that the copy refers to: its page map entry must say the same. */
+/* Marks a run that the stripe copy refers to, and checks that the page map agrees. */
 static bool mark_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_kind kind,
                      uint64_t pages) {
   dsm_run run;
@@ -193,7 +193,7 @@ static bool verify_slab(dsm_verify *verify, unsigned node, const dsm_verify_grou
                                      node, slab.fit, best);
 }
 
-/* The lists of slabs with room: as many entries as slabs that say they hang in one. */
+/* Checks that the slab lists have exactly as many entries as there are slabs marked as listed. */
 static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
@@ -231,7 +231,8 @@ static bool verify_slabs(dsm_verify *verify, unsigned node) {
   return sound && verify_lists(verify, node, hanging);
 }
 
-/* The words that steer the copy: sealed, and nothing reserved or retired between operations. */
+/* Checks that the control words are sealed, and that no run is reserved or retired between
+ * changes. */
 static bool verify_words(dsm_verify *verify, unsigned node) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);

@@ -16,7 +16,7 @@ static bool compare_object(dsm_verify *verify, uint32_t replica, const dsm_key *
     return dsm_verify_fault(verify);
   if (!found.offset)
     return dsm_verify_problem(verify, "a replica is missing a key", node, header->version, 0);
-  /* The checksum covers version, shape, key and, but for lazy values, the value. */
+  /* The checksum covers the version, the shape, the key and, unless it is lazy, the value. */
   if (found.header.version != header->version || found.header.binding != header->binding ||
       found.header.shape != header->shape)
     return dsm_verify_problem(verify, "a replica has a different version", node, header->version,
@@ -101,9 +101,8 @@ static bool verify_leftover(dsm_verify *verify, unsigned node) {
                             node, verify->route.word, moving);
 }
 
-/* The stripe's lock does not keep a segment that its route does not name: it may be replaced or
- * leave during the look. So what is wrong there counts only if it is still the node's afterwards.
- */
+/* The stripe's lock does not protect a segment outside its route, which may be replaced or removed
+ * during the check. A problem there counts only if the node still has that segment afterward. */
 static bool leftover_corrupt(dsm_verify *verify, unsigned node) {
   uint32_t segment_number = verify->call->space->segment_numbers[node];
   dsm_verify_voice voice = dsm_verify_hush(verify);

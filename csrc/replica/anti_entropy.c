@@ -8,14 +8,14 @@
 #include "link.h"
 
 #define BATCH_KEYS 64u        /* merged under one hold of the target's lock */
-#define CLAIM_NS 100000000ull /* a process that has not stepped for so long is dead or stopped */
+#define CLAIM_NS 100000000ull /* a process idle for this long is considered dead or stopped */
 
 static dsm_link link_of(const dsm_space *space, const dsm_group *group, const dsm_repair_run *run) {
   return dsm_link_get(space, dsm_group_node(space, group, run->source),
                       dsm_group_node(space, group, run->target));
 }
 
-/* Records that are merely on their way should arrive through the logs, and not count as repairs. */
+/* Records in transit should arrive through the logs, and not count as repairs. */
 static dsm_follow one_lap(const dsm_group *group) {
   return (dsm_follow){
       .limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX, .may_wait = true};
@@ -26,7 +26,7 @@ void dsm_repair_stop(dsm_repair_run *run) {
   run->phase = DSM_REPAIR_DONE;
 }
 
-/* ---- the target's places ---- */
+/* ---- the target's log positions ---- */
 
 /* In this order, a kill never leaves `followed` beyond a gap that `rejoined` does not cover. */
 static void rejoin_log(const dsm_space *space, const dsm_group *group, const dsm_repair_run *run,
@@ -58,7 +58,7 @@ static dsm_status rejoin_logs(dsm_call *call, const dsm_group *group, const dsm_
   return DSM_OK;
 }
 
-/* The target now has everything up to the source's places. */
+/* The target now has every record up to the source's positions. */
 static dsm_status advance_logs(dsm_call *call, const dsm_group *group, const dsm_repair_run *run) {
   const dsm_replica *target = &group->replicas[run->target];
   dsm_digest_shm *digest = target->digest;
@@ -86,7 +86,7 @@ static dsm_status advance_logs(dsm_call *call, const dsm_group *group, const dsm
 
 typedef dsm_status locked_step(dsm_call *call, const dsm_group *group, const dsm_repair_run *run);
 
-/* Only an eventual replica takes over the places of another. */
+/* Only an eventual replica adopts another replica's log positions. */
 static dsm_status change_places(dsm_call *call, const dsm_group *group, const dsm_repair_run *run,
                                 locked_step *step) {
   if (group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
@@ -149,7 +149,7 @@ static dsm_status compare(dsm_call *call, const dsm_group *group, dsm_repair_run
   if (!dsm_replica_is_usable(call->space, source)) return DSM_OK;
   if (group->level != DSM_LEVEL_EVENTUAL &&
       !dsm_replica_covers(group, run->target, run->places.stamps))
-    return end_pull(group, run); /* the logs deliver the rest in its order */
+    return end_pull(group, run); /* the logs deliver the rest in order */
   DSM_TRY(change_places(call, group, run, rejoin_logs));
   dsm_difference_free(&run->difference);
   run->difference = (dsm_difference){.group = group, .source = run->source, .target = run->target};

@@ -14,9 +14,9 @@
 #define CHECK_EVERY 64u
 #define SPARE_BYTES (4u << 20)
 #define CREDIT_BYTES_MAX (32u << 20)
-#define MERGED_BYTES 256u /* at most, of what a copy keeps beside a value */
+#define MERGED_BYTES 256u /* upper bound on a replica's metadata per value */
 
-/* The position up to which everybody who still follows the log has applied it. */
+/* Finds the position that all replicas that still follow the log have reached. */
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                              uint64_t *position, unsigned *who) {
   *position = tail;
@@ -30,8 +30,8 @@ dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned lo
   return DSM_OK;
 }
 
-/* DSM_RETRY if the log is full. What everybody had applied when we looked last is kept beside the
- * tail, so that most changes look at one word. */
+/* The last known slowest position is cached next to the tail, so most changes read only one
+ * word. */
 dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned log,
                                uint64_t tail) {
   dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
@@ -43,7 +43,7 @@ dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned 
   return tail - position < DSM_OPLOG_SLOTS ? DSM_OK : DSM_RETRY;
 }
 
-/* About what the copies will need for the records that they have not applied. */
+/* Estimates the memory that the replicas need for their unapplied records. */
 static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
   uint64_t bytes = 0, tail, position;
   unsigned who;
@@ -59,9 +59,9 @@ static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
   return bytes * group->replica_count * group->replication_factor;
 }
 
-/* Whether the kernel and the arenas together have so many bytes, and to spare. Asking the kernel
- * takes as long as many changes, so half of what it has left is given out before it is asked again.
- * Writers of other logs may overwrite each other's count: that is what the other half is for. */
+/* Checks that the kernel and the arenas together have `bytes` plus a reserve. Querying the kernel
+ * is slow, so half of its free memory is used as credit before the next query. The other half is a
+ * margin, because writers of different logs may overwrite each other's credit. */
 static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t bytes,
                               uint64_t spare, uint64_t free_bytes) {
   dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_CREDIT];
@@ -79,9 +79,9 @@ static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t b
              : DSM_OK;
 }
 
-/* Whether every node has room for the value in all copies, and to spare: what is in the log must
- * find room when it is applied, and so must the deletions that make some. Looked at for each large
- * value, and now and then for small ones. */
+/* Checks that every node has space for the value in all replicas, plus a reserve. Logged records
+ * must be applicable, and so must the deletions that free space. The check runs for every large
+ * value, and occasionally for small ones. */
 static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
                              uint64_t waiting, const dsm_op *record) {
   const dsm_space *space = call->space;
@@ -110,8 +110,8 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
   return has_backing(call, group, each * copies * group->replication_factor, spare, free_bytes);
 }
 
-/* Whether the record can become an object of every copy. What is in the log has to be applied, so
- * what a copy would refuse is refused before. */
+/* Checks that the record can become an object in every replica. A logged record must be applied, so
+ * one that a replica would reject is rejected here. */
 static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const dsm_op *record) {
   uint64_t writes = group->conflict == DSM_CONFLICT_SIBLINGS ? group->replica_count : 1;
   dsm_value largest = {.length = writes * (record->value.length + MERGED_BYTES)};
@@ -120,7 +120,7 @@ static dsm_status can_be_applied(dsm_call *call, const dsm_group *group, const d
   return dsm_new_object_make(call, &record->key, &largest, &object);
 }
 
-/* What a slot has of a long record: its keys without their values, if they fit. */
+/* Builds the fallback that a slot holds for a long record: its keys without values, if they fit. */
 static void outline(const dsm_op *record, dsm_op *out) {
   uint64_t length = 0, at = 0;
   dsm_op write;

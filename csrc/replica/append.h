@@ -8,16 +8,16 @@
 
 #include "oplog.h"
 
-/* The position up to which everybody who still follows the log has applied it, and who is there. */
+/* Finds the slowest replica that still follows the log, and its position. */
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                              uint64_t *position, unsigned *who);
 /* DSM_RETRY if the log is full. */
 dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
-/* Whether the record can become an object of every copy, and all nodes have memory for it; and for
- * so many bytes of values that are `waiting` for a decision. */
+/* Checks that the record can become an object in every replica. All nodes must have memory for it
+ * and for the `waiting` bytes of values that are not decided yet. */
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
                              uint64_t waiting, const dsm_op *record);
-/* Writes it, with a payload if it is long. */
+/* Appends the record. A long record is stored with a payload. */
 dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
                             dsm_op *record);
 

@@ -1,4 +1,4 @@
-/* Applies log records to a seat's replica. */
+/* Applies log records to a replica. */
 #include "apply.h"
 
 #include <stdlib.h>
@@ -21,7 +21,7 @@ dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned
                                                 "a position in a replication log is corrupt");
 }
 
-/* In this order. The timestamp may belong to a later position, but never to an earlier one. */
+/* The order matters. The timestamp may belong to a later position, but never to an earlier one. */
 dsm_status dsm_replica_source_places(dsm_call *call, const dsm_group *group, unsigned replica,
                                      dsm_places *out) {
   for (unsigned log = 0; log < group->log_count; log++) {
@@ -97,8 +97,8 @@ static bool any_object(void *context, const dsm_present *object) {
   return true;
 }
 
-/* In a full store the tombstone takes the space of the object that it replaces. The seat notes that
- * first, so after a kill the next process knows that the object existed. */
+/* In a full store, the tombstone takes the space of the object that it replaces. The replica
+ * records that first, so after a kill the next process knows that the object existed. */
 static dsm_status delete_in_full_store(dsm_call *call, unsigned replica, applying *self) {
   dsm_replica_state_shm *state = self->group->replicas[replica].state;
   const dsm_key *key = &self->record->key;
@@ -117,7 +117,7 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned replica
   applying self = {.group = group, .record = record};
   if (record->key.region != group->replicas[replica].copy)
     dsm_key_for_replica(call->space, &group->replicas[replica], &record->key);
-  /* Before the object has sums: who applies it again after a death changes nothing. */
+  /* Set this before the object has sums, because reapplying after a kill would change nothing. */
   dsm_atomic_u32 *counted = &group->replicas[replica].state->counted;
   if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
       !dsm_load_relaxed_u32(counted))
@@ -148,7 +148,7 @@ static dsm_status merge_writes(dsm_call *call, const dsm_group *group, unsigned 
   return DSM_OK;
 }
 
-/* The last copy to apply a record removes its payload; two that are last remove it twice. */
+/* The last replica to apply a record removes its payload. A duplicate removal is harmless. */
 static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *record) {
   for (unsigned replica = 0; replica < group->replica_count; replica++)
     if (dsm_replica_applied(&group->replicas[replica], record->log) < record->stamp) return;
@@ -179,7 +179,7 @@ static dsm_status take_effect(dsm_call *call, const dsm_group *group, unsigned r
 dsm_status dsm_replica_apply(dsm_call *call, const dsm_group *group, unsigned replica,
                              dsm_op *record, uint64_t *result) {
   if (DSM_UNLIKELY(dsm_replica_applied(&group->replicas[replica], record->log) >= record->stamp)) {
-    /* A killed one did, all but for the position; the payload may be gone by now. */
+    /* A killed process applied it but did not store the position. The payload may be gone. */
     dsm_replica_move(call->space, group, replica, record->log, record->stamp, record->position + 1);
     return DSM_OK;
   }
@@ -189,7 +189,7 @@ dsm_status dsm_replica_apply(dsm_call *call, const dsm_group *group, unsigned re
   return DSM_OK;
 }
 
-/* From where a log's records come. */
+/* The node from which a log's records are sent. */
 static unsigned origin(const dsm_space *space, const dsm_group *group, unsigned log) {
   return dsm_group_node(space, group, dsm_group_ordered(group) ? 0 : log);
 }
@@ -204,8 +204,8 @@ static bool passes(dsm_call *call, const dsm_group *group, unsigned replica, con
   return dsm_link_carried(space, from, to, record->written_ns, record->stamp, bytes, due_ns);
 }
 
-/* How far the seat may follow. An agreed order reaches it as messages of its protocol, so behind a
- * slow or cut link it knows of less than there is. */
+/* How far the replica may follow. A consensus member learns the order through messages, so behind a
+ * slow or cut link it knows only part of the log. */
 static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                          dsm_follow *self, uint64_t *end) {
   DSM_TRY(dsm_oplog_tail(call, &group->logs[log], end));
@@ -219,7 +219,7 @@ static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned replic
   return DSM_OK;
 }
 
-/* Whether it is decided what becomes of a transaction; one that was aborted does nothing. */
+/* Checks whether a transaction is decided. An aborted one becomes a no-op. */
 static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *record,
                              dsm_follow *self, bool *decided) {
   dsm_verdict verdict;
@@ -227,7 +227,8 @@ static dsm_status is_decided(dsm_call *call, const dsm_group *group, dsm_op *rec
   *decided = true;
   if (DSM_LIKELY(record->operation != DSM_OP_TRANSACTION)) return DSM_OK;
   DSM_TRY(dsm_prepared_poll(call, record, &verdict, &self->due_ns));
-  /* The decision goes with the record, so it counts while the record is there. */
+  /* The decision is removed with the record, so it is valid only while the record is still
+   * there. */
   if (dsm_oplog_read(group, record->log, record->position, &again) != DSM_OK) return DSM_NOT_FOUND;
   *decided = verdict != DSM_VERDICT_NONE;
   if (verdict == DSM_VERDICT_ABORT) record->operation = DSM_OP_NONE;
@@ -248,7 +249,7 @@ dsm_status dsm_replica_replay(dsm_call *call, const dsm_group *group, unsigned r
   return DSM_OK;
 }
 
-/* If its payload is lost and no copy has applied it, then its keys are lost. */
+/* If the payload is lost and no replica has applied the record, its keys are marked as lost. */
 static dsm_status apply_what_is_left(dsm_call *call, const dsm_group *group, unsigned replica,
                                      dsm_op *record) {
   uint64_t result;
@@ -280,7 +281,7 @@ static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned repl
   return count;
 }
 
-/* One log, as far as it goes. */
+/* Applies the available records of one log. */
 static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                              dsm_follow *self) {
   uint64_t position, tail;
@@ -323,7 +324,7 @@ static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned re
 dsm_status dsm_replica_apply_pending(dsm_call *call, const dsm_group *group, unsigned replica,
                                      dsm_follow *self) {
   uint32_t before;
-  do { /* what one log brings may be what another's records wait for */
+  do { /* records of one log may unblock those of another */
     before = self->applied;
     self->behind = false;
     for (unsigned log = 0; log < group->log_count; log++)

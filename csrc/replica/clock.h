@@ -15,7 +15,7 @@
 
 #define DSM_CLOCK_STEP 8u
 
-/* The first stamp of this microsecond. */
+/* The first timestamp of the current microsecond. */
 static inline uint64_t dsm_hybrid_stamp(void) {
   return dsm_os_realtime_ns() / 1000 << 12;
 }
@@ -29,14 +29,14 @@ static inline uint64_t dsm_clock_draw(const dsm_space *space) {
   return next;
 }
 
-/* A stamp above which every later draw is, without drawing one. */
+/* Returns a lower bound for all future timestamps, without drawing one. */
 static inline uint64_t dsm_clock_now(const dsm_space *space) {
   uint64_t last = dsm_load_acquire_u64(&dsm_space_control(space)->clock);
   uint64_t physical = dsm_hybrid_stamp();
   return physical > last ? physical : last;
 }
 
-/* Makes all later stamps greater than this one, as when a checkpoint brings it from elsewhere. */
+/* Ensures that all future timestamps exceed `stamp`, for example one restored from a checkpoint. */
 static inline void dsm_clock_reach(const dsm_space *space, uint64_t stamp) {
   dsm_atomic_u64 *word = &dsm_space_control(space)->clock;
   uint64_t last = dsm_load_relaxed_u64(word), wanted = stamp & ~(uint64_t)(DSM_CLOCK_STEP - 1);

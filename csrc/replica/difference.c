@@ -163,7 +163,7 @@ static dsm_status consider_key(dsm_call *call, dsm_key *key, void *context) {
       if (is_empty(self, dsm_digest_cell(id, table))) return DSM_OK;
   }
   if (self->closed) return enqueue(call, self, key);
-  /* Equal keys are sorted out here, so that writers of the target do not wait for them. */
+  /* Filter out equal keys here, so that writers of the target do not wait for them. */
   DSM_TRY(dsm_digest_read_key(call, group, self->source, key, &theirs));
   DSM_TRY(dsm_digest_read_key(call, group, self->target, key, &ours));
   self->link_bytes += key->length + sizeof theirs;
@@ -236,7 +236,7 @@ typedef struct key_merge {
   const dsm_difference *difference;
   dsm_fetched theirs;
   dsm_merged merged;
-  bool wanted; /* by a target that has no object */
+  bool wanted; /* a target without an object should take it */
   bool changes;
 } key_merge;
 
@@ -260,8 +260,8 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
   return self->changes ? &self->merged.value : NULL;
 }
 
-/* Whether the object that was just fetched may be shown at the target. An open causal or sequential
- * replica may only take writes that it should have already. */
+/* Whether the fetched object may become visible at the target. An open causal or sequential replica
+ * may take only writes that it should already have. */
 static bool admit(const dsm_space *space, const dsm_difference *self) {
   const dsm_group *group = self->group;
   const dsm_replica *source = &group->replicas[self->source];

@@ -23,16 +23,16 @@ typedef struct dsm_difference {
   unsigned source, target;
   bool closed;     /* the caller holds the target's lock throughout, and readers wait */
   bool digested;   /* both digests were complete */
-  uint64_t *cells; /* the source's minus the target's and the decoded keys */
-  uint32_t stripe; /* the next one to scan */
+  uint64_t *cells; /* the source's cells minus the target's and the decoded keys */
+  uint32_t stripe; /* the next stripe to scan */
   uint8_t *keys;   /* the queue: a word with kind and length, then the bytes padded to 8 */
   uint64_t next, end, capacity;
   uint64_t link_bytes; /* sent since the caller last reset it */
 } dsm_difference;
 
-/* The first four fields are set, and the others are zero. */
+/* The caller sets the first four fields and zeroes the others. */
 dsm_status dsm_difference_find(dsm_call *call, dsm_difference *self);
-/* The queue is empty, and the difference is not done. */
+/* Call this when the queue is empty and the difference is not done. */
 dsm_status dsm_difference_scan(dsm_call *call, dsm_difference *self);
 /* Merges at most `limit` keys. The target's lock is held. */
 dsm_status dsm_difference_apply(dsm_call *call, dsm_difference *self, uint32_t limit);
@@ -46,7 +46,7 @@ static inline bool dsm_difference_done(const dsm_space *space, const dsm_differe
   return !dsm_difference_queued(self) && self->stripe == space->stripe_count;
 }
 
-/* An object copied out of a replica. The buffer is reused, and freed by its user. */
+/* An object copied out of a replica. The buffer is reused, and the caller frees it. */
 typedef struct dsm_fetched {
   const dsm_group *group;
   dsm_present object;
@@ -57,8 +57,8 @@ typedef struct dsm_fetched {
 
 /* Copies the key's object, unless it is a forgotten tombstone. Takes the stripe's lock. */
 dsm_status dsm_fetch_object(dsm_call *call, unsigned replica, dsm_key *key, dsm_fetched *out);
-/* Whether another replica has a value that the tombstone, fetched from `replica`, would change.
- * Takes the locks of stripes, and leaves the key pointing at any replica. */
+/* Checks whether the tombstone, fetched from `replica`, would change a value at another replica.
+ * Takes stripe locks, and may leave the key pointing at any replica. */
 dsm_status dsm_tombstone_is_needed(dsm_call *call, unsigned replica, dsm_key *key,
                                    const dsm_fetched *tombstone, bool *needed);
 

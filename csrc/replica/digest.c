@@ -26,7 +26,7 @@ static locator_shape shape_of(const dsm_space *space) {
   return (locator_shape){stripe_bits, slot_bits, top - slot_bits};
 }
 
-/* The first word has three locators even with fewer seats, so that identifiers do not collide. */
+/* The first word always has three locators, so that identifiers do not collide in small groups. */
 dsm_key_id dsm_digest_key_id(const dsm_space *space, const dsm_group *group, const dsm_key *key) {
   locator_shape shape = shape_of(space);
   unsigned count = group->replica_count;
@@ -284,20 +284,21 @@ static dsm_status read_block(dsm_call *call, block_contents *self) {
                           read_entry, self);
 }
 
-/* Whether no object of the block has changed since it was read. The seat's lock is held. */
+/* Whether no object of the block has changed since it was read. The replica's lock is held. */
 static bool is_current(const block_contents *self) {
   const dsm_digest_shm *digest = self->group->replicas[self->replica].digest;
   return dsm_load_relaxed_u32(&digest->epoch) == self->epoch &&
          digest->blocks[self->block] == self->sum_before;
 }
 
-/* The seat's lock is held. */
+/* The replica's lock is held. */
 static dsm_status add_block(dsm_call *call, block_contents *self) {
   const dsm_group *group = self->group;
   const dsm_replica *replica = &group->replicas[self->replica];
   dsm_digest_shm *digest = replica->digest;
   if (!dsm_replica_is_usable(call->space, replica)) return DSM_RETRY;
-  if (covered_blocks(call->space, digest) != self->block) return DSM_OK; /* another process did */
+  /* Another process added it. */
+  if (covered_blocks(call->space, digest) != self->block) return DSM_OK;
   if (!is_current(self)) DSM_TRY(read_block(call, self));
   begin_change(replica);
   if (self->block == 0) memset(digest->cells, 0, dsm_digest_cell_bytes(group->replica_count));
@@ -309,7 +310,7 @@ static dsm_status add_block(dsm_call *call, block_contents *self) {
   return DSM_OK;
 }
 
-/* The seat's lock is held. */
+/* The replica's lock is held. */
 static dsm_status audit_block(dsm_call *call, block_contents *self) {
   const dsm_replica *replica = &self->group->replicas[self->replica];
   if (self->block < covered_blocks(call->space, replica->digest) && is_current(self) &&
@@ -318,7 +319,7 @@ static dsm_status audit_block(dsm_call *call, block_contents *self) {
   return DSM_OK;
 }
 
-/* Reads a block without the seat's lock, so that writers continue, and then acts under it. */
+/* Reads a block without the replica's lock, so that writers continue, and then acts under it. */
 static dsm_status with_block(dsm_call *call, const dsm_group *group, unsigned replica,
                              uint32_t block, dsm_status (*act)(dsm_call *, block_contents *)) {
   block_contents self = {.group = group, .replica = replica, .block = block};

@@ -11,7 +11,7 @@
  *
  * A block is a run of stripes. Its own sum lets a digest be rebuilt and audited in small steps.
  *
- *   I  every change of a replica's objects goes through this file, under the seat's lock
+ *   I  every change of a replica's objects goes through this file, under the replica's lock
  *   I  the cells cover the keys of all blocks but the last `missing`
  *   I  `changing` is set while an object and the cells may disagree. A holder of the lock that
  *      finds it set discards the cells. So a kill anywhere costs a rebuild and nothing else
@@ -26,7 +26,7 @@ typedef struct dsm_key_id {
 } dsm_key_id;
 
 dsm_key_id dsm_digest_key_id(const dsm_space *space, const dsm_group *group, const dsm_key *key);
-/* The range of hashes in which the key is stored in a seat's replica. */
+/* The range of hashes in which the given replica stores the key. */
 void dsm_digest_key_hashes(const dsm_space *space, dsm_key_id id, unsigned replica, uint64_t *first,
                            uint64_t *last);
 /* The index of the key's cell in one table, counted over all tables. */
@@ -34,18 +34,18 @@ uint32_t dsm_digest_cell(dsm_key_id id, unsigned table);
 /* Adds a change of the key's fingerprint to its cells, which may be a private array. */
 void dsm_digest_add(const dsm_group *group, uint64_t *cells, dsm_key_id id, uint64_t change);
 
-/* Points the key at a seat's replica. */
+/* Points the key at the given replica. */
 static inline void dsm_key_for_replica(const dsm_space *space, const dsm_replica *replica,
                                        dsm_key *key) {
   key->region = replica->copy;
   key->hash = dsm_key_hash(space, key->bytes, key->length, key->kind, key->region);
 }
 
-/* The fingerprint of a key in a seat's replica; 0 if it has no object. Takes the stripe's lock. */
+/* Reads a key's fingerprint in a replica, or 0 if it has no object. Takes the stripe's lock. */
 dsm_status dsm_digest_read_key(dsm_call *call, const dsm_group *group, unsigned replica,
                                dsm_key *key, uint64_t *fingerprint);
 
-/* ---- with the seat's lock held ---- */
+/* These functions need the replica's lock. */
 
 /* dsm_put_decided and dsm_delete_if for a replica. `decide` returns NULL or &merged->value. */
 dsm_status dsm_digest_put(dsm_call *call, const dsm_group *group, unsigned replica,
@@ -53,7 +53,7 @@ dsm_status dsm_digest_put(dsm_call *call, const dsm_group *group, unsigned repli
                           const dsm_merged *merged);
 dsm_status dsm_digest_delete_if(dsm_call *call, const dsm_group *group, unsigned replica,
                                 const dsm_key *key, dsm_is_over *is_over, void *context);
-/* Discards the cells, because objects have changed behind them. */
+/* Discards the cells, because objects were changed without updating them. */
 void dsm_digest_discard(const dsm_replica *replica);
 
 /* Discards the cells if the previous holder of the lock was killed in a change. */
@@ -61,7 +61,7 @@ static inline void dsm_digest_settle(const dsm_replica *replica) {
   if (DSM_UNLIKELY(dsm_load_relaxed_u32(&replica->digest->changing))) dsm_digest_discard(replica);
 }
 
-/* ---- without it ---- */
+/* These functions are called without the replica's lock. */
 
 static inline bool dsm_digest_complete(const dsm_replica *replica) {
   return dsm_load_acquire_u32(&replica->digest->missing) == 0;
@@ -72,8 +72,8 @@ bool dsm_digest_equal(const dsm_space *space, const dsm_group *group, unsigned r
                       unsigned other);
 
 /* Copies the cells; false if they are incomplete. Unless `locked` says that the caller holds the
- * seat's lock, this tries briefly to take it. A copy made without the lock may be torn, but each of
- * its cells is at least as new as the call. */
+ * replica's lock, this tries briefly to take it. A copy made without the lock may be torn, but each
+ * of its cells is at least as new as the call. */
 bool dsm_digest_copy(dsm_space *space, const dsm_group *group, unsigned replica, bool locked,
                      uint64_t *cells);
 

@@ -1,4 +1,4 @@
-/* Locks seats and brings their replicas up to date with the logs. */
+/* Locks replicas and brings them up to date with the logs. */
 #include "follow.h"
 
 #include "../mem/lock.h"

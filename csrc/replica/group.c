@@ -1,12 +1,12 @@
-/* Opens groups and locates their seats. */
+/* Opens groups and locates their replicas. */
 #include "group.h"
 
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "consensus_state.h"
 
-/* A seat's record of synchronisation is named by the region's number and its own; the ordered log
- * has one behind the seats'. */
+/* A replica's synchronization record is named by the region number and the replica index. The
+ * ordered log's record has the index after the replicas'. */
 static dsm_status open_replica(dsm_call *call, uint16_t region, unsigned number, uint64_t records,
                                dsm_sync *out) {
   char name[] = {'s', 'e', 'a', 't', (char)(region >> 8), (char)region, (char)number};
@@ -20,7 +20,7 @@ static void place_log(dsm_group *group, unsigned log, const dsm_sync *sync) {
   group->logs[log] = (dsm_oplog){*sync, dsm_sync_replica_log(sync)};
 }
 
-/* The state of anti-entropy takes the place of the log in one more record. */
+/* The anti-entropy state uses the log area of one additional record. */
 static dsm_status open_repair_state(dsm_call *call, dsm_group *group) {
   uint64_t digest_bytes = sizeof(dsm_digest_shm) + dsm_digest_cell_bytes(group->replica_count);
   uint64_t bytes = sizeof(dsm_rounds_shm) + group->replica_count * digest_bytes;
@@ -75,7 +75,7 @@ static bool is_up(const dsm_space *space, unsigned node, bool living) {
          !(living && kind == DSM_PARTICIPANT_DEAD);
 }
 
-/* The next one that is up and not taken, or at least up. */
+/* Returns the next node that is up and has no replica, or else the next node that is up. */
 static unsigned next_node(const dsm_space *space, unsigned first, uint64_t taken, bool living) {
   unsigned found = first;
   for (unsigned step = DSM_NODES_MAX; step-- > 1;) {
@@ -87,8 +87,8 @@ static unsigned next_node(const dsm_space *space, unsigned first, uint64_t taken
   return found;
 }
 
-/* Every process computes the same from the tables, so a seat whose node goes needs no store. Seats
- * whose nodes are up stay where they are, the others go where there is none, if they can. */
+/* Every process derives the same placement from the tables, so a node's removal needs no store.
+ * Replicas on live nodes stay. The others move to nodes without a replica, if possible. */
 static unsigned place(const dsm_space *space, const dsm_group *group, unsigned replica,
                       bool living) {
   uint64_t taken = 0;

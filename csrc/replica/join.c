@@ -1,4 +1,4 @@
-/* The four steps of join.h. */
+/* Implements the four repair steps that join.h describes. */
 #include "join.h"
 
 #include "../base/crash.h"
@@ -56,7 +56,8 @@ static dsm_status take_places(dsm_call *call, const dsm_group *group, unsigned f
   return DSM_OK;
 }
 
-/* A source that is being made up itself has places whose objects only its own sources have yet. */
+/* A source that is itself being resynchronized may still lack objects that only its sources
+ * have. */
 static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t *sources,
                                unsigned to) {
   uint32_t left = ((1u << group->replica_count) - 1) & ~(1u << to);
@@ -72,7 +73,7 @@ static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t 
   return DSM_OK;
 }
 
-/* What the copy has lost it may get from one that is behind it: the logs have the difference. */
+/* A lost object may come from a lagging replica. Replaying the logs supplies the later changes. */
 static dsm_status make_up(dsm_call *call, const dsm_group *group, uint32_t *sources, unsigned to) {
   uint64_t slowest[DSM_GROUP_SIZE_MAX];
   unsigned who;
@@ -107,7 +108,8 @@ static dsm_status join(dsm_call *call, const dsm_group *group, unsigned replica)
   return DSM_OK;
 }
 
-/* The other seats, as bits; those behind a cut link only if there are no others. */
+/* A bit mask of the other replicas. Those behind a cut link are included only if no others
+ * exist. */
 static uint32_t others_of(const dsm_space *space, const dsm_group *group, unsigned replica) {
   uint32_t all = ((1u << group->replica_count) - 1) & ~(1u << replica), near = 0;
   unsigned to = dsm_group_node(space, group, replica);
@@ -130,7 +132,7 @@ dsm_status dsm_join_again(dsm_call *call, const dsm_group *group, unsigned repli
   return closed ? join(call, group, replica) : DSM_OK;
 }
 
-/* Of seats that are equally far, the log's own is preferred: it cannot have dropped a record. */
+/* Among equally advanced replicas, prefer the log's own, which cannot have dropped a record. */
 dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned replica,
                                 unsigned log, int *source) {
   const dsm_space *space = call->space;
@@ -179,11 +181,11 @@ dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) {
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
     const dsm_replica *self = &group->replicas[replica];
     DSM_TRY(dsm_sync_take(call, &self->sync));
-    /* What is written next has seen all that comes back. */
+    /* Later writes causally follow all restored objects. */
     for (unsigned log = 0; !dsm_group_uses_consensus(group) && log < group->log_count; log++)
       dsm_store_release_u64(&self->state->applied[log].stamp, now | log);
     dsm_digest_discard(self);
-    dsm_store_relaxed_u32(&self->state->counted, 1); /* perhaps */
+    dsm_store_relaxed_u32(&self->state->counted, 1); /* restored objects may have sums */
     dsm_store_relaxed_u64(&self->state->tombstones, DSM_TOMBSTONES_MIN);
     dsm_store_release_u32(&self->state->closed,
                           ((1u << group->replica_count) - 1) & ~(1u << replica));

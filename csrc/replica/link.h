@@ -16,27 +16,27 @@
 
 typedef struct dsm_link {
   uint32_t delay_us, jitter_us;
-  uint32_t kib_per_s;    /* 0: as fast as it can */
-  uint16_t loss, repeat; /* of messages, in thousandths */
+  uint32_t kib_per_s;    /* 0: unlimited */
+  uint16_t loss, repeat; /* message loss and duplication rates, in thousandths */
   bool cut;
 } dsm_link;
 
 #define DSM_LINK_DELAY_US_MAX 60000000u
 
 dsm_link dsm_link_get(const dsm_space *space, unsigned from, unsigned to);
-/* DSM_STORE_FULL. */
+/* Can fail with DSM_STORE_FULL. */
 dsm_status dsm_link_set(dsm_call *call, unsigned from, unsigned to, const dsm_link *link);
-/* All links are clean again. What was held back arrives now. */
+/* Removes all link impairments. Delayed records become available immediately. */
 void dsm_link_heal(const dsm_space *space);
 
-/* Whether what was sent at written_ns has arrived; else *due_ns, if it is earlier than what stands
- * there: when to look again. `draw` tells one record from another, for the jitter. */
+/* True if data sent at written_ns has arrived. Otherwise lowers *due_ns to the arrival time, unless
+ * the link is cut. `draw` identifies the record and determines its jitter. */
 bool dsm_link_passed(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
                      uint64_t draw, uint64_t *due_ns);
-/* The same for the next record of a stream, whose bytes take their time first. */
+/* Like dsm_link_passed, for the next record of a stream. Adds the time to transmit its bytes. */
 bool dsm_link_carried(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
                       uint64_t draw, uint64_t bytes, uint64_t *due_ns);
-/* So many bytes have passed, which takes its time where the link is narrow. */
+/* Accounts for transmitted bytes, which occupy a link with limited bandwidth. */
 void dsm_link_used(const dsm_space *space, unsigned from, unsigned to, uint64_t bytes);
 
 static inline bool dsm_links_clean(const dsm_space *space) {

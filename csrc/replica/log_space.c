@@ -5,11 +5,12 @@
 #include "follow.h"
 
 #define BUSY_US 50u
-#define STUCK_NS 2000000000ull            /* whoever has the seat in hand is stopped */
-#define UNHEARD_NS 100000000ull           /* a member of an agreed group is cut off */
-#define SPACE_FREED (DSM_OPLOG_SLOTS / 4) /* at once: or each change would wait for a single slot */
+#define STUCK_NS 2000000000ull  /* after this, the holder of the replica's lock counts as stopped */
+#define UNHEARD_NS 100000000ull /* after this, a consensus member counts as cut off */
+/* Slots freed at once, so that changes do not wait for each slot. */
+#define SPACE_FREED (DSM_OPLOG_SLOTS / 4)
 
-/* Whether the oldest record that a seat lacks is so old that the log goes on without it. */
+/* Whether a replica's oldest unapplied record is so old that the log should continue without it. */
 static bool is_stuck(const dsm_group *group, unsigned log, uint64_t position, uint64_t timeout_ns) {
   dsm_op oldest;
   return dsm_oplog_read(group, log, position, &oldest) == DSM_OK &&
@@ -26,18 +27,19 @@ dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned
     dsm_call brief = dsm_call_make(call->space, 0);
     dsm_follow some = {.limit = SPACE_FREED, .due_ns = UINT64_MAX};
     dsm_status status = dsm_replica_follow(&brief, group, who, &some);
-    if (some.applied || (status == DSM_OK && !some.behind)) continue; /* we, or somebody else */
-    bool unheard =
-        status == DSM_OK && dsm_group_uses_consensus(group); /* its member knows of no more */
+    /* Some thread made progress. */
+    if (some.applied || (status == DSM_OK && !some.behind)) continue;
+    /* Its member knows of no further records. */
+    bool unheard = status == DSM_OK && dsm_group_uses_consensus(group);
     if ((status == DSM_LOCK_TIMEOUT && !is_stuck(group, log, position, STUCK_NS)) ||
         (unheard && !is_stuck(group, log, position, UNHEARD_NS))) {
-      dsm_os_pause(BUSY_US); /* somebody applies just now: sleeping for the lock takes longer */
+      dsm_os_pause(BUSY_US); /* another thread is applying; sleeping on the lock is slower */
       continue;
     }
     if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
     if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
     if (dsm_replica_is_furthest(call, group, log, position))
-      dsm_os_pause(BUSY_US); /* from whom would it be made up? */
+      dsm_os_pause(BUSY_US); /* no other replica could resynchronize it */
     else
       dsm_replica_lose(call->space, group, who, log);
   }

@@ -4,8 +4,9 @@
 
 #include "oplog.h"
 
-/* Applies records to the replicas that hold the log back. A replica that cannot follow loses its
- * position and is resynchronized later. DSM_RETRY: the log is still full after call->wait_ms. */
+/* Applies records to the replicas that keep the log full. A replica that cannot follow loses its
+ * position and is resynchronized later. Returns DSM_RETRY if the log is still full after
+ * call->wait_ms. */
 dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned log);
 
 #endif

@@ -20,12 +20,12 @@ bool dsm_present_sums(const dsm_present *object, dsm_sums_shm *out) {
   return true;
 }
 
-/* The value proper, as it lies in an object. */
+/* The user's value inside an object, without sums and timestamp. */
 static dsm_part proper(const dsm_present *object, bool counted) {
   return (dsm_part){object->bytes, object->length - TRAILER - (counted ? sizeof(dsm_sums_shm) : 0)};
 }
 
-/* Ends the parts of a value with its sums, if it has any, and its stamp. */
+/* Appends the sums, if there are any, and the timestamp to the parts of a value. */
 static bool finish(dsm_merged *out, dsm_part *parts, uint32_t count, uint8_t codec, bool counted,
                    uint64_t stamp) {
   out->stamp = stamp;
@@ -69,7 +69,7 @@ static bool add_in_order(const dsm_op *record, const dsm_present *old, dsm_merge
 
 static bool evaluate_conditions(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   uint64_t before = dsm_present_stamp(old), version = is_there(old) ? before : 0;
-  if (before >= record->stamp) { /* it was applied already, and others perhaps after it */
+  if (before >= record->stamp) { /* already applied, possibly followed by later records */
     say(out, before == record->stamp ? DSM_OK : DSM_RETRY, before);
     if (before == record->stamp && record->operation == DSM_OP_ADD)
       memcpy(&out->result, old->bytes, sizeof out->result);
@@ -92,15 +92,15 @@ static int64_t base_of(uint32_t codec, const void *bytes, uint64_t length) {
   return base;
 }
 
-/* Of an object to whose key nothing was added yet. */
+/* Initializes the sums of an object that has had no additions yet. */
 static void begin_sums(const dsm_present *old, dsm_sums_shm *out) {
   uint8_t codec = old ? old->codec : DSM_CODEC_ABSENT;
   *out = (dsm_sums_shm){.base_codec = codec, .base_stamp = dsm_present_stamp(old)};
   if (old) out->base = base_of(codec, old->bytes, old->length);
 }
 
-/* The value that base and additions make; the parts of any other are the caller's: *count of them.
- */
+/* Computes a counter's value from its base and additions. For any other value, the caller supplies
+ * `count` parts. */
 static bool finish_sums(dsm_merged *out, dsm_part *parts, uint32_t count, uint64_t stamp) {
   dsm_sums_shm *sums = &out->sums;
   uint64_t total = (uint64_t)sums->base; /* wraps around where concurrent additions overflow */
@@ -158,7 +158,7 @@ static bool count(dsm_op *record, const dsm_present *old, dsm_merged *out) {
 /* ---- siblings ----------------------------------------------------------------------------------
  */
 
-/* The value proper starts with its context, the vector clock of all writes that it reflects. The
+/* The user's value starts with its context, the vector clock of all writes that it reflects. The
  * writes that no other one supersedes follow, each as a header, its own vector clock and its value.
  * Siblings from the checkpoints of release 0.1 have no clock. */
 typedef struct sibling {
@@ -169,7 +169,7 @@ typedef struct sibling {
 
 typedef struct family {
   uint64_t seen[DSM_GROUP_SIZE_MAX];
-  uint8_t *bytes; /* as they will lie */
+  uint8_t *bytes; /* the encoded value */
   uint64_t length;
 } family;
 
@@ -184,7 +184,7 @@ void dsm_present_context(const dsm_present *object, uint64_t *out) {
     memcpy(out, object->bytes, CONTEXT_BYTES);
 }
 
-/* Steps through an object's siblings; *at begins as 0. */
+/* Iterates over an object's siblings. *at starts at 0. */
 static bool next_sibling(const dsm_present *object, uint64_t *at, sibling *header,
                          dsm_part *value) {
   if (!is_there(object)) return false;
@@ -243,8 +243,8 @@ static uint64_t later(uint64_t one, uint64_t other) {
   return one > other ? one : other;
 }
 
-/* What a record had seen is gone, whether or not a later one has seen that record: so the copies
- * agree in whatever order they meet them. */
+/* A record supersedes all writes that it has seen, even if a later record supersedes it in turn.
+ * The replicas therefore agree regardless of the order of arrival. */
 static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   family self;
   uint64_t clock[DSM_GROUP_SIZE_MAX];
@@ -268,7 +268,7 @@ static bool add_sibling(dsm_op *record, const dsm_present *old, dsm_merged *out)
   return finish_family(&self, later(dsm_present_stamp(old), record->stamp), out);
 }
 
-/* A sibling stays unless the other side has seen it and has it no more. */
+/* A sibling stays unless the other side has seen it and no longer has it. */
 static bool join_families(const dsm_present *theirs, const dsm_present *old, dsm_merged *out) {
   family self;
   uint64_t mine[DSM_GROUP_SIZE_MAX], others[DSM_GROUP_SIZE_MAX];
@@ -283,8 +283,7 @@ static bool join_families(const dsm_present *theirs, const dsm_present *old, dsm
   return finish_family(&self, later(dsm_present_stamp(theirs), dsm_present_stamp(old)), out);
 }
 
-/* ---- the two entries ---------------------------------------------------------------------------
- */
+/* ---- entry points ---- */
 
 bool dsm_merge_record(const dsm_group *group, dsm_op *record, const dsm_present *old,
                       dsm_merged *out) {

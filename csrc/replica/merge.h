@@ -7,7 +7,7 @@
  * was lost has the codec LOST and the timestamp of its record.
  *
  *   sequential       each record is evaluated as it is applied, in the same order at every replica
- *   last write wins  the greatest timestamp wins. Additions are counted per seat, and a put or
+ *   last write wins  the greatest timestamp wins. Additions are counted per replica, and a put or
  *                    delete replaces only the additions that it has seen
  *   siblings         every write that is not superseded is kept, and the reader chooses (conflict=)
  *
@@ -26,44 +26,45 @@
 #define DSM_CODEC_COUNTED 252u
 #define DSM_CODEC_SIBLINGS 251u
 #define DSM_SIBLING_CLOCKED 256u /* in a sibling's codec: its vector clock precedes its value */
-#define DSM_MERGE_PARTS 2u /* spare parts that a record's value has room for: sums and stamp */
+#define DSM_MERGE_PARTS 2u /* spare parts after a record's value, for the sums and the timestamp */
 
 typedef enum dsm_conflict {
   DSM_CONFLICT_LAST = 0, /* the last write wins */
   DSM_CONFLICT_SIBLINGS = 1,
 } dsm_conflict;
 
-/* Behind the value proper: what it is made of. value = base + additions that base has not seen. */
+/* Counter state, stored after the value. The value is the base plus the additions that the base has
+ * not seen. */
 typedef struct dsm_sums_shm {
   int64_t base;
-  uint64_t base_stamp;                /* of the put or delete that made it; 0: there was none */
-  uint32_t base_codec, codec;         /* of what was put; of the value proper */
-  int64_t seen[DSM_GROUP_SIZE_MAX];   /* sums when that was written */
-  int64_t sums[DSM_GROUP_SIZE_MAX];   /* of all additions of each seat */
-  uint64_t as_of[DSM_GROUP_SIZE_MAX]; /* stamps up to which they are known */
+  uint64_t base_stamp;              /* timestamp of the put or delete that set the base; 0: none */
+  uint32_t base_codec, codec;       /* codecs of the base and of the resulting value */
+  int64_t seen[DSM_GROUP_SIZE_MAX]; /* the sums at the time that the base was written */
+  int64_t sums[DSM_GROUP_SIZE_MAX]; /* total of each replica's additions */
+  uint64_t as_of[DSM_GROUP_SIZE_MAX]; /* timestamps up to which the sums are known */
 } dsm_sums_shm;
 _Static_assert(sizeof(dsm_sums_shm) == 144, "eighteen words");
 
 typedef struct dsm_merged {
-  dsm_value value;    /* to be put, if the object changes */
-  uint64_t stamp;     /* its last part */
-  dsm_sums_shm sums;  /* the part before, if there are any */
-  bool counted;       /* whether there are */
-  int64_t total;      /* the value proper, if additions make it */
-  uint8_t *siblings;  /* the value proper, allocated; free() it */
-  dsm_status outcome; /* ordered log: what came of the record … */
-  uint64_t result;    /* … with the new sum, or the version that the key has */
-  dsm_part parts[3];  /* for values that are made here */
+  dsm_value value;    /* the value to put, if the object changes */
+  uint64_t stamp;     /* the value's last part */
+  dsm_sums_shm sums;  /* the part before the timestamp, if `counted` */
+  bool counted;       /* the value has sums */
+  int64_t total;      /* the payload, if it results from additions */
+  uint8_t *siblings;  /* the payload, if allocated; the caller frees it */
+  dsm_status outcome; /* ordered log: the record's outcome */
+  uint64_t result;    /* ordered log: the new sum, or the key's version */
+  dsm_part parts[3];  /* storage for the parts of a computed value */
 } dsm_merged;
 
-/* True if the object is to become out->value. `old` is NULL if there is none. */
+/* True if the object must be replaced by out->value. `old` is NULL if the key is absent. */
 bool dsm_merge_record(const dsm_group *group, dsm_op *record, const dsm_present *old,
                       dsm_merged *out);
-/* The same for an object that another copy has. */
+/* Like dsm_merge_record, but merges another replica's object. */
 bool dsm_merge_object(const dsm_group *group, const dsm_present *theirs, const dsm_present *old,
                       dsm_merged *out);
 
-/* The stamp of an object of a copy; 0 if there is none. */
+/* The timestamp of a replica's object, or 0 if there is no object. */
 static inline uint64_t dsm_present_stamp(const dsm_present *object) {
   uint64_t stamp = 0;
   if (object && object->length >= sizeof stamp)
@@ -71,7 +72,7 @@ static inline uint64_t dsm_present_stamp(const dsm_present *object) {
   return stamp;
 }
 
-/* Why nothing can be added to a value. */
+/* The error for adding to a non-counter value with this codec. */
 static inline dsm_status dsm_no_counter(uint8_t codec) {
   return codec == DSM_CODEC_LOST ? DSM_NO_REPLICAS : DSM_WRONG_TYPE;
 }

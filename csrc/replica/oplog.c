@@ -23,7 +23,7 @@ dsm_status dsm_oplog_tail(dsm_call *call, const dsm_oplog *log, uint64_t *tail) 
              : dsm_sync_fail_corrupt(call, &log->sync, "the tail of a replication log is corrupt");
 }
 
-/* Payload's number, sums, key and value lie end to end; `key_bytes` counts the first three. */
+/* The payload number, sums, key and value are contiguous. `key_bytes` counts the first three. */
 static void fill(dsm_op_shm *slot, const dsm_op *record) {
   uint8_t *to = slot->bytes;
   if (record->flags & DSM_OP_ELSEWHERE) {

@@ -28,8 +28,8 @@ dsm_status dsm_outcome_find(dsm_call *call, const dsm_group *group, const dsm_op
   return DSM_OK;
 }
 
-/* Vouches for the outcome as this record's: a process that was stopped may say what came of one
- * whose slot has gone to another. */
+/* Binds the outcome to its record with a checksum. A process that was stopped could otherwise store
+ * an outcome into a slot that has been reused. */
 static uint64_t vouched(uint64_t stamp, dsm_status outcome, uint64_t result) {
   uint64_t words[] = {stamp, result, (uint64_t)outcome};
   return (dsm_hash64(words, sizeof words, 0) & ~255ull) | ((uint64_t)outcome + 1);
@@ -68,12 +68,14 @@ void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *
 dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
   dsm_op_shm *slot = dsm_oplog_slot(group, log, tail);
   uint64_t stamp = dsm_load_acquire_u64(&slot->awaited);
-  if (DSM_UNLIKELY(stamp) && dsm_load_relaxed_u64(&slot->outcome)) { /* else it never was true */
+  /* Otherwise the record was never applied. */
+  if (DSM_UNLIKELY(stamp) && dsm_load_relaxed_u64(&slot->outcome)) {
     dsm_outcome words = words_of(slot);
     dsm_op aside = {.payload = stamp, .key.bytes = ""};
     memcpy(aside.sums, &words, sizeof words);
     dsm_status status = dsm_payload_put(call, group, &aside);
-    if (status != DSM_STORE_FULL) DSM_TRY(status); /* deletions go on, which make room */
+    /* Deletions must continue, because they free space. */
+    if (status != DSM_STORE_FULL) DSM_TRY(status);
     end_awaited(call->space, group, slot, stamp);
   }
   uint64_t left = dsm_load_relaxed_u64(&slot->payload);

@@ -1,7 +1,8 @@
 /* Outcomes: the result of a record, stored for a writer that cannot compute it itself.
  *
  * A log can wrap around in a millisecond, before a waiting writer wakes. No process waits for that
- * writer. A process that needs the slot moves the outcome to a payload named by the record's stamp.
+ * writer. A process that needs the slot moves the outcome to a payload named by the record's
+ * timestamp.
  *
  *   I  the outcome is in the slot while `awaited` is set, and is moved before `awaited` is cleared
  *   I  of the writer and the mover, the second to clear `awaited` removes the payload
@@ -13,24 +14,26 @@
 
 #include "oplog.h"
 
-/* The two words of a slot. */
+/* The two outcome words of a slot. */
 typedef struct dsm_outcome {
   uint64_t said, result;
 } dsm_outcome;
 
-/* For the writer, wherever they are. DSM_BEHIND: they are lost, or had found no room. */
+/* For the writer: finds the outcome in the slot or in a payload. Returns DSM_BEHIND if it was lost,
+ * or if there was no space to move it. */
 dsm_status dsm_outcome_find(dsm_call *call, const dsm_group *group, const dsm_op *record,
                             dsm_outcome *out);
-/* The same of a record of the ordered log that was applied: its status, and one value. */
+/* Returns the status and result of an applied record of the ordered log, as dsm_outcome_find
+ * does. */
 dsm_status dsm_outcome_get(dsm_call *call, const dsm_group *group, const dsm_op *record,
                            dsm_status *outcome, uint64_t *result);
-/* By who applies it. */
+/* Stores the outcome. The thread that applies the record calls this. */
 void dsm_outcome_set(const dsm_group *group, const dsm_op *record, dsm_status outcome,
                      uint64_t result);
-/* The writer will not ask again. */
+/* Declares that the writer no longer needs the outcome. */
 void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *record);
 
-/* Frees the next slot of its outcome and its payload. The log's lock is held. */
+/* Clears the outcome and the payload out of the next slot. The log's lock must be held. */
 dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
 
 #endif

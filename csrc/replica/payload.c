@@ -31,7 +31,7 @@ dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op 
   return status;
 }
 
-/* The payload's bytes, pinned where they lie or copied; they stay what they are until released. */
+/* Pins the payload in place or copies it. The bytes stay valid until they are released. */
 static dsm_status hold(dsm_call *call, const dsm_key *key, dsm_payload *held,
                        const uint8_t **bytes) {
   dsm_status status = dsm_read_begin(call, key, &held->read);
@@ -72,7 +72,8 @@ dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *recor
   held->copy = NULL;
   held->read.pin = DSM_PIN_NONE;
   dsm_status status = hold(call, &key, held, &bytes);
-  if (status == DSM_NO_REPLICAS) { /* for good only if who repairs the stripe says so */
+  /* The loss is final only if a repair of the stripe confirms it. */
+  if (status == DSM_NO_REPLICAS) {
     DSM_TRY(dsm_put_decided(call, &key, group->replication_factor, is_gone, &status));
     return dsm_fail(call, status, "the payload of a log record is unreadable", -1, -1, 0, 0);
   }

@@ -13,18 +13,18 @@
 #include "oplog.h"
 
 dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op *record);
-/* Completes a record that was read from a slot. *held is to be given to dsm_payload_release.
- * DSM_NOT_FOUND: it was removed, or is lost. */
+/* dsm_payload_get completes a record that was read from a slot. Pass *held to dsm_payload_release
+ * afterward. Returns DSM_NOT_FOUND if the payload was removed or lost. */
 typedef struct dsm_payload {
   dsm_read read;
-  uint8_t *copy; /* allocated, or NULL: it is looked at where it lies */
+  uint8_t *copy; /* an allocated copy, or NULL if the payload is read in place */
 } dsm_payload;
 dsm_status dsm_payload_get(dsm_call *call, const dsm_group *group, dsm_op *record,
                            dsm_payload *held);
 void dsm_payload_release(dsm_call *call, dsm_payload *held);
-/* How long it is; 0 if it is not there. */
+/* The payload's length, or 0 if it does not exist. */
 uint64_t dsm_payload_bytes(dsm_call *call, const dsm_group *group, uint64_t number);
-/* Removes it, if it is there. */
+/* Removes the payload, if it exists. */
 dsm_status dsm_payload_drop(dsm_call *call, const dsm_group *group, uint64_t number);
 
 #endif

@@ -7,7 +7,7 @@
 #include "../object/read.h"
 #include "../object/write.h"
 
-#define TIMEOUT_NS 2000000000ull /* with a coordinator that lives and says nothing */
+#define TIMEOUT_NS 2000000000ull /* for a coordinator that is alive but has not decided */
 #define SOONEST_NS 50000ull
 #define LATEST_NS 20000000ull
 
@@ -32,7 +32,7 @@ static dsm_status read_word(dsm_call *call, const dsm_key *key, uint64_t *word, 
     if (read.header.value_bytes != sizeof *word)
       return dsm_fail(call, DSM_CORRUPT, "a transaction's decision is corrupt", -1, -1, *word, 0);
     status = dsm_read_copy(call, &read, word);
-    if (status != DSM_OK) *word = 0; /* what does not validate decides nothing */
+    if (status != DSM_OK) *word = 0; /* an invalid word decides nothing */
     *version = read.header.version;
     if (status == DSM_RETRY)
       status = dsm_read_begin(call, key, &read);
@@ -66,8 +66,8 @@ dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *
     if (status == DSM_OK) status = DSM_NOT_FOUND;
     if (status == DSM_VERSION_CONFLICT) status = read_word(call, &key, &word, &version);
   }
-  if (status == DSM_LOCK_TIMEOUT) status = DSM_OK; /* somebody decides just now */
-  if (status == DSM_NO_REPLICAS) status = DSM_OK;  /* lost, until that is accepted */
+  if (status == DSM_LOCK_TIMEOUT) status = DSM_OK; /* another process is deciding right now */
+  if (status == DSM_NO_REPLICAS) status = DSM_OK;  /* lost; undecided until the loss is accepted */
   *verdict = status == DSM_NOT_FOUND ? DSM_VERDICT_ABORT
              : word                  ? DSM_VERDICT_COMMIT
                                      : DSM_VERDICT_NONE;
@@ -109,7 +109,8 @@ static void forget(dsm_call *call, const dsm_op *record) {
   dsm_status status;
   do {
     status = read_word(call, &key, &word, &version);
-    if (status != DSM_OK || !word) break; /* 0: of one whose maker has just begun; it aborts */
+    /* 0: its coordinator has only just started, and will abort. */
+    if (status != DSM_OK || !word) break;
     word &= ~(1ull << place);
     dsm_part part = {&word, sizeof word};
     dsm_value value = {&part, 1, DSM_CODEC_INT64, sizeof word};

@@ -20,13 +20,13 @@
 
 #define DSM_PREPARED_BLOCKING (1ull << 32)
 
-/* The record's fields: `argument` is the number, and what it has `seen`: */
+/* A transaction's record has its number in `argument`, and these fields in `seen`. */
 typedef enum dsm_prepared_field {
   DSM_PREPARED_COORDINATOR = 1, /* a dsm_sync_party */
-  DSM_PREPARED_WORDS = 2,       /* hidden region | place of the log's region << 16 | BLOCKING */
+  DSM_PREPARED_WORDS = 2,       /* hidden region | index of the log's region << 16 | BLOCKING */
 } dsm_prepared_field;
 
-/* One write; key and value follow. The record's value is a row of them. */
+/* One write, followed by its key and value. The record's value is a sequence of these. */
 typedef struct dsm_write_shm {
   uint32_t key_bytes;
   uint8_t key_kind, codec, operation, unused;
@@ -35,20 +35,20 @@ typedef struct dsm_write_shm {
 _Static_assert(sizeof(dsm_write_shm) == 16, "two words");
 
 typedef enum dsm_verdict {
-  DSM_VERDICT_NONE, /* yet */
+  DSM_VERDICT_NONE, /* not decided yet */
   DSM_VERDICT_COMMIT,
   DSM_VERDICT_ABORT,
 } dsm_verdict;
 
-/* What was decided, by now. *due_ns: when to look again. Blocks for nothing. */
+/* Reads the current decision without blocking. *due_ns is the time to check again. */
 dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,
                              uint64_t *due_ns);
 
-/* The write at *at of a committed record, as a record of its own; false at the end. */
+/* Returns the write at *at of a committed record as a separate record. False at the end. */
 bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out);
 
-/* dsm_oplog_write; a transaction whose slot is taken by it is forgotten. Who is killed in between
- * leaves some bytes. */
+/* Like dsm_oplog_write, but also removes the decision of a transaction whose slot is overwritten. A
+ * kill between the two steps leaks a few bytes. */
 dsm_status dsm_prepared_overwrite(dsm_call *call, const dsm_group *group, unsigned log,
                                   uint64_t tail, dsm_op *record);
 

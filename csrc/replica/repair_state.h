@@ -1,7 +1,7 @@
 /* The shared state of anti-entropy for one replicated region.
  *
  * It is the heap of one synchronization record: a dsm_rounds_shm, and then a dsm_digest_shm with
- * its cells for each seat. All zeros is the state of a new, empty region. Every word here is a
+ * its cells for each replica. All zeros is the state of a new, empty region. Every word here is a
  * setting, a statistic or derived data, so a wrong value costs time and never an object.
  */
 #ifndef DSM_REPLICA_REPAIR_STATE_H
@@ -14,7 +14,7 @@
 #define DSM_DIGEST_TABLE_CELLS (1u << DSM_DIGEST_TABLE_BITS)
 #define DSM_DIGEST_CELLS (DSM_DIGEST_TABLES * DSM_DIGEST_TABLE_CELLS)
 #define DSM_DIGEST_BLOCKS_MAX 1024u
-#define DSM_DIGEST_REPLICAS_PER_WORD 3u /* of a key's identifier (digest.h) */
+#define DSM_DIGEST_REPLICAS_PER_WORD 3u /* replicas per word of a key's identifier (digest.h) */
 
 #define DSM_INTERVAL_DEFAULT_US 10000000u
 #define DSM_INTERVAL_NEVER UINT64_MAX
@@ -22,22 +22,22 @@
 typedef struct dsm_rounds_shm {
   dsm_atomic_u64 interval_us;  /* between background rounds; 0: not set, so the default applies */
   dsm_atomic_u64 scheduled_ns; /* CLOCK_MONOTONIC of the latest background round */
-  dsm_atomic_u64 audit_cursor; /* the next block to audit, counted over all seats */
-  dsm_atomic_u64 swept;        /* tombstones up to this timestamp are removed, and not copied */
+  dsm_atomic_u64 audit_cursor; /* the next block to audit, counted over all replicas */
+  dsm_atomic_u64 swept;        /* tombstones up to this timestamp are removed instead of copied */
   dsm_atomic_u64 rounds, keys_compared, keys_repaired, bytes_copied, updates_dropped;
   uint64_t reserved[7];
 } dsm_rounds_shm;
 _Static_assert(sizeof(dsm_rounds_shm) == 128, "two lines");
 
-/* The seat's lock covers every store, except to `claimed_ns`. */
+/* The replica's lock protects all fields except `claimed_ns`. */
 typedef struct dsm_digest_shm {
-  dsm_atomic_u32 changing;   /* 1 from before an object changes until the digest has the change */
-  dsm_atomic_u32 missing;    /* the cells lack the keys of this many blocks, the last ones */
-  dsm_atomic_u32 epoch;      /* grows whenever the cells are discarded */
+  dsm_atomic_u32 changing;   /* 1 while an object's change is not yet in the digest */
+  dsm_atomic_u32 missing;    /* number of trailing blocks whose keys are not in the cells */
+  dsm_atomic_u32 epoch;      /* incremented whenever the cells are discarded */
   dsm_atomic_u32 resyncing;  /* a bit for each log that is being resynchronized (anti_entropy.h) */
   dsm_atomic_u64 drops;      /* injected fault: the number of remote updates still to be dropped */
   dsm_atomic_u64 claimed_ns; /* when a process last worked on the resynchronization */
-  /* For each log that is being resynchronized: the timestamp at which the seat rejoined the log,
+  /* For each log that is being resynchronized: the timestamp at which the replica rejoined the log,
    * and the timestamp up to which it has applied the log since. */
   dsm_atomic_u64 rejoined[DSM_GROUP_SIZE_MAX], followed[DSM_GROUP_SIZE_MAX];
   uint64_t reserved[2];

@@ -10,18 +10,19 @@
 #include "prepared.h"
 #include "waiters.h"
 
-#define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2) /* so that few answers have to be set aside */
-/* Requests that several clients write at once, none of which has counted the others. */
+/* So that few outcomes must be moved out of their slots. */
+#define OUTSTANDING_MAX (DSM_OPLOG_SLOTS / 2)
+/* A margin for requests that clients write concurrently without having counted each other. */
 #define SPARE 8u
 
 /* The outcome in a request's slot. Until it is moved, the slot's result is the position in the
  * ordered log that the members have decided for it. */
-#define MOVED 2u     /* with the stamp in the ordered log */
-#define WITHDRAWN 3u /* alone */
+#define MOVED 2u     /* the result is the timestamp in the ordered log */
+#define WITHDRAWN 3u /* there is no result */
 
-/* Wakes the seat's driver or, while it has none, the driver of the next seat. */
+/* Wakes the member's driver or, while it has none, the next member's driver. */
 static void wake_driver(const dsm_space *space, const dsm_group *group, unsigned replica) {
-  dsm_fence_seq_cst(); /* either we see that it sleeps, or it sees what we have left */
+  dsm_fence_seq_cst(); /* either this thread sees it asleep, or it sees the new work */
   for (unsigned i = 0; i < group->replica_count; i++) {
     if (dsm_load_relaxed_u64(&group->replicas[replica].state->member.driver)) break;
     replica = (replica + 1) % group->replica_count;
@@ -43,8 +44,7 @@ uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, un
   return DSM_LIKELY(ok) ? ordered : DSM_REQUESTS_UNKNOWN;
 }
 
-/* A count that was damaged is what the latest records of the ordered log say. That log's lock is
- * held. */
+/* Recomputes a corrupt count from the latest records of the ordered log, whose lock is held. */
 static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned replica) {
   uint64_t tail, ordered = 0;
   if (DSM_LIKELY(dsm_requests_ordered(call->space, group, replica) != DSM_REQUESTS_UNKNOWN))
@@ -72,14 +72,15 @@ bool dsm_requests_fit(dsm_call *call, const dsm_group *group) {
         tail > ordered)
       waiting += tail - ordered;
   }
-  if (dsm_oplog_tail(call, &group->logs[0], &tail) != DSM_OK) return true; /* found out there */
+  /* The caller reports the error. */
+  if (dsm_oplog_tail(call, &group->logs[0], &tail) != DSM_OK) return true;
   if (DSM_LIKELY(tail - position + waiting <= DSM_OPLOG_SLOTS)) return true;
   return dsm_oplog_slowest(call, group, 0, tail, &position, &who) != DSM_OK ||
          tail - position + waiting <= DSM_OPLOG_SLOTS;
 }
 
-/* The seat's requests that wait will need memory in every copy too. They are taken to be as long as
- * this one, and measured only if it is short then. DSM_RETRY: their end will tell. */
+/* Waiting requests also need memory in every replica. They are assumed to be as long as this one,
+ * and are measured only if memory then seems short. DSM_RETRY means that their outcome decides. */
 static dsm_status acceptable(dsm_call *call, const dsm_group *group, uint64_t ordered,
                              uint64_t tail, const dsm_op *record) {
   uint64_t bytes = (tail - ordered) * record->value.length;
@@ -142,7 +143,7 @@ void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigne
                          uint64_t upto) {
   dsm_consensus_shm *state = dsm_consensus_state(group, replica);
   uint64_t others = 0, salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, &state->decided);
-  /* The other seats are read first. If ours is still behind then, no later cut was counted. */
+  /* Read the other members first. If this one is still behind then, no later cut was counted. */
   for (unsigned other = 0; other < group->replica_count; other++)
     if (other != replica) others += dsm_requests_decided(space, group, other);
   uint64_t position = dsm_requests_decided(space, group, replica);
@@ -157,7 +158,7 @@ void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigne
   dsm_waiters_wake(state, DSM_WAIT_DECISION, upto);
 }
 
-/* Whether the members that can save their state are no majority. */
+/* True if fewer than a majority of the members can save their state. */
 static bool is_store_full(const dsm_group *group) {
   unsigned voters = group->replica_count - group->learners, able = 0;
   for (unsigned replica = 0; replica < voters; replica++)
@@ -199,13 +200,13 @@ dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *reco
   }
 }
 
-/* What follows from a record's being in the ordered log. Twice does no harm. */
+/* The bookkeeping after a record has entered the ordered log. It is idempotent. */
 static void complete(const dsm_space *space, const dsm_group *group, const dsm_op *moved) {
   uint64_t position = moved->seen[0] - 1;
   dsm_op_shm *slot = dsm_oplog_slot(group, DSM_REQUESTS(moved->home), position);
   if (moved->flags & DSM_OP_ELSEWHERE)
     dsm_oplog_announce(group, 0, moved->position, moved->payload);
-  dsm_store_release_u64(&slot->payload, 0); /* the ordered log names it by now */
+  dsm_store_release_u64(&slot->payload, 0); /* the ordered log now owns the payload */
   if (moved->operation != DSM_OP_NONE) {
     dsm_store_release_u64(&slot->result, moved->position);
     dsm_store_release_u64(&slot->outcome, moved->stamp | MOVED);
@@ -214,7 +215,7 @@ static void complete(const dsm_space *space, const dsm_group *group, const dsm_o
   dsm_sync_set(space, &group->replicas[moved->home].state->member.ordered, position + 1);
 }
 
-/* The last record may be that of a killed one, who had not completed it. */
+/* Completes the last record, which a killed process may have left unfinished. */
 static dsm_status complete_last(dsm_call *call, const dsm_group *group) {
   uint64_t tail;
   dsm_op last;
@@ -236,14 +237,14 @@ static dsm_status move(dsm_call *call, const dsm_group *group, unsigned replica,
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
   DSM_TRY(dsm_oplog_has_space(call, group, 0, tail));
   bool intact = dsm_oplog_read(group, log, position, &request) == DSM_OK;
-  if (!intact) { /* damaged: its place is kept, so that all members count alike */
+  if (!intact) { /* corrupt: keep its position, so that all members count alike */
     request = (dsm_op){0};
     dsm_store_release_u64(&slot->outcome, WITHDRAWN);
   }
   if (dsm_load_acquire_u64(&slot->outcome) == WITHDRAWN) request.operation = DSM_OP_NONE;
   request.home = (uint8_t)replica;
   request.seen[0] = position + 1;
-  /* It names our payload only later: after a kill another may take the slot. */
+  /* The slot takes over the payload only later, because another record may use it after a kill. */
   DSM_TRY(dsm_slot_vacate(call, group, 0, tail));
   DSM_CRASH_POINT("request.announced");
   DSM_TRY(dsm_prepared_overwrite(call, group, 0, tail, &request));
@@ -261,7 +262,7 @@ bool dsm_requests_pending(const dsm_space *space, const dsm_group *group) {
   return false;
 }
 
-/* The seat whose next request is decided and has the lowest *place in the ordered log; or -1. */
+/* The member whose next request is decided and has the lowest *place in the ordered log, or -1. */
 static int find_next_replica(dsm_call *call, const dsm_group *group, uint64_t *place) {
   int found = -1;
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
@@ -287,7 +288,7 @@ static dsm_status move_decided(dsm_call *call, const dsm_group *group) {
   for (;;) {
     DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
     int replica = find_next_replica(call, group, &place);
-    /* An earlier cut was published while we searched. It is visible by now. */
+    /* An earlier cut was published during the search, and is visible now. */
     if (replica >= 0 && place != tail) replica = find_next_replica(call, group, &place);
     if (replica < 0) return DSM_OK;
     DSM_TRY(move(call, group, (unsigned)replica,
@@ -319,7 +320,8 @@ dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const ds
   return status;
 }
 
-/* The stamp of the last of so many ordered records. A later one serves if that one is gone. */
+/* The timestamp of the last of `records` ordered records, or of a later one if it was
+ * overwritten. */
 static dsm_status find_stamp(dsm_call *call, const dsm_group *group, uint64_t records,
                              uint64_t *stamp) {
   uint64_t tail;
@@ -328,7 +330,7 @@ static dsm_status find_stamp(dsm_call *call, const dsm_group *group, uint64_t re
   if (records == 0) return DSM_OK;
   dsm_requests_advance(call, group);
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
-  if (records > tail) records = tail; /* no write has returned that is not in the log */
+  if (records > tail) records = tail; /* every completed write is in the log */
   for (; records && records <= tail; records++)
     if (dsm_oplog_read(group, 0, records - 1, &last) == DSM_OK) {
       *stamp = last.stamp;

@@ -1,7 +1,7 @@
 /* Requests: changes of a consensus region on their way into its ordered log.
  *
- *   1 the client writes its request into the log of its home seat and wakes that seat's driver
- *   2 the members decide a cut: the position up to which a seat's requests come next
+ *   1 the client writes its request into the log of its home member and wakes that member's driver
+ *   2 the members decide a cut: the position up to which a member's requests come next
  *   3 a member that learns of the cut publishes it and wakes the waiting clients (waiters.h)
  *   4 a client moves all decided requests into the ordered log
  *   5 the client applies the ordered log to its home replica, and then to the others
@@ -29,29 +29,34 @@
 /* Whether the ordered log has space for one more request and for all that wait for a decision. */
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group);
 
-/* Writes the request. After any failure nothing was changed. DSM_RETRY: too many requests of that
- * seat are not ordered yet. */
+/* Writes the request. A failure changes nothing. Returns DSM_RETRY if the home has too many
+ * requests that are not ordered yet. */
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record);
 
 /* Waits for the decision and moves the request into the ordered log. `record` then describes the
- * record of that log. DSM_RETRY: not decided yet. DSM_BEHIND: the outcome is lost (outcome.h).
- * DSM_UNREACHABLE: it was withdrawn. DSM_STORE_FULL: too many members cannot save their state. */
+ * record in that log. Errors:
+ *   DSM_RETRY        the request is not decided yet
+ *   DSM_BEHIND       the outcome is lost (outcome.h)
+ *   DSM_UNREACHABLE  the request was withdrawn
+ *   DSM_STORE_FULL   too many members cannot save their state
+ */
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record);
 
 /* Ensures that the request never takes effect. DSM_RETRY: it was moved already. */
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record);
 
-/* Publishes that the seat's requests before `upto` are decided. All earlier cuts are published. */
+/* Publishes that a member's requests before `upto` are decided. All earlier cuts must be
+ * published. */
 void dsm_requests_decide(const dsm_space *space, const dsm_group *group, unsigned replica,
                          uint64_t upto);
-/* How many requests of a seat are decided. */
+/* The number of a member's requests that are decided. */
 uint64_t dsm_requests_decided(const dsm_space *space, const dsm_group *group, unsigned replica);
 /* Whether a decided request is not in the ordered log yet. */
 bool dsm_requests_pending(const dsm_space *space, const dsm_group *group);
 /* Moves all decided requests into the ordered log. DSM_RETRY: that log stayed full. */
 dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group);
 
-/* How many requests of a seat were moved. DSM_REQUESTS_UNKNOWN while that count is corrupt. */
+/* The number of a member's requests that were moved, or DSM_REQUESTS_UNKNOWN if it is corrupt. */
 #define DSM_REQUESTS_UNKNOWN UINT64_MAX
 uint64_t dsm_requests_ordered(const dsm_space *space, const dsm_group *group, unsigned replica);
 
@@ -62,7 +67,7 @@ dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
 /* Called by the member: reads with tickets up to `upto` must see that many ordered records. */
 void dsm_read_answer(const dsm_group *group, unsigned replica, uint64_t upto, uint64_t records);
 
-/* A seat's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/post.h). */
+/* A member's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/post.h). */
 static inline uint64_t dsm_driver_address(dsm_sync_party party, uint32_t pipe) {
   return (uint64_t)pipe << 32 | party;
 }
@@ -71,13 +76,13 @@ static inline dsm_sync_party dsm_driver_party(uint64_t address) {
   return (dsm_sync_party)address;
 }
 
-/* The node whose process drives; -1: nobody does. */
+/* The node whose process drives the member, or -1. */
 static inline int dsm_driver_node(uint64_t address) {
   return address ? (int)dsm_sync_party_participant(dsm_driver_party(address)) - 1 : -1;
 }
 
-/* The number of the wakeup socket at which the driver of a participant listens (os/os.h); it has
- * another one for protocols in Python. */
+/* The id of the wakeup socket on which a participant's driver listens (os/os.h). Protocols written
+ * in Python use a separate socket. */
 static inline uint64_t dsm_driver_socket(const dsm_space *space, uint32_t participant,
                                          bool custom) {
   uint32_t number = DSM_PARTICIPANTS_MAX * (custom ? 2 : 1) + participant;

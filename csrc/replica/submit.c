@@ -16,13 +16,13 @@
 
 #define BUSY_US 50u
 
-/* What the home's copy has under the key, as far as a record must know it. */
+/* The parts of the key's state at the home replica that a record depends on. */
 typedef struct sight {
   const dsm_group *group;
   dsm_sums_shm sums;
-  uint64_t context[DSM_GROUP_SIZE_MAX]; /* of siblings */
+  uint64_t context[DSM_GROUP_SIZE_MAX]; /* the siblings' vector clock */
   int64_t total;
-  uint8_t codec; /* of the value proper */
+  uint8_t codec; /* codec of the user's value */
   bool there, counted;
 } sight;
 
@@ -38,7 +38,7 @@ static const dsm_value *see(void *context, const dsm_present *object) {
   return NULL;
 }
 
-/* An addition is written as the sum of its seat. */
+/* An addition is logged as its replica's new sum. */
 static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen, uint64_t *result) {
   int64_t difference = (int64_t)record->argument, total, sum;
   if (seen->there && seen->codec != DSM_CODEC_INT64)
@@ -53,7 +53,7 @@ static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen,
   return DSM_OK;
 }
 
-/* Logs of their own: what is asked of the change is judged here, by what the home has. */
+/* With a log per replica, the change's conditions are checked here, against the home replica. */
 static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record,
                           uint64_t *result) {
   const dsm_replica *home = &group->replicas[record->home];
@@ -86,7 +86,7 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, d
   return dsm_oplog_append(call, group, log, tail, record);
 }
 
-/* The way from the home to the ordered log. DSM_BEHIND while the record is under way. */
+/* Emulates the transit from the home to the ordered log. Returns DSM_BEHIND until it arrives. */
 static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record) {
   const dsm_space *space = call->space;
   unsigned from = dsm_group_node(space, group, record->home), to = dsm_group_node(space, group, 0);
@@ -109,7 +109,7 @@ static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op 
   return status;
 }
 
-/* What the ordered log says of a record, in an error's words. */
+/* Converts a record's outcome in the ordered log to a status and a fault. */
 static dsm_status outcome_status(dsm_call *call, const dsm_group *group, const dsm_op *record,
                                  dsm_status outcome, uint64_t result) {
   if (outcome != DSM_RETRY) dsm_outcome_forget(call->space, group, record);
@@ -119,7 +119,7 @@ static dsm_status outcome_status(dsm_call *call, const dsm_group *group, const d
                   version ? record->argument : result, version ? result : record->argument);
 }
 
-/* Whether the home has all that comes before the transaction. */
+/* Whether the home has applied all records before the transaction. */
 static dsm_status is_prepared(dsm_call *call, const dsm_group *group, unsigned home,
                               const dsm_op *record, uint64_t *result) {
   uint64_t position;
@@ -129,7 +129,7 @@ static dsm_status is_prepared(dsm_call *call, const dsm_group *group, unsigned h
   return dsm_replica_is_usable(call->space, &group->replicas[home]) ? DSM_OK : DSM_RETRY;
 }
 
-/* Whether the home has applied a record that is in the log, and what came of it. */
+/* Checks whether the home has applied a logged record, and returns its outcome. */
 static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned home,
                               const dsm_op *record, uint64_t *result) {
   dsm_status outcome;
@@ -144,7 +144,8 @@ static dsm_status submit_done(dsm_call *call, const dsm_group *group, unsigned h
   return outcome_status(call, group, record, outcome, *result);
 }
 
-/* Applies the record to the home's copy, and what came before it. DSM_RETRY: not at once. */
+/* Applies the record and its predecessors to the home replica. DSM_RETRY: not possible right
+ * now. */
 static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *record,
                              uint64_t *result) {
   uint64_t position;
@@ -167,8 +168,8 @@ static dsm_status apply_home(dsm_call *call, const dsm_group *group, dsm_op *rec
 
 static dsm_status submit_locked(dsm_call *call, const dsm_group *group, dsm_op *record,
                                 uint64_t *result) {
-  /* What is in the log and not in the copy comes first: it may be a killed one's, and if the copy
-   * cannot take it, as in a full store, then nothing more is written. */
+  /* Apply outstanding records first, because a killed process may have left some. If the replica
+   * cannot apply them, as in a full store, nothing more is written. */
   uint64_t sum, position, tail;
   unsigned log = dsm_group_ordered(group) ? 0 : record->home;
   DSM_TRY(dsm_replica_position(call, group, record->home, log, &position));
@@ -231,7 +232,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   uint8_t flags = record->flags;
   uint64_t argument = record->argument;
   record->stamp = 0;
-  /* Both are stored and merged as a whole, also beyond the group's logs. */
+  /* Both arrays are stored and merged in full, including the entries beyond the group's logs. */
   memset(record->sums, 0, sizeof record->sums);
   if (record->operation != DSM_OP_TRANSACTION) memset(record->seen, 0, sizeof record->seen);
   if (dsm_group_uses_consensus(group)) {
@@ -244,7 +245,7 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
     status = submit_locked(call, group, record, result);
     dsm_replica_unlock(group, home);
     if (record->stamp) break;
-    record->flags = flags; /* as they were, for the next attempt, which may be another call */
+    record->flags = flags; /* restore them for the next attempt, which may be another call */
     record->argument = argument;
     if (status == DSM_RETRY && call->wait_ms == 0)
       return dsm_fail(call, DSM_LOCK_TIMEOUT, "the region's log is full", -1, -1, home, 0);
@@ -270,8 +271,8 @@ dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home
   return status;
 }
 
-/* The stamp of the last record, which may be another one by the time that it is read. If it is
- * damaged, the latest that any seat has applied: nobody was told of a later one. */
+/* The timestamp of the last record, which may be overwritten while it is read. If it is corrupt,
+ * uses the latest that any replica has applied, because no later one was acknowledged. */
 static dsm_status end_of(dsm_call *call, const dsm_group *group, unsigned log, uint64_t *stamp) {
   uint64_t tail, before = 0;
   dsm_op last;
@@ -310,7 +311,7 @@ dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, ui
 
 static bool has_reached(const dsm_space *space, const dsm_group *group, unsigned replica,
                         const uint64_t *stamps) {
-  /* In this order: a copy is closed before it takes stamps whose objects it has not yet. */
+  /* The order matters. A replica is closed before it adopts timestamps whose objects it lacks. */
   return dsm_replica_covers(group, replica, stamps) &&
          dsm_replica_is_usable(space, &group->replicas[replica]);
 }

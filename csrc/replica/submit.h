@@ -8,8 +8,8 @@
  *
  * A kill before step 3 completes leaves nothing. After that the change is committed, and the next
  * process that applies records finishes it. At the sequential level the log is at the group's first
- * seat, so step 3 waits for the link to that seat. If the return link is slow, step 4 is left to
- * the process that applies the record when it arrives, and dsm_submit_done reports completion.
+ * replica, so step 3 waits for the link to that replica. If the return link is slow, step 4 is left
+ * to the process that applies the record when it arrives, and dsm_submit_done reports completion.
  *
  * Waits at most call->wait_ms for the home replica's lock, and also waits for space in the log.
  */
@@ -18,26 +18,30 @@
 
 #include "log_space.h"
 
-/* The record has operation, key, value with its spare parts, flags CONDITION and argument.
+/* The caller sets the record's operation, key, value with spare parts, argument and, if needed, the
+ * CONDITION flag.
  *
- * DSM_OK: its home has applied it; *result is the version or, of an addition, the sum. DSM_RETRY:
- * with a stamp it is in the log, and dsm_submit_done will tell; else see dsm_request.
- * DSM_NOT_FOUND, DSM_VERSION_CONFLICT, DSM_WRONG_TYPE, DSM_OVERFLOW; DSM_UNREACHABLE, DSM_BEHIND,
- * DSM_LOCK_TIMEOUT: nothing was changed. */
+ * On DSM_OK, the home has applied the record, and *result is the version or, for an addition, the
+ * sum. On DSM_RETRY, a record with a timestamp is in the log, and dsm_submit_done reports its
+ * outcome. For one without a timestamp, see dsm_request. Nothing was changed on DSM_NOT_FOUND,
+ * DSM_VERSION_CONFLICT, DSM_WRONG_TYPE, DSM_OVERFLOW, DSM_UNREACHABLE, DSM_BEHIND or
+ * DSM_LOCK_TIMEOUT.
+ */
 dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                       uint64_t *result);
 
-/* Goes on with a record that is in the log until the home has applied it, and tells what came of
- * it. DSM_RETRY: a link or a lock holds it back. DSM_BEHIND: nobody knows any more (outcome.h). */
+/* Continues until the home has applied a record that is in the log, and returns its outcome.
+ * Returns DSM_RETRY if a link or a lock delays it, or DSM_BEHIND if the outcome is lost
+ * (outcome.h). */
 dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                            uint64_t *result);
 
-/* What a copy lacks to have all that is in the logs by now, as strong reads want it: a stamp for
- * each log, 0 where it lacks nothing. False if it lacks nothing at all. */
+/* For strong reads: finds the timestamp per log that the replica must reach to be current, or 0
+ * where it is current. Sets *behind if it lacks any record or needs a repair. */
 dsm_status dsm_ends(dsm_call *call, const dsm_group *group, unsigned replica, uint64_t *stamps,
                     bool *behind);
-/* Has the copy apply records until it has what these stamps stand for: DSM_RETRY and *due_ns if a
- * link or a lock holds something back. */
+/* Applies records until the replica has reached `stamps`. Returns DSM_RETRY and sets *due_ns if a
+ * link or a lock delays that. */
 dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
                      const uint64_t *stamps, uint64_t *due_ns);
 

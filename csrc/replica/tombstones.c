@@ -11,11 +11,11 @@
 #include "digest.h"
 #include "apply.h"
 
-#define FORGET_WAIT_MS 1u /* for each seat, while writers wait for those before it */
+#define FORGET_WAIT_MS 1u /* per replica; writers of the replicas already locked are waiting */
 
 #define SWEEP_WAIT_MS 10u
-#define BLOCKED_NS                                                                                 \
-  10000000000ull /* until a blocked sweep is repeated although nothing was repaired */
+/* A blocked sweep is repeated after this long, even if nothing was repaired. */
+#define BLOCKED_NS 10000000000ull
 
 /* Without dropped updates, replicas that have applied the same records are equal. */
 static bool digests_agree(const dsm_space *space, const dsm_group *group) {
@@ -31,7 +31,7 @@ static bool is_resyncing(const dsm_replica *replica) {
   return dsm_load_acquire_u32(&replica->digest->resyncing) != 0;
 }
 
-/* Whether the replicas could be made equal, and have forgotten their deleted counters. */
+/* Tries to make the replicas equal and to forget their deleted counters. True on success. */
 static bool forget(dsm_space *space, const dsm_group *group, bool *blocked) {
   dsm_call call = dsm_call_make(space, FORGET_WAIT_MS);
   unsigned held = 0;
@@ -95,7 +95,7 @@ typedef struct sweeping {
   const dsm_group *group;
   unsigned replica;
   uint64_t horizon, left;
-  bool locked;   /* the seat's lock is held, for the rest of a stripe */
+  bool locked;   /* the replica's lock is held for the rest of the stripe */
   bool counters; /* some tombstones that are left have sums */
   bool blocked;  /* some are left because a replica has missed the delete */
   bool needed;   /* the current one is among those */
@@ -135,8 +135,8 @@ static dsm_status sweep_key(dsm_call *call, dsm_key *key, void *context) {
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
-/* Also where the count is 0: a kill can leave a tombstone uncounted, and anti-entropy would copy it
- * back to the other replicas after every sweep. */
+/* Sweeps even if the count is 0. A kill can leave a tombstone uncounted, and anti-entropy would
+ * copy it back to the other replicas after every sweep. */
 static dsm_status sweep_replica(dsm_call *call, sweeping *self) {
   const dsm_replica *replica = &self->group->replicas[self->replica];
   uint64_t before = dsm_load_relaxed_u64(&replica->state->tombstones);

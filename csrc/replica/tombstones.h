@@ -3,14 +3,14 @@
  *
  * A tombstone with timestamp t may go when every replica has applied every record up to t. The
  * collector reads the clock (the horizon), and then notes each log's tail under that log's lock.
- * Later records have later timestamps. When all seats have reached these tails, the tombstones up
- * to the horizon are removed, one replica after the other.
+ * Later records have later timestamps. When all replicas have reached these tails, the tombstones
+ * up to the horizon are removed, one replica after the other.
  *
  * An eventual replica may have missed a delete unnoticed. A tombstone therefore stays while another
  * replica has a value that it would remove. Otherwise anti-entropy would bring that value back.
  *
  * A deleted counter keeps its sums, on which later additions build, so it must leave all replicas
- * at once. One store, `forgotten`, does that while all seats are locked and have applied
+ * at once. One store, `forgotten`, does that while all replicas are locked and have applied
  * everything. From then on every change treats such objects as absent, until they are removed.
  *
  * A dsm_tombstones is private to one collector. After a kill the next collector starts again.
@@ -20,16 +20,16 @@
 
 #include "group.h"
 
-#define DSM_TOMBSTONES_MIN 64u /* fewer are left until there is nothing else to do */
+#define DSM_TOMBSTONES_MIN 64u /* fewer tombstones are collected only when idle */
 
 typedef struct dsm_tombstones {
-  uint64_t horizon; /* 0: none was taken */
+  uint64_t horizon; /* 0: no horizon has been taken */
   uint64_t tails[DSM_GROUP_SIZE_MAX];
   uint64_t blocked_ns;    /* when a sweep last found a replica that had missed a delete */
-  uint64_t keys_repaired; /* the group's count at that time */
+  uint64_t keys_repaired; /* the group's count of repaired keys at that time */
 } dsm_tombstones;
 
-/* Takes a horizon, or removes what is behind it. `all`: however few there are. */
+/* Takes a horizon, or removes the tombstones up to it. `all` removes them however few there are. */
 dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
                                bool all);
 

@@ -16,7 +16,7 @@ dsm_waiter_shm *dsm_waiter_enter(dsm_consensus_shm *state, dsm_wait_kind kind, u
     uint32_t high = dsm_load_relaxed_u32(&state->waiters_high);
     while (high <= index && !dsm_cas_acq_rel_u32(&state->waiters_high, &high, index + 1)) {
     }
-    dsm_os_semaphore_wait(&waiter->semaphore, 0); /* a late post for the previous waiter */
+    dsm_os_semaphore_wait(&waiter->semaphore, 0); /* discard a late post for the previous waiter */
     dsm_store_release_u64(&waiter->goal, count << 1 | kind);
     dsm_fence_seq_cst(); /* either the member sees the goal, or the caller sees the new count */
     return waiter;

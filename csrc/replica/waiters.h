@@ -1,8 +1,8 @@
 /* Clients that sleep until a member of a consensus region has decided or answered.
  *
- * A waiting thread leases one entry of its seat, writes the count that it waits for, checks that
- * count once more and sleeps on the entry's POSIX semaphore. A member advances the count and then
- * posts the semaphores of the entries that it has satisfied. Each entry has one waiter, so a
+ * A waiting thread leases one entry of its home member, writes the count that it waits for, checks
+ * that count once more and sleeps on the entry's POSIX semaphore. A member advances the count and
+ * then posts the semaphores of the entries that it has satisfied. Each entry has one waiter, so a
  * decision wakes only the threads that it concerns.
  *
  *   I  the semaphore only signals: a sleep lasts at most DSM_RECHECK_US, and the caller rechecks

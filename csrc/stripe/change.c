@@ -5,8 +5,7 @@
 #include "preimage.h"
 #include "stripe.h"
 
-/* Two passes, so that the misses of all replicas overlap: where the objects lie, then the objects.
- */
+/* Two passes let the cache misses of all replicas overlap: first the slots, then the objects. */
 dsm_status dsm_change_find(dsm_change *self) {
   const dsm_space *space = self->call->space;
   dsm_table tables[DSM_REPLICAS_MAX];
@@ -40,7 +39,7 @@ dsm_status dsm_change_known(dsm_change *self) {
                   self->route.nodes[0], self->stripe, found->offset, 0);
 }
 
-/* For the checkpoint that runs: the lock is held, and nothing has changed yet. */
+/* Saves the pre-image for the running checkpoint. The lock is held, and nothing has changed yet. */
 static void keep(dsm_change *self, uint64_t snapshot) {
   dsm_replaced replaced = {.stripe = self->stripe,
                            .count = self->replicas,
@@ -118,7 +117,7 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
                   found->header.value_offset + found->header.value_bytes);
     return;
   }
-  /* A flipped bit in the flags must not give away a slab with other objects in it. */
+  /* A flipped bit in the flags must not free a slab that contains other objects. */
   dsm_run run;
   if (log->status == DSM_OK)
     log->status = dsm_run_read(log->call, node, found->offset / DSM_ARENA_PAGE_BYTES, &run);
@@ -127,8 +126,8 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
     dsm_log_corrupt(log, "the value does not match its run in the page map", node + 1, run.kind,
                     run.stripe);
   if (log->status != DSM_OK) return;
-  /* The value may be pinned and stays as it is; who pinned it has a copy of the header. Without a
-   * version, no damaged slot can find the old object while it waits in limbo. */
+  /* The value may be pinned and stays unchanged, and the pinning reader has a copy of the header.
+   * Clearing the version keeps a corrupt slot from finding the old object while it is in limbo. */
   dsm_log_once(log, node + 1, &dsm_object_at(log->call->space, node, found->offset)->version, 0);
   dsm_slab_retire(log, node, stripe, found->offset / DSM_ARENA_PAGE_BYTES);
 }

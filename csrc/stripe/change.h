@@ -17,42 +17,44 @@ typedef struct dsm_change {
   uint32_t stripe, replicas;
   dsm_route route;
   dsm_found found[DSM_REPLICAS_MAX];
-  uint64_t gen;      /* the generation that the copies have afterwards */
-  uint64_t version;  /* of the object that is put */
+  uint64_t gen;      /* the generation of the stripe copies after the change */
+  uint64_t version;  /* version of the new object */
   uint64_t transfer; /* 0, or the version that a transferred object keeps */
-  bool verified;     /* the primary's old object has been compared with its checksum */
-  bool copies;       /* a copy for one replica: the number of the region's keys stays as it is */
-  bool repaired;     /* the stripe was repaired, or could not be, within this change */
-  bool finds; /* the key is one that the stripe had lost unknown: their number falls by one */
+  bool verified;     /* the checksum of the primary's old object has been verified */
+  bool copies;   /* the change targets one replica and leaves the region's key count unchanged */
+  bool repaired; /* a repair of the stripe was attempted during this change */
+  bool finds;    /* the key is one of the stripe's unknown lost keys, whose count decreases */
 } dsm_change;
 
-/* Finds the key at every replica anew, after a table has grown. */
+/* Looks up the key at every replica again, after a table has grown. */
 dsm_status dsm_change_find(dsm_change *self);
 
-/* One copy: the slots on the way to where the key would go must be true ones, or one of them may be
+/* For a single replica: verifies the slots on the key's probe path, because a corrupt one could be
  * the key's. */
 bool dsm_change_way_valid(dsm_change *self);
-/* DSM_NO_REPLICAS if the key's object, or perhaps it, was lost: nothing can be said of it. */
+/* Returns DSM_NO_REPLICAS if the key's object was lost or may have been lost. */
 dsm_status dsm_change_known(dsm_change *self);
 
-/* DSM_VERSION_CONFLICT, with what the key has in *version; DSM_NO_REPLICAS. */
+/* Checks the version condition. Returns DSM_VERSION_CONFLICT with the current version in *version,
+ * or DSM_NO_REPLICAS. */
 dsm_status dsm_change_check(dsm_change *self, uint64_t if_version, uint64_t *version);
-/* Compares the old object at a replica with its checksum: before an answer, or a change of what
- * lies around it, that rests on its header. */
+/* Verifies the checksum of the old object at a replica. Call it before its header is used for a
+ * result or to change adjacent memory. */
 dsm_status dsm_change_verify(dsm_change *self, uint32_t replica);
-/* The same for the length alone, before its extent is freed: a flipped bit in it must not free the
- * neighbours. A backup whose header is that of the primary's object is true when that one is. */
+/* Verifies the old object's length before its extent is freed, so that a bit flip cannot free its
+ * neighbors. A backup whose header equals the primary's is valid if the primary's is. */
 dsm_status dsm_change_verify_length(dsm_change *self, uint32_t replica);
-/* The next generation, above every replica's, and the version of the object that is put. */
+/* Chooses the next generation, which exceeds every replica's, and the new object's version. */
 dsm_status dsm_change_next(dsm_change *self);
 
-/* Lists the freeing of the object that a replica held. After the generation, so that no reader who
- * still sees it validates. */
+/* Lists the stores that free a replica's old object. They must follow the generation, so that a
+ * reader that still sees the object fails validation. */
 void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica);
 /* Lists the new count of the region's objects in this stripe. */
 void dsm_change_count(const dsm_change *self, dsm_log *log, int difference);
 
-/* What no kill leaves behind: replicas that disagree about the key. */
+/* True if the replicas disagree about the key. That indicates corruption; a kill cannot cause
+ * it. */
 static inline bool dsm_change_doubtful(dsm_change *self) {
   const dsm_found *first = &self->found[0];
   if (DSM_UNLIKELY(self->replicas == 1)) return !first->offset && !dsm_change_way_valid(self);

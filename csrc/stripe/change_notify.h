@@ -19,12 +19,12 @@
 
 #include "../mem/space.h"
 
-/* Announces a waiter; what it returns is what dsm_change_notify_wait compares. Look at the object
- * after. */
+/* Registers a waiter and returns the value for dsm_change_notify_wait. Check the object
+ * afterward. */
 uint32_t dsm_change_notify_arm(dsm_space *space, uint32_t stripe);
 void dsm_change_notify_wait(dsm_space *space, uint32_t stripe, uint32_t armed, uint32_t wait_us);
 void dsm_change_notify(dsm_space *space, uint32_t stripe);
-/* After a death: whoever waits for anything looks whether the dead one had it. */
+/* Wakes all waiters after a death, so that each checks whether the dead process had blocked it. */
 void dsm_change_notify_all(dsm_space *space);
 
 #endif

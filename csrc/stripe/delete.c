@@ -2,7 +2,7 @@
 #include "put.h"
 #include "stripe.h"
 
-/* Lists the end of the key at one replica; a copy that becomes empty gives its table up as well. */
+/* Lists the key's removal at one replica. A stripe copy that becomes empty also frees its table. */
 static void list_delete(dsm_change *self, dsm_log *log, uint32_t replica) {
   const dsm_space *space = self->call->space;
   unsigned node = self->route.nodes[replica], segment = node + 1;

@@ -9,7 +9,7 @@ static bool unhashed(const dsm_space *space, unsigned node, uint64_t slot, dsm_h
       !(header->flags & DSM_OBJECT_LAZY) ||
       dsm_load_relaxed_u64(dsm_object_value_hash(dsm_object_at(space, node, offset))) != 0)
     return false;
-  /* A damaged header must not make us read, or mark, what is not this object's. */
+  /* A corrupt header must not cause a read or a store outside this object. */
   return dsm_object_sound(header, dsm_object_key(space, node, offset, header).hash, NULL);
 }
 
@@ -22,7 +22,7 @@ static void hash_object(const dsm_space *space, unsigned node, uint64_t offset,
   dsm_cas_acq_rel_u64(dsm_object_value_hash(object), &none, hash);
 }
 
-/* Pins the object of a slot and, if the slot still names it, hashes it. False: try again later. */
+/* Pins a slot's object and hashes it if the slot still refers to it. False means retry later. */
 static bool fill_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm *copy,
                       const dsm_atomic_u64 *slot_word, uint64_t slot, uint64_t table_word) {
   dsm_space *space = call->space;
@@ -30,7 +30,7 @@ static bool fill_slot(dsm_call *call, unsigned node, const dsm_stripe_copy_shm *
   uint64_t offset = dsm_slot_offset(slot);
   uint32_t pin = dsm_pin_claim(space, node, offset / DSM_ARENA_PAGE_BYTES);
   if (pin == DSM_PIN_NONE) return false;
-  /* True at one instant after the claim: generation, table and slot hang together. */
+  /* Validate after the claim that the generation, table and slot were consistent at one instant. */
   uint64_t gen = dsm_load_acquire_u64(&copy->gen);
   bool same = dsm_load_acquire_u64(&copy->table) == table_word &&
               dsm_load_acquire_u64(slot_word) == slot && unhashed(space, node, slot, &header);
@@ -47,7 +47,7 @@ static bool fill_stripe(dsm_call *call, unsigned node, uint32_t stripe) {
   dsm_table table;
   bool done = true;
   if (!dsm_table_decode(call->space, node, stripe, table_word, &table) || !table.slots)
-    return true; /* a damaged table is for check() to report */
+    return true; /* check() reports a corrupt table */
   for (uint32_t i = 0; i < table.capacity; i++) {
     dsm_header header;
     uint64_t slot = dsm_load_acquire_u64(&table.slots[i]);

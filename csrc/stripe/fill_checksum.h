@@ -11,11 +11,11 @@
 
 #include "table.h"
 
-/* Whether anything is marked at one node. */
+/* True if any stripe at the node has pending checksums. */
 bool dsm_fill_checksum_due(const dsm_space *space, unsigned node);
-/* Fills in what is marked at one node. Never waits for a lock: what is busy stays marked. */
+/* Computes the pending checksums at one node. Never waits for a lock; busy stripes stay marked. */
 void dsm_fill_checksum_node(dsm_call *call, unsigned node);
-/* Fills in the values of one stripe at one node, whose lock is held. */
+/* Computes the pending checksums of one stripe at one node. The stripe's lock must be held. */
 dsm_status dsm_fill_checksum_locked(dsm_call *call, unsigned node, uint32_t stripe);
 
 #endif

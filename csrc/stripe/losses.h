@@ -7,15 +7,15 @@
 
 #include "../mem/space.h"
 
-/* Objects of the stripe that were lost with their keys, and not yet accepted as lost: while there
- * are any, a miss is DSM_NO_REPLICAS. */
+/* The number of the stripe's objects that were lost with their keys and whose loss has not been
+ * accepted. While it is nonzero, a miss returns DSM_NO_REPLICAS. */
 uint64_t dsm_losses_count(const dsm_space *space, uint32_t stripe);
-/* With the lock held; 0: they are accepted. */
+/* Needs the stripe's lock. A count of 0 accepts the losses. */
 void dsm_losses_set(const dsm_space *space, uint32_t stripe, uint64_t count);
 
-/* Leaves it to the next who takes the stripe, and to the scrubbers (scrub.h). */
+/* Defers the repair to the stripe's next lock holder and to the scrubbers (scrub.h). */
 void dsm_repair_request(const dsm_space *space, uint32_t stripe);
-/* Has the coordinator look at every arena, soon. */
+/* Asks the coordinator to check every arena soon. */
 void dsm_repair_request_arenas(const dsm_space *space);
 
 #endif

@@ -31,8 +31,8 @@ dsm_status dsm_new_object_make(dsm_call *call, const dsm_key *key, const dsm_val
 void dsm_new_object_write(dsm_new_object *new_object, const dsm_key *key, const dsm_value *value,
                           uint64_t version, dsm_object_shm *object) {
   uint8_t *bytes = (uint8_t *)object;
-  /* A reader that meets a byte of this object in memory that it still takes for another one's must
-   * see the generation that freed that memory. */
+  /* A stale reader that sees any byte of this object must also see the generation that freed the
+   * memory. */
   dsm_fence_release();
   dsm_store_relaxed_u64(&object->version, 0);
   DSM_CRASH_POINT("new_object.begun");

@@ -11,20 +11,20 @@
 typedef struct dsm_new_object {
   uint64_t bytes, shape, binding;
   uint64_t value_offset;
-  uint64_t value_hash; /* 0: not known, or filled in later */
+  uint64_t value_hash; /* 0: unknown, or computed later */
   uint32_t key_offset;
   uint8_t flags;
 } dsm_new_object;
 
-/* DSM_KEY_TOO_LONG, DSM_STORE_FULL if it can fit no node. */
+/* Returns DSM_KEY_TOO_LONG, or DSM_STORE_FULL if the object is too large for any node. */
 dsm_status dsm_new_object_make(dsm_call *call, const dsm_key *key, const dsm_value *value,
                                dsm_new_object *out);
-/* Writes the object; *new_object learns the value's hash if it was not known. */
+/* Writes the object. Stores the value's hash in *new_object if it was unknown. */
 void dsm_new_object_write(dsm_new_object *new_object, const dsm_key *key, const dsm_value *value,
                           uint64_t version, dsm_object_shm *object);
 
-/* The description of an object that is copied as it is, and the copying: flags, checksum and
- * whatever its header holds stay, so that damage is found in the copy as in the source. */
+/* Describe and perform a verbatim copy of an object. The header, flags and checksum are preserved,
+ * so corruption of the source is also detected in the copy. */
 dsm_new_object dsm_new_object_of(const dsm_header *header);
 void dsm_new_object_copy(const dsm_new_object *new_object, const dsm_object_shm *source,
                          dsm_object_shm *object);

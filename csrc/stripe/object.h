@@ -22,7 +22,7 @@
 #define DSM_OBJECT_ALIGNED 2u
 #define DSM_OBJECT_EXTENDED 4u
 #define DSM_OBJECT_FLAGS 7u
-#define DSM_LAZY_BYTES_MIN 4097u /* values over one page fill in their checksum later */
+#define DSM_LAZY_BYTES_MIN 4097u /* values over one page get a deferred checksum */
 
 typedef struct dsm_object_shm {
   dsm_atomic_u64 version;
@@ -38,10 +38,10 @@ typedef enum dsm_key_kind {
   DSM_KEY_TUPLE = 4,
   DSM_KEY_REAL = 5,
   DSM_KEY_OTHER = 6,  /* see dsm_native/_native/keys.py */
-  DSM_KEY_KINDS = 15, /* the bits above tell how the key is shown, and are not compared */
+  DSM_KEY_KINDS = 15, /* higher bits select how the key is shown, and are not compared */
 } dsm_key_kind;
 
-/* A key as the caller encoded it, with its hash. Borrowed bytes; valid during the call. */
+/* An encoded key with its hash. The bytes are borrowed for the duration of the call. */
 typedef struct dsm_key {
   const void *bytes;
   uint32_t length;
@@ -50,7 +50,7 @@ typedef struct dsm_key {
   uint64_t hash;
 } dsm_key;
 
-/* A value as parts that are laid end to end. Borrowed; valid during the call. */
+/* A value is a concatenation of parts. The bytes are borrowed for the duration of the call. */
 typedef struct dsm_part {
   const void *bytes;
   uint64_t length;
@@ -63,11 +63,11 @@ typedef struct dsm_value {
   uint64_t length; /* sum of the parts */
 } dsm_value;
 
-/* Codecs that the core itself understands; the others are the caller's. */
+/* Codecs that the core understands. Callers define the others. */
 #define DSM_CODEC_INT64 1u
 #define DSM_CODEC_BYTES 6u
-#define DSM_CODEC_ABSENT 253u /* a deletion that is remembered: the key reads as absent */
-#define DSM_CODEC_LOST 254u   /* no value: stands for one of which no replica was left (repair.h) */
+#define DSM_CODEC_ABSENT 253u /* a tombstone: the key reads as absent */
+#define DSM_CODEC_LOST 254u   /* placeholder for a value that lost all replicas (repair.h) */
 
 typedef struct dsm_header {
   uint64_t version, shape, binding;
@@ -113,14 +113,13 @@ static inline void dsm_header_decode(dsm_header *header, uint64_t version, uint6
   header->value_offset = header->flags & DSM_OBJECT_ALIGNED ? (end + 63) & ~63ull : end;
 }
 
-/* Reads the words once; they may be garbage if the extent is being reused, and are bounded later.
- */
+/* Reads each word once. The extent may be in reuse, so the caller must check the bounds. */
 static inline void dsm_header_read(const dsm_object_shm *object, dsm_header *header) {
   dsm_header_decode(header, dsm_load_relaxed_u64(&object->version),
                     dsm_load_relaxed_u64(&object->shape), dsm_load_relaxed_u64(&object->binding));
 }
 
-/* 32 bits over header, key (by its hash) and value (by its hash; 0 for LAZY objects). */
+/* A 32-bit checksum of the header, the key's hash and the value's hash (0 for LAZY objects). */
 static inline uint32_t dsm_object_checksum(uint64_t version, uint64_t shape, uint64_t binding,
                                            uint64_t key_hash, uint64_t value_hash) {
   uint64_t mixed = (key_hash ^ value_hash * 0x9FB21C651E98DF25ull) +
@@ -133,11 +132,11 @@ static inline uint32_t dsm_object_checksum(uint64_t version, uint64_t shape, uin
 
 static inline uint64_t dsm_value_hash(const void *bytes, uint64_t length) {
   uint64_t hash = dsm_hash64(bytes, length, 0);
-  return hash ? hash : 1; /* 0 says "not filled in" */
+  return hash ? hash : 1; /* 0 means "not computed yet" */
 }
 
-/* Whether header, key (by its hash) and value are what was put; of a LAZY value, only the header.
- * A length is not followed before it is vouched for: with one flipped bit it says gigabytes. */
+/* Verifies the checksum of the header, key hash and value. A LAZY value is not covered. The length
+ * is bounded before it is used, because one flipped bit can make it gigabytes. */
 static inline bool dsm_object_sound(const dsm_header *header, uint64_t key_hash,
                                     const void *value) {
   uint64_t value_hash = 0;

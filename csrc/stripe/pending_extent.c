@@ -20,7 +20,7 @@ void dsm_pending_extent_place(const dsm_space *space, dsm_pending_extent_shm *pe
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &pending->place, (uint64_t)stripe << 8 | node);
 }
 
-/* The place of a pending extent: false if it was never used or is damaged. */
+/* Reads a pending extent's node and stripe. False if it was never used or is corrupt. */
 static bool place_read(const dsm_space *space, const dsm_pending_extent_shm *pending,
                        unsigned *node, uint32_t *stripe) {
   bool ok;
@@ -45,7 +45,7 @@ uint64_t dsm_pending_extent_word(const dsm_space *space, const dsm_pending_exten
   return dsm_seal(value, locator_of(space, &pending->extent));
 }
 
-/* The run that the copy has reserved, for an object that is not live yet. */
+/* Takes the stripe copy's reserved run for an object that is not live yet. */
 static uint64_t take_run(dsm_log *log, unsigned node, uint32_t stripe) {
   uint64_t offset = dsm_stripe_take_run(log, node, stripe);
   if (log->status != DSM_OK) return 0;
@@ -110,7 +110,8 @@ dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pend
   if (log.count == 0) return log.status;
   DSM_TRY(dsm_log_commit(&log));
   DSM_CRASH_POINT("pending.given");
-  /* Each gives back one run at most, and a copy has room for a few: so release at once. */
+  /* Each extent retires at most one run, and a stripe copy can hold only a few, so release them
+   * now. */
   bool is_pending =
       dsm_load_relaxed_u32(&dsm_space_lock(call->space, stripe)->pending) & DSM_PENDING_RELEASE;
   for (uint32_t i = 0; i < count && is_pending; i++)
@@ -118,8 +119,8 @@ dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pend
   return DSM_OK;
 }
 
-/* Holds of a record that may be in use; 0 if its words do not verify: then some are lost, and what
- * they hold is found by a check. */
+/* The number of a record's pending extents that may be in use. Returns 0 if its words are corrupt.
+ * Their extents then leak until a check finds them. */
 static uint64_t pending_of(dsm_call *call, uint32_t record) {
   const dsm_decision_shm *decision = dsm_space_decision(call->space, record);
   dsm_call quiet = *call;
@@ -138,8 +139,8 @@ dsm_status dsm_pending_extents_release(dsm_call *call, uint32_t stripe) {
     for (uint64_t i = 0; i < count; i++) {
       unsigned node;
       uint32_t held;
-      /* The word first: a pending extent names the stripe from before it is filled until it is
-       * empty, and nobody else fills or empties one that names a stripe whose lock we have. */
+      /* Read the extent word first. The place is set before a pending extent is filled and stays
+       * until it is empty, and only the holder of that stripe's lock fills or empties it. */
       if (dsm_load_acquire_u64(&pending[i].extent) == 0) continue;
       if (!place_read(call->space, &pending[i], &node, &held) || held != stripe) continue;
       uint8_t nodes[] = {(uint8_t)node};

@@ -17,38 +17,38 @@
 
 #include "stripe.h"
 
-/* Says whose the pending extent will be. Only while it is empty. */
+/* Assigns the pending extent to a node and stripe. It must be empty. */
 void dsm_pending_extent_place(const dsm_space *space, dsm_pending_extent_shm *pending,
                               unsigned node, uint32_t stripe);
-/* The stripe that the pending extent names, or UINT32_MAX if its words are damaged or were never
+/* Returns the pending extent's stripe, or UINT32_MAX if its words are corrupt or were never
  * used. */
 uint32_t dsm_pending_extent_stripe(const dsm_space *space, const dsm_pending_extent_shm *pending);
 
-/* Size of an object, and whether it lies in a run of its own. */
+/* The size of an object, and whether it has its own run. */
 typedef struct dsm_extent {
   uint64_t bytes;
   bool aligned;
 } dsm_extent;
 
-/* Takes an extent at each of the nodes into the pending extents, one after another. DSM_STORE_FULL
- * changes nothing. */
+/* Allocates one extent per node into consecutive pending extents. DSM_STORE_FULL changes
+ * nothing. */
 dsm_status dsm_pending_extents_take(dsm_call *call, dsm_pending_extent_shm *pending,
                                     const uint8_t *nodes, uint32_t count, uint32_t stripe,
                                     const dsm_extent *wanted, uint64_t *offsets);
-/* What a pending extent contains when it has the extent of that object. */
+/* The word that a pending extent holds when it owns the extent at `offset`. */
 uint64_t dsm_pending_extent_word(const dsm_space *space, const dsm_pending_extent_shm *pending,
                                  uint64_t offset, const dsm_extent *extent);
-/* Gives the extents of these pending extents back, of those that have one. */
+/* Frees the extents of these pending extents. Empty ones are skipped. */
 dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pending,
                                     const uint8_t *nodes, uint32_t count, uint32_t stripe);
 
-/* Gives back what any record holds of the stripe. */
+/* Frees the stripe's pending extents in all decision records. */
 dsm_status dsm_pending_extents_release(dsm_call *call, uint32_t stripe);
-/* A copy without live objects gives its table and its spare page up. */
+/* Releases the table and the spare page of a stripe copy that has no live objects. */
 dsm_status dsm_stripe_tidy(dsm_call *call, uint32_t stripe, unsigned node);
 
-/* For a copy that is being repaired: nothing of the stripe at the node is held any more. What was
- * held is free once the slabs are rebuilt. */
+/* For a stripe copy under repair: clears all its pending extents. Their memory becomes free when
+ * the slabs are rebuilt. */
 void dsm_pending_extents_forget(dsm_call *call, uint32_t stripe, unsigned node);
 
 #endif

@@ -1,7 +1,7 @@
 /* The steps of prefetching for a change. */
 #include "prefetch.h"
 
-#define INTENT_LINES 2u /* what an overwrite lists per replica, beside the first line */
+#define INTENT_LINES 2u /* lines per replica that an overwrite lists, after the first */
 
 void dsm_ahead_heads(dsm_ahead *ahead, const dsm_space *space, uint64_t hash) {
   ahead->hash = hash;

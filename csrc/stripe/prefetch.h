@@ -11,10 +11,10 @@
 
 #include "table.h"
 
-/* What the steps know of one key, between them. */
+/* The state of one key between the prefetch steps. */
 typedef struct dsm_ahead {
   uint64_t hash;
-  uint32_t stripe, count; /* replicas to look at */
+  uint32_t stripe, count; /* count: replicas to prefetch */
   uint8_t nodes[DSM_REPLICAS_MAX];
   dsm_table tables[DSM_REPLICAS_MAX];
 } dsm_ahead;
@@ -42,7 +42,7 @@ static inline uint64_t dsm_prefetch_home(const dsm_space *space, unsigned node,
 void dsm_ahead_heads(dsm_ahead *ahead, const dsm_space *space, uint64_t hash);
 void dsm_ahead_slots(dsm_ahead *ahead, const dsm_space *space);
 void dsm_ahead_objects(const dsm_ahead *ahead, const dsm_space *space);
-/* Replaces dsm_ahead_objects for the put of an object of about so many bytes. */
+/* Replaces dsm_ahead_objects for the put of an object of about `bytes`. */
 void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t bytes);
 
 #endif

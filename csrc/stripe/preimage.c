@@ -11,13 +11,13 @@ static void invalidate(const dsm_space *space, uint64_t number) {
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &dsm_space_snapshot(space)->invalid, number);
 }
 
-/* Room for a saved object: its offset in the area, 0 if there is none. */
+/* Allocates space for a saved object. Returns its offset in the area, or 0 if there is no space. */
 static uint64_t take(dsm_call *call, uint64_t bytes) {
   const dsm_space *space = call->space;
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(space);
   uint64_t capacity = space->layout.saved_bytes, rounded = (bytes + LINE_MASK) & ~LINE_MASK;
   if (dsm_load_relaxed_u64(&snapshot->saved_bytes) + rounded + DSM_LINE_BYTES > capacity) return 0;
-  /* The first line stays empty, so that 0 names nothing. */
+  /* The first line stays empty, so that offset 0 means none. */
   uint64_t offset = dsm_fetch_add_relaxed_u64(&snapshot->saved_bytes, rounded) + DSM_LINE_BYTES;
   uint64_t end = offset + rounded;
   if (end > capacity || end < offset) return 0;
@@ -43,7 +43,7 @@ static bool pin(const dsm_space *space, unsigned node, uint64_t offset) {
   return true;
 }
 
-/* The first copy whose bytes are what was put; -1 if none is. */
+/* The first replica whose bytes match their checksum, or -1. */
 static int sound_copy(const dsm_space *space, const dsm_replaced *replaced) {
   for (uint32_t i = 0; i < replaced->count; i++) {
     const dsm_header *header = &replaced->found[i].header;
@@ -97,7 +97,7 @@ void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replac
   uint64_t number = dsm_unseal(
       word, dsm_space_locator(space, DSM_CONTROL_SEGMENT, &dsm_space_control(space)->snapshot),
       &ok);
-  if (!ok) return; /* a damaged word is no checkpoint; who takes one notices that it is not his */
+  if (!ok) return; /* a corrupt word means no checkpoint; the checkpointer detects it */
   uint64_t state = dsm_snapshot_word_read(space, &record->state, &ok);
   if (ok && state == (number << 1 | 1)) return;
   if (ok && state != number << 1) {

@@ -15,30 +15,31 @@
 #include "table.h"
 
 #define DSM_PREIMAGE_COPY_BYTES_MAX (64u << 10) /* larger values are pinned, if a pin is free */
-#define DSM_PREIMAGE_AHEAD_BYTES (4u << 20)     /* memory for saved objects, kept ready */
+#define DSM_PREIMAGE_AHEAD_BYTES (4u << 20) /* memory for saved objects that is backed in advance */
 
-/* An object that was replaced. What is pinned has its value in the run, else it follows the key. */
+/* A replaced object. If it is pinned, its value stays in its run. Otherwise it follows the key. */
 typedef struct dsm_preimage_shm {
-  uint64_t check; /* over all below, key and value */
-  uint64_t next;  /* offset of the stripe's earlier one, 0: none */
+  uint64_t check; /* checksum of the following fields, the key and the value */
+  uint64_t next;  /* offset of the stripe's previous pre-image, or 0 */
   uint64_t stripe;
   uint64_t pinned; /* 0, or (node + 1) << 56 | offset of the object in the node's segment */
   uint64_t version, shape, binding;
-  uint64_t bytes; /* of key and value that follow */
+  uint64_t bytes; /* length of the key and value that follow */
 } dsm_preimage_shm;
 _Static_assert(sizeof(dsm_preimage_shm) == 64, "one line, then key and value");
 
-/* What one change replaces: an object with its copies, at the nodes of its route. */
+/* The object that a change replaces, with its replicas at the nodes of its route. */
 typedef struct dsm_replaced {
   uint32_t stripe, count;
-  uint64_t gen; /* of the stripe before the change */
+  uint64_t gen; /* the stripe's generation before the change */
   const uint8_t *nodes;
   const dsm_found *found;
   uint16_t region;
   uint64_t key_hash;
 } dsm_replaced;
 
-/* The words of a snapshot, in the control segment, sealed; 0 is one that was never written. */
+/* Reads a sealed snapshot word of the control segment. A word of 0 was never written and is
+ * valid. */
 static inline uint64_t dsm_snapshot_word_read(const dsm_space *space, const dsm_atomic_u64 *word,
                                               bool *ok) {
   uint64_t raw = dsm_load_acquire_u64(word);
@@ -46,28 +47,28 @@ static inline uint64_t dsm_snapshot_word_read(const dsm_space *space, const dsm_
   return raw == 0 ? 0 : dsm_unseal(raw, dsm_space_locator(space, DSM_CONTROL_SEGMENT, word), ok);
 }
 
-/* The word that a change reads once, with all its locks held; 0: no checkpoint runs. */
+/* Returns 0 if no checkpoint is running. A change reads this once, with all its locks held. */
 static inline uint64_t dsm_snapshot_word(const dsm_space *space) {
   return dsm_load_relaxed_u64(&dsm_space_control(space)->snapshot);
 }
 
-/* Notes and saves for the snapshot with that word. Never fails: what cannot be kept invalidates the
- * checkpoint, which then says so. */
+/* Records the generation and saves the object for the snapshot `word`. It never fails. If the
+ * object cannot be saved, the checkpoint is invalidated and reports the error. */
 void dsm_preimage_save(dsm_call *call, uint64_t word, const dsm_replaced *replaced);
-/* Memory ahead of need for what writers save; what fails here fails there. */
+/* Backs memory for pre-images in advance. A failure is ignored here and recurs when saving. */
 void dsm_preimage_reserve(dsm_call *call);
 
-/* The generation of the stripe at the snapshot, whose lock is held. *scanned, and the latest
- * saved. */
+/* A stripe's generation at the snapshot point and its latest saved object. Read it with the
+ * stripe's lock held. */
 typedef struct dsm_preimage_stripe {
   uint64_t gen, saved;
   bool noted;
 } dsm_preimage_stripe;
 dsm_status dsm_preimage_stripe_read(dsm_call *call, uint64_t number, uint32_t stripe,
                                     dsm_preimage_stripe *out);
-/* From now on changes of the stripe save nothing. Its lock is held. */
+/* Marks the stripe as scanned, so later changes save nothing. Its lock must be held. */
 void dsm_preimage_stripe_done(dsm_call *call, uint64_t number, uint32_t stripe);
-/* A saved object by its offset, verified: DSM_CORRUPT. */
+/* Reads and verifies the saved object at `offset`. Returns DSM_CORRUPT if it is invalid. */
 dsm_status dsm_preimage_read(dsm_call *call, uint64_t offset, uint32_t stripe,
                              const dsm_preimage_shm **out);
 

@@ -4,7 +4,7 @@
 #include "../base/crash.h"
 #include "stripe.h"
 
-/* True if the new object fits beside the old one, so that nothing need be reserved. */
+/* True if the new object fits in the old one's slab, so that no reservation is needed. */
 static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
   const dsm_found *found = &self->change.found[replica];
   self->places[replica].overwrite.offset = 0;
@@ -41,7 +41,7 @@ static dsm_status reserve(dsm_putting *self) {
   return any_moved ? dsm_change_find(change) : DSM_OK;
 }
 
-/* The extent of the new object at one replica, taken within the log. */
+/* Allocates the new object's extent at one replica, as part of the log. */
 static uint64_t take_extent(const dsm_putting *self, dsm_log *log, uint32_t replica) {
   const dsm_put_place *place = &self->places[replica];
   unsigned node = self->change.route.nodes[replica];
@@ -51,7 +51,7 @@ static uint64_t take_extent(const dsm_putting *self, dsm_log *log, uint32_t repl
   return dsm_slab_take(log, node, self->change.stripe, self->wanted.bytes, place->slab);
 }
 
-/* Lists the end of the old object, if there is one, and what that means for the slabs. */
+/* Lists the stores that free the old object, if there is one, and that update the slabs. */
 static void list_old(dsm_putting *self, dsm_log *log, uint32_t replica) {
   dsm_change *change = &self->change;
   unsigned node = change->route.nodes[replica];

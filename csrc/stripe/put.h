@@ -17,36 +17,36 @@
 
 /* Where the new object goes at each replica. */
 typedef struct dsm_put_place {
-  dsm_slab_overwrite overwrite; /* beside the old object, or else */
-  uint64_t slab;                /* the slab to take it from, 0 for the spare page */
+  dsm_slab_overwrite overwrite; /* preferred: in the old object's slab */
+  uint64_t slab;                /* otherwise: the slab to allocate from, or 0 for the spare page */
 } dsm_put_place;
 
 typedef struct dsm_putting {
   dsm_change change;
   const dsm_value *value;
-  const dsm_object_shm *source_object; /* of a transfer: the object that is copied as it is */
+  const dsm_object_shm *source_object; /* for a transfer: the object that is copied verbatim */
   dsm_new_object wanted;
   dsm_put_place places[DSM_REPLICAS_MAX];
 } dsm_putting;
 
-/* Puts self->value, as self->wanted describes it, or the copy of self->source_object. */
+/* Puts self->value as described by self->wanted, or a copy of self->source_object. */
 dsm_status dsm_put_locked(dsm_putting *self);
 /* Deletes the object that was found. */
 dsm_status dsm_delete_locked(dsm_change *self);
 
-/* For repairs, with the stripe's lock held: puts a value under a key that the region counts
- * already.
- */
+/* For repairs: puts a value under a key that the region's count already includes. The stripe's lock
+ * must be held. */
 dsm_status dsm_put_counted(dsm_call *call, const dsm_key *key, const dsm_value *value,
                            const dsm_route *route, uint32_t copies);
 
-/* For repairs and moves, with the stripe's lock held: copies the object in `slot` of the source
- * node as it is, version and checksum included, to the target node. A kill leaves the target as
- * before or with the whole object. The counters of the regions stay. */
+/* For repairs and moves: copies the object in `slot` from the source node to the target node, with
+ * its version and checksum. The stripe's lock must be held. A kill leaves the target unchanged or
+ * with the complete object. The region counters do not change. */
 dsm_status dsm_transfer(dsm_call *call, uint32_t stripe, unsigned source, unsigned target,
                         const dsm_key *key, uint64_t slot, const dsm_header *header);
 
-/* For moves, with the stripe's lock held: the key at one node ends, the counters stay. */
+/* For moves: removes the key at one node and leaves the counters unchanged. The stripe's lock must
+ * be held. */
 dsm_status dsm_erase(dsm_call *call, uint32_t stripe, unsigned node, const dsm_key *key);
 
 #endif

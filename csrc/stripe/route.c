@@ -60,7 +60,7 @@ bool dsm_route_restore(const dsm_space *space, uint32_t stripe) {
   dsm_atomic_u64 *word = dsm_space_route(space, stripe);
   uint64_t corrupt = dsm_load_acquire_u64(word);
   dsm_route route;
-  /* Of nodes that we do not have, but whole: a copy of it may be older. */
+  /* A valid route is retained even if its nodes are not mapped, because a copy may be older. */
   if (dsm_route_decode(corrupt, stripe, &route))
     return dsm_route_unseal(space, corrupt, stripe, &route);
   uint64_t voted = vote(space, stripe);
@@ -76,7 +76,7 @@ dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out) {
     uint64_t epoch = dsm_space_epoch(space);
     uint64_t word = dsm_load_acquire_u64(dsm_space_route(space, stripe));
     if (DSM_LIKELY(dsm_route_unseal(space, word, stripe, out))) return DSM_OK;
-    /* It may name a node that has come since this process last looked, or come just now. */
+    /* The route may include a node that joined after this process last updated its mappings. */
     if (dsm_nodes_catch_up(call) || dsm_route_restore(space, stripe) ||
         !dsm_space_current(space, epoch))
       continue;

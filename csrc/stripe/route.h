@@ -23,18 +23,18 @@
 
 #include "../mem/nodes.h"
 
-/* Reads the route; follows the nodes and restores it if need be. DSM_CORRUPT if no copy verifies.
- */
+/* Reads the route. Updates the mappings and restores the route if needed. Returns DSM_CORRUPT if no
+ * copy is valid. */
 dsm_status dsm_route_read(dsm_call *call, uint32_t stripe, dsm_route *out);
-/* True if the route verifies now, and this process has its nodes. */
+/* Tries to restore the route. True if it is now valid and this process has mapped its nodes. */
 bool dsm_route_restore(const dsm_space *space, uint32_t stripe);
-/* Publishes the route, with the lock held, then its copies. */
+/* Publishes the route and then its copies. The stripe's lock must be held. */
 void dsm_route_publish(const dsm_space *space, uint32_t stripe, const uint8_t *nodes,
                        uint32_t count);
-/* Writes the copies of the word into the headers of all nodes that we have. */
+/* Copies the route word into the headers of all mapped nodes. */
 void dsm_route_copy(const dsm_space *space, uint32_t stripe, uint64_t word);
-/* After dsm_route_unseal has failed, why: DSM_CORRUPT for a damaged word and for a node that is not
- * there; DSM_OK if all are there by now but those in `lost`, a bit per node. */
+/* Explains a failure of dsm_route_unseal. Returns DSM_CORRUPT for a corrupt word or a missing node.
+ * Returns DSM_OK if all nodes except those in the bit mask `lost` are now mapped. */
 dsm_status dsm_route_refuse(dsm_call *call, uint32_t stripe, uint64_t word, uint64_t lost,
                             dsm_route *route);
 

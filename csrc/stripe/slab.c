@@ -16,7 +16,7 @@ static bool page_fits(const dsm_call *call, uint64_t page) {
   return page >= call->space->layout.data_page && page < call->space->layout.page_count;
 }
 
-/* The arena leaves no stale head of a slab in the page map, so the nearest head is the one. */
+/* The arena leaves no stale slab head in the page map, so the nearest head is the right one. */
 uint64_t dsm_slab_covering(const dsm_space *space, unsigned node, uint64_t offset) {
   uint64_t page = offset / DSM_ARENA_PAGE_BYTES;
   if (page >= space->layout.page_count) return page;
@@ -178,7 +178,7 @@ static uint64_t create_slab(dsm_log *log, unsigned node, uint32_t stripe, uint64
       page, pages, wide ? dsm_slab_choose_unit(bytes, pages) : DSM_ALLOC_UNIT_BYTES, wide);
   static const uint8_t zeros[DSM_ARENA_PAGE_BYTES];
   dsm_slab_shm *header = slab_of(log->call, node, page);
-  dsm_fence_release(); /* as in a put: readers may still be looking at the former contents */
+  dsm_fence_release(); /* as in a put: readers may still be reading the old contents */
   for (unsigned i = 0; i < pages; i++)
     dsm_copy_in(slab_of(log->call, node, page + i), zeros, DSM_ARENA_PAGE_BYTES);
   DSM_CRASH_POINT("slab.prepared");
@@ -215,7 +215,8 @@ void dsm_slab_give(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset
   slab->bits &= ~mask;
 }
 
-/* An empty slab becomes the copy's spare if it is narrow and there is none. Otherwise it goes. */
+/* An empty narrow slab becomes the stripe copy's spare if there is none. Other slabs are
+ * released. */
 static void set_aside(dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
   if (slab->fit != DSM_FIT_NONE) list_remove(log, node, copy, slab->fit, slab->page);
@@ -241,8 +242,8 @@ void dsm_slab_update(dsm_log *log, unsigned node, uint32_t stripe, const dsm_sla
 static unsigned choose_list(const dsm_log *log, const dsm_slab *slab) {
   unsigned longest = dsm_slab_longest_run(slab), best = dsm_fit_of(slab->wide, longest);
   if (best == DSM_FIT_NONE) return best;
-  /* A slab that has no space for another extent of the same size goes below the list where such
-   * extents search first. They would otherwise visit it in vain, and miss the slabs behind it. */
+  /* A slab without space for another extent of the same size moves below the list that such extents
+   * search first. Otherwise it would use up their search steps and hide the slabs behind it. */
   if (longest < slab->taken && best == dsm_fit_of(slab->wide, slab->taken))
     return best == dsm_fit_first(slab->wide) ? DSM_FIT_NONE : best - 1;
   return log->crowded && best > slab->fit ? slab->fit : best;

@@ -18,7 +18,7 @@ typedef struct dsm_slab_shm {
   dsm_atomic_u64 shape; /* sealed: unit / 16 (12) | wide (1) | pages (7) | stripe (16) | list (8) */
   dsm_atomic_u64 link;  /* link-sealed: next << 28 | previous */
   dsm_atomic_u64 bits;  /* bit n for unit n; verified by the next word */
-  dsm_atomic_u64 check; /* of the bits and their place */
+  dsm_atomic_u64 check; /* checksum of the bits and their location */
 } dsm_slab_shm;
 _Static_assert(sizeof(dsm_slab_shm) == 2 * DSM_ALLOC_UNIT_BYTES, "the header takes two units");
 _Static_assert(sizeof(dsm_slab_shm) + DSM_SLAB_UNITS * DSM_ALLOC_UNIT_BYTES == DSM_ARENA_PAGE_BYTES,
@@ -28,7 +28,7 @@ static inline bool dsm_slab_is_wide(uint64_t bytes) {
   return bytes > DSM_NARROW_BYTES_MAX;
 }
 
-/* Bytes that a slab of so many pages has for its units. */
+/* The bytes available for units in a slab of `pages` pages. */
 static inline unsigned dsm_slab_space(unsigned pages) {
   return pages * DSM_ARENA_PAGE_BYTES - (unsigned)sizeof(dsm_slab_shm);
 }
@@ -101,7 +101,7 @@ static inline unsigned dsm_slab_longest_run(const dsm_slab *slab) {
   return longest * slab->unit;
 }
 
-/* Every slab in the list has a free run of at least so many bytes. */
+/* Every slab in list `fit` has a free run of at least this many bytes. */
 static inline unsigned dsm_fit_bytes(unsigned fit) {
   static const uint16_t bytes[DSM_FIT_COUNT] = {32, 64, 128, 256, 272, 432, 688, 1088, 1728, 2736};
   return bytes[fit];
@@ -115,7 +115,7 @@ static inline unsigned dsm_fit_end(bool wide) {
   return wide ? DSM_FIT_COUNT : DSM_FIT_WIDE;
 }
 
-/* The highest list of the family for a free run of so many bytes; DSM_FIT_NONE if it is useless. */
+/* The family's highest list for a free run of `bytes`, or DSM_FIT_NONE if the run is too short. */
 static inline unsigned dsm_fit_of(bool wide, unsigned bytes) {
   unsigned reached = 0;
   for (unsigned fit = 0; fit < DSM_FIT_COUNT; fit++) reached += bytes >= dsm_fit_bytes(fit);
@@ -136,7 +136,7 @@ static inline unsigned dsm_slab_least_pages(uint64_t bytes) {
 
 /* The pages of a new wide slab for this extent, in a copy that has `live` objects. */
 unsigned dsm_slab_choose_pages(uint64_t bytes, uint64_t live);
-/* The unit with which a wide slab of so many pages holds the most extents of this size. It is at
+/* The unit size at which a wide slab of `pages` pages holds the most extents of this size. It is at
  * least 16 bytes per page. */
 unsigned dsm_slab_choose_unit(uint64_t bytes, unsigned pages);
 

@@ -10,16 +10,16 @@
 #include "slab.h"
 
 typedef struct dsm_slab_overwrite {
-  uint64_t offset; /* of the new extent; 0: the slab has no space for it */
+  uint64_t offset; /* offset of the new extent; 0: the slab has no space for it */
   dsm_slab slab;   /* with the bitmap after the change */
 } dsm_slab_overwrite;
 
-/* Finds the place and logs nothing. The caller verifies the old extent's length before it commits.
- */
+/* Finds space for the new extent and logs nothing. The caller must verify the old extent's length
+ * before it commits. */
 void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t old_offset,
                              uint64_t old_bytes, uint64_t bytes, dsm_slab_overwrite *out);
-/* Logs the end of the old extent and the new bitmap. Replaces dsm_slab_take, dsm_slab_give and
- * dsm_slab_finish, and is called where the last of these would be. */
+/* Logs the release of the old extent and the new bitmap. Replaces dsm_slab_take, dsm_slab_give and
+ * dsm_slab_finish, and is called in place of the last of these. */
 void dsm_slab_overwrite_list(dsm_log *log, unsigned node, uint32_t stripe,
                              const dsm_slab_overwrite *overwrite, uint64_t old_offset);
 

@@ -51,8 +51,8 @@ static bool same_key(const dsm_object_shm *object, const dsm_header *header, con
              0;
 }
 
-/* Reads the header of the object in a slot; *same: it has that key, and so the slot's tag is true.
- * Another key must have the slot's tag as well: anything else is damage. */
+/* Reads the header of a slot's object, and sets *same if it has this key. Any other key must also
+ * match the slot's tag, or the slot is corrupt. */
 static dsm_status compare_slot(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                                const dsm_key *key, dsm_header *header, bool *same) {
   uint64_t offset = dsm_slot_offset(slot);
@@ -127,7 +127,7 @@ static unsigned size_for(uint64_t live) {
   return size;
 }
 
-/* The place of a table of that size: in the copy, from a slab, or the run that was reserved. */
+/* The offset for a table of that size: inline, in a slab, or in the reserved run. */
 static uint64_t extent_for(dsm_log *log, unsigned node, uint32_t stripe, unsigned size,
                            uint64_t slab) {
   uint64_t bytes = dsm_table_bytes(size);
@@ -152,7 +152,7 @@ static void extent_give(dsm_log *log, unsigned node, uint32_t stripe, const dsm_
 static dsm_status fill(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *old,
                        dsm_atomic_u64 *slots, uint32_t capacity, uint64_t *live) {
   *live = 0;
-  dsm_fence_release(); /* as in a put: the extent may have held what readers still look at */
+  dsm_fence_release(); /* as in a put: readers may still be reading the old contents */
   for (uint32_t i = 0; i < capacity; i++) dsm_store_relaxed_u64(&slots[i], DSM_SLOT_EMPTY);
   for (uint32_t i = 0; old->slots && i < old->capacity; i++) {
     uint64_t slot = dsm_load_relaxed_u64(&old->slots[i]);
@@ -213,7 +213,8 @@ dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uin
   uint64_t used;
   DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, &used));
   uint64_t filled = used % DSM_LIVE_ONE, live = used / DSM_LIVE_ONE;
-  /* One slot stays empty, to end the probing; more of them where probing would be long. */
+  /* At least one slot stays empty to end a probe. Larger tables keep more empty, for short
+   * probes. */
   uint64_t usable =
       table.size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table.capacity * 13 / 16;
   if (table.slots && filled + more <= usable) return DSM_OK;

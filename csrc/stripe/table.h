@@ -19,14 +19,16 @@
 #include "object.h"
 #include "slab.h"
 
-/* No object lies below the first page that is handed out, so a word up to TOMBSTONE names none. Not
- * 0, and ten bits apart from each other: a zeroed slot is one that lost its key, and does not end
- * the probing, or a later put and delete of a key behind it would bring its old value back. */
+/* No object is stored below the first allocatable page, so words up to TOMBSTONE refer to none. The
+ * two constants are nonzero and differ in ten bits. A zeroed slot has therefore lost its key, and
+ * must not end a probe. Otherwise a put and delete of a key further along the probe path would
+ * bring back that key's old value. */
 #define DSM_SLOT_EMPTY 0x155ull
 #define DSM_SLOT_TOMBSTONE 0x2AAull
 #define DSM_TABLE_SIZES 20u /* 6 slots to 2^22 - 1 */
 #define DSM_TABLE_INLINE 0u
-#define DSM_LIVE_ONE (1ull << 22) /* in a copy's `used`; below it, the slots that are not empty */
+/* Unit of live slots in `used`; lower bits count non-empty slots. */
+#define DSM_LIVE_ONE (1ull << 22)
 
 typedef struct dsm_table {
   dsm_atomic_u64 *slots; /* NULL: no table yet */
@@ -36,13 +38,13 @@ typedef struct dsm_table {
 } dsm_table;
 
 typedef struct dsm_found {
-  dsm_atomic_u64 *slot; /* of the key, or where it would go; NULL without a table */
+  dsm_atomic_u64 *slot; /* the key's slot or insertion point; NULL without a table */
   uint64_t slot_word;   /* as read; EMPTY or TOMBSTONE if the key is absent */
   uint64_t offset;      /* of the object; 0 if absent */
   dsm_header header;    /* of the object, if present */
 } dsm_found;
 
-/* What a key that is put where it was not found adds to the copy's `used`. */
+/* The amount by which inserting the key at this slot increases the stripe copy's `used`. */
 static inline uint64_t dsm_found_insertion(const dsm_found *found) {
   return DSM_LIVE_ONE + (found->slot_word == DSM_SLOT_EMPTY);
 }
@@ -51,7 +53,8 @@ static inline uint32_t dsm_table_capacity(unsigned size) {
   return size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS : (8u << size) - 1;
 }
 
-/* Bytes of the table: in the copy for size 0, an extent of a slab up to size 3, a run above. */
+/* The table's size. Size 0 is inline, sizes up to 3 use a slab extent, and larger ones use a
+ * run. */
 static inline uint64_t dsm_table_bytes(unsigned size) {
   return 8ull * (dsm_table_capacity(size) + 1);
 }
@@ -72,7 +75,7 @@ static inline uint32_t dsm_slot_home(uint64_t hash, uint32_t capacity) {
   return (uint32_t)(((hash >> 20 & UINT32_MAX) * capacity) >> 32);
 }
 
-/* Unseals a table word; false if damaged. A word of 0 is no table (slots NULL). */
+/* Decodes a table word. False if it is corrupt. A value of 0 means no table, and slots is NULL. */
 static inline bool dsm_table_decode(const dsm_space *space, unsigned node, uint32_t stripe,
                                     uint64_t word, dsm_table *out) {
   bool ok;
@@ -99,14 +102,14 @@ static inline dsm_object_shm *dsm_object_at(const dsm_space *space, unsigned nod
   return (dsm_object_shm *)(void *)(space->nodes[node].base + offset);
 }
 
-/* True if header, key and value lie inside the segment. */
+/* True if the header, key and value are inside the segment. */
 static inline bool dsm_object_fits(const dsm_space *space, uint64_t offset,
                                    const dsm_header *header) {
   return (header->flags & ~DSM_OBJECT_FLAGS) == 0 &&
          header->value_offset + header->value_bytes <= space->layout.node_bytes - offset;
 }
 
-/* True if the smallest extent of an object, two units, lies inside the segment. */
+/* True if the smallest object extent, which has two units, is inside the segment. */
 static inline bool dsm_offset_fits(const dsm_space *space, uint64_t offset) {
   return offset >= space->layout.data &&
          offset + 2 * DSM_ALLOC_UNIT_BYTES <= space->layout.node_bytes;
@@ -125,7 +128,7 @@ static inline void dsm_prefetch_ahead(const dsm_space *space, unsigned node, con
   }
 }
 
-/* Reads the header at an offset; true if it is a live object's that lies inside the segment. */
+/* Reads the header at `offset`. True if the object is live and inside the segment. */
 static inline bool dsm_object_live(const dsm_space *space, unsigned node, uint64_t offset,
                                    dsm_header *header) {
   if (!dsm_offset_fits(space, offset)) return false;
@@ -133,7 +136,7 @@ static inline bool dsm_object_live(const dsm_space *space, unsigned node, uint64
   return header->version != 0 && dsm_object_fits(space, offset, header);
 }
 
-/* The key of such an object, hashed; it borrows the object's bytes. */
+/* Returns a live object's key with its hash. The key borrows the object's bytes. */
 static inline dsm_key dsm_object_key(const dsm_space *space, unsigned node, uint64_t offset,
                                      const dsm_header *header) {
   const uint8_t *bytes = (const uint8_t *)dsm_object_at(space, node, offset) + header->key_offset;
@@ -143,14 +146,14 @@ static inline dsm_key dsm_object_key(const dsm_space *space, unsigned node, uint
 
 dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_table *out);
 
-/* Finds the key, or the slot where it would be put. DSM_OK in both cases (see `offset`). */
+/* Finds the key or its insertion point. Returns DSM_OK in both cases; see `offset`. */
 dsm_status dsm_table_probe(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *table,
                            const dsm_key *key, dsm_found *out);
-/* The same, reading the table's place first. */
+/* Like dsm_table_probe, but reads the table word first. */
 dsm_status dsm_table_find(dsm_call *call, unsigned node, uint32_t stripe, const dsm_key *key,
                           dsm_found *out);
 
-/* True if every slot that a look-up of that hash passes names an object with the slot's tag. */
+/* True if every slot on the hash's probe path refers to an object that matches the slot's tag. */
 bool dsm_table_way_valid(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *table,
                          uint64_t hash);
 
@@ -158,15 +161,16 @@ bool dsm_table_way_valid(dsm_call *call, unsigned node, uint32_t stripe, const d
 dsm_status dsm_slot_object(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                            dsm_header *header, dsm_key *key);
 
-/* The same, and compares the checksums of the object. */
+/* Like dsm_slot_object, but also verifies the object's checksums. */
 dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint64_t slot,
                            dsm_header *header, dsm_key *key);
 
-/* Makes sure that so many more keys fit; may replace the table (its own intent), so find again. */
+/* Ensures that `more` additional keys fit. It may replace the table in a separate intent, and the
+ * caller must then repeat its lookups. */
 dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
                              bool *moved);
 
-/* Lists the end of an empty table: the copy goes back to having none. Before dsm_slab_finish. */
+/* Lists the stores that remove an empty table. Call it before dsm_slab_finish. */
 void dsm_table_drop(dsm_log *log, unsigned node, uint32_t stripe);
 
 #endif

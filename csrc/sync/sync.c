@@ -26,7 +26,7 @@ dsm_status dsm_sync_take(dsm_call *call, const dsm_sync *sync) {
 uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which) {
   dsm_atomic_u32 *word = &sync->record->sleep[which];
   uint32_t value = dsm_fetch_or_acq_rel_u32(word, MAY_SLEEP) | MAY_SLEEP;
-  /* Either the waker sees our bit, or the try that follows sees its change. */
+  /* Either the waker sees this bit, or the caller's next attempt sees the waker's change. */
   dsm_fence_seq_cst();
   return value;
 }

@@ -23,8 +23,8 @@
 
 #define DSM_SYNC_EVERYONE UINT32_MAX
 
-/* A record in this process: where it lies, and a copy of what bounds every access to it, taken when
- * the record was verified. */
+/* A process's handle to a record: its address, and a verified copy of the settings that bound every
+ * access. */
 typedef struct dsm_sync {
   dsm_sync_shm *record;
   uint8_t *heap;
@@ -44,11 +44,11 @@ typedef struct dsm_sync_request {
   uint64_t heap_bytes;
 } dsm_sync_request;
 
-/* Opens or creates; open for this process until dsm_sync_close (sync_names.h). The settings of a
- * record that is in use stay; who asked for others compares them.
- * DSM_TOO_MANY, DSM_STORE_FULL, DSM_CORRUPT, DSM_LOCK_TIMEOUT. */
+/* Opens or creates a record. It stays open in this process until dsm_sync_close (sync_names.h). A
+ * record that is in use keeps its settings, so the caller must compare them with its request. Can
+ * fail with DSM_TOO_MANY, DSM_STORE_FULL, DSM_CORRUPT or DSM_LOCK_TIMEOUT. */
 dsm_status dsm_sync_open(dsm_call *call, const dsm_sync_request *request, dsm_sync *out);
-/* How many records there are. */
+/* Reads the number of records. */
 dsm_status dsm_sync_count(dsm_call *call, uint32_t *count);
 /* Borrows the record of that index. DSM_NOT_FOUND if it is unused or being named, DSM_CORRUPT. */
 dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out);
@@ -63,33 +63,34 @@ static inline bool dsm_sync_current(const dsm_sync *sync) {
  * DSM_NOT_FOUND if a borrowed record has been reused. */
 dsm_status dsm_sync_take(dsm_call *call, const dsm_sync *sync);
 
-/* Takes from the participant what it holds in this record, up to and including that incarnation.
- * `killed`: it ended without leaving. */
+/* Reclaims what the participant holds in this record, for all incarnations up to and including the
+ * given one. `killed` means that it exited without leaving the cluster. */
 dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                          uint32_t incarnation, bool killed);
-/* The same in every record, waking all who wait. DSM_LOCK_TIMEOUT if some record must be tried
- * again. */
+/* Reaps the participant in every record and wakes all waiters. Returns DSM_LOCK_TIMEOUT if a record
+ * must be retried. */
 dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t incarnation,
                              bool killed);
-/* What a waiter does after a slice in which nothing happened: looks whether somebody who holds
- * something here is gone, and reaps it. So waits end without any service thread. */
+/* A waiter calls this after an idle time slice. It reaps any dead holder of this record, so waits
+ * end even without a service thread. */
 dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync);
 
-/* Says that somebody may sleep; returns what to pass to dsm_sync_sleep. Then try once more. */
+/* Announces a possible sleeper and returns the value for dsm_sync_sleep. Retry the operation once
+ * before sleeping. */
 uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which);
-/* Changes one of the words in which this participant tells what it waits for; NULL: none `was`. */
+/* Replaces `was` by `is` in one of this participant's `awaits` words. NULL if none holds `was`. */
 dsm_atomic_u32 *dsm_sync_report_wait(const dsm_space *space, uint32_t was, uint32_t is);
-/* Spins briefly, then sleeps until the word changes, at most wait_us; the participant's slot tells
- * of it meanwhile. */
+/* Spins briefly, then sleeps for at most wait_us until the word changes. The participant's slot
+ * shows the wait meanwhile. */
 void dsm_sync_sleep(const dsm_space *space, const dsm_sync *sync, unsigned which, uint32_t prepared,
                     uint32_t wait_us);
-/* After a change: costs a load unless somebody may sleep. Who was woken and leaves something for
- * the next one wakes that one. */
+/* Wakes sleepers after a change. It costs one load if there are none. A woken thread that leaves
+ * work for another waiter must wake that one. */
 void dsm_sync_wake(const dsm_sync *sync, unsigned which, uint32_t waiters);
-/* The same after a change that was itself a sequentially consistent operation. */
+/* Like dsm_sync_wake, after a change that was itself sequentially consistent. */
 void dsm_sync_wake_ordered(const dsm_sync *sync, unsigned which, uint32_t waiters);
 
-/* Who does it: incarnation (20 bits) and participant + 1 (9 bits); never 0. */
+/* Identifies a holder: incarnation (20 bits) and participant + 1 (9 bits). It is never 0. */
 typedef uint32_t dsm_sync_party;
 #define DSM_SYNC_INCARNATION_BITS 20u
 #define DSM_SYNC_INCARNATION_MASK ((1u << DSM_SYNC_INCARNATION_BITS) - 1)
@@ -107,7 +108,7 @@ static inline uint32_t dsm_sync_party_participant(dsm_sync_party party) {
   return (party & 511u) - 1;
 }
 
-/* Whether the incarnation is `last` or came before it; numbers of `bits` bits that wrap around. */
+/* True if the incarnation is at most `last`. The numbers have `bits` bits and wrap around. */
 static inline bool dsm_sync_up_to(uint32_t incarnation, uint32_t last, unsigned bits) {
   return ((last - incarnation) & ((1u << bits) - 1)) < 1u << (bits - 1);
 }
@@ -125,7 +126,8 @@ static inline dsm_status dsm_sync_fail_corrupt(dsm_call *call, const dsm_sync *s
   return dsm_fail(call, DSM_CORRUPT, what, -1, -1, sync->index, sync->kind);
 }
 
-/* A sealed word of the record or of its heap; DSM_CORRUPT tells `what` does not verify. */
+/* Reads a sealed word of the record or its heap. If it is corrupt, fails with the message
+ * `what`. */
 static inline dsm_status dsm_sync_read(dsm_call *call, const dsm_sync *sync,
                                        const dsm_atomic_u64 *word, const char *what,
                                        uint64_t *value) {

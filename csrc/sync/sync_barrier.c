@@ -43,7 +43,7 @@ static dsm_status read_word(dsm_call *call, const dsm_sync *sync, const dsm_atom
   return dsm_sync_read(call, sync, word, "the barrier's state is corrupt", value);
 }
 
-/* The generation ends: passed, or broken and reset. */
+/* Ends the generation, as passed or as broken and reset. */
 static void next_generation(dsm_call *call, const dsm_sync *sync, uint64_t state, bool failed) {
   uint64_t history = (state >> HISTORY_SHIFT << 1 | failed) & HISTORY_MASK;
   uint64_t generation = (generation_of(state) + 1) & GENERATION_MASK;
@@ -60,7 +60,7 @@ dsm_status dsm__sync_barrier_repair(dsm_call *call, const dsm_sync *sync) {
     if (generation_of(cell) == generation_of(state)) waiting += threads_of(cell);
   }
   dsm_sync_set(call->space, &sync->record->words[WAITING], waiting);
-  /* The last to arrive was killed before it let the others pass: it had arrived. */
+  /* The last party arrived, but was killed before it released the others. */
   if (!(state & (BROKEN | ACTING)) && waiting >= sync->settings[DSM_SYNC_BARRIER_PARTIES]) {
     next_generation(call, sync, state, false);
     dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
@@ -128,8 +128,8 @@ dsm_status dsm_sync_barrier_poll(dsm_call *call, const dsm_sync *sync, uint32_t 
   DSM_TRY(read_word(call, sync, &sync->record->words[STATE], &state));
   uint32_t since = (generation_of(state) - generation) & GENERATION_MASK;
   if (since == 0 && !(state & BROKEN)) return DSM_RETRY;
-  /* Longer ago than is remembered, which only a stopped process can meet: nobody can say that the
-   * generation passed. */
+  /* A generation older than the history counts as broken, because its outcome is unknown. Only a
+   * stopped process can be that late. */
   bool failed = since == 0 || since > 16 || state >> HISTORY_SHIFT >> (since - 1) & 1;
   return failed ? dsm_fail(call, DSM_BROKEN, "the barrier is broken", -1, -1, 0, 0) : DSM_OK;
 }
@@ -180,7 +180,7 @@ static bool is_of(uint64_t cell, uint32_t incarnation) {
          dsm_sync_up_to((uint32_t)(cell >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
 
-/* Who leaves in good order is missed only if its threads are waiting. */
+/* A participant that leaves normally breaks the barrier only if its threads are waiting. */
 static bool is_missed(uint64_t cell, uint64_t state, uint32_t incarnation, bool killed) {
   uint32_t since = (generation_of(state) - generation_of(cell)) & GENERATION_MASK;
   return is_of(cell, incarnation) && since <= (killed ? 1u : 0u);
@@ -203,8 +203,9 @@ dsm_status dsm__sync_barrier_reap(dsm_call *call, const dsm_sync *sync, uint32_t
     DSM_CRASH_POINT("sync.barrier.broken");
     *changed = true;
   }
-  /* So that it is missed once, and not again after a reset; and who left in good order not at all,
-   * when its slot is another's and all before that one pass for killed. */
+  /* Clear the cell, so that a dead party breaks the barrier once and not again after a reset. A
+   * party that left normally must not break it later, when its slot is reused and all earlier
+   * incarnations count as killed. */
   if (missed || (left && status == DSM_OK))
     dsm_sync_set(call->space, cell_of(sync, participant), 0);
   dsm_lock_drop(&sync->record->lock);

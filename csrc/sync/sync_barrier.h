@@ -16,7 +16,7 @@
 
 #define DSM_SYNC_BARRIER_PARTIES 0u /* setting */
 #define DSM_SYNC_BARRIER_HEAP_BYTES (DSM_PARTICIPANTS_MAX * 8u)
-#define DSM_SYNC_BARRIER_BROKEN (1ull << 22) /* of its first word */
+#define DSM_SYNC_BARRIER_BROKEN (1ull << 22) /* flag in the barrier's first word */
 #define DSM_SYNC_PARTIES_MAX 65535u
 
 typedef struct dsm_sync_barrier_state {
@@ -24,20 +24,24 @@ typedef struct dsm_sync_barrier_state {
   bool broken;
 } dsm_sync_barrier_state;
 
-/* *index: how many came before. DSM_OK for the last one, which lets all pass; DSM_RETRY: wait for
- * the generation by dsm_sync_barrier_poll, and if the index is that of no party, since all are here
- * and one of them acts, arrive anew after that; DSM_BROKEN; DSM_TOO_MANY threads of one process.
- * With `acts`, DSM_OK asks the last one to do what is to be done before the others go on, and then
- * to call dsm_sync_barrier_pass, or dsm_sync_barrier_break. */
+/* Arrives at the barrier. *index is the number of earlier arrivals.
+ *
+ * The last arrival gets DSM_OK and releases the others. With `acts`, it must instead run the
+ * barrier's action and then call dsm_sync_barrier_pass or dsm_sync_barrier_break.
+ *
+ * On DSM_RETRY, wait for the generation with dsm_sync_barrier_poll. If the index is not that of a
+ * party, the barrier was full and its action was running, so arrive again afterward. Can also fail
+ * with DSM_BROKEN, or with DSM_TOO_MANY if one process has too many waiting threads.
+ */
 dsm_status dsm_sync_barrier_arrive(dsm_call *call, const dsm_sync *sync, bool acts, uint32_t *index,
                                    uint32_t *generation);
-/* Lets all pass; DSM_BROKEN if the barrier was broken or reset meanwhile. */
+/* Releases all parties. Returns DSM_BROKEN if the barrier was broken or reset meanwhile. */
 dsm_status dsm_sync_barrier_pass(dsm_call *call, const dsm_sync *sync, uint32_t generation);
-/* DSM_RETRY while the generation waits, DSM_OK once it has passed, DSM_BROKEN. No lock. */
+/* Returns DSM_RETRY while the generation waits, then DSM_OK or DSM_BROKEN. Takes no lock. */
 dsm_status dsm_sync_barrier_poll(dsm_call *call, const dsm_sync *sync, uint32_t generation);
-/* Breaks that generation, if it still waits. DSM_SYNC_EVERYONE: the present one. */
+/* Breaks the generation if it is still waiting. DSM_SYNC_EVERYONE selects the current one. */
 dsm_status dsm_sync_barrier_break(dsm_call *call, const dsm_sync *sync, uint32_t generation);
-/* Whoever waits is told that the barrier broke; the barrier is empty and whole afterwards. */
+/* Resets the barrier to empty and unbroken. Current waiters get DSM_BROKEN. */
 dsm_status dsm_sync_barrier_reset(dsm_call *call, const dsm_sync *sync);
 dsm_status dsm_sync_barrier_read(dsm_call *call, const dsm_sync *sync, dsm_sync_barrier_state *out);
 

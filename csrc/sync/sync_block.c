@@ -48,7 +48,7 @@ void dsm_sync_block_drop(const dsm_space *space, uint32_t block) {
   dsm_store_release_u64(word_of(space, block), 0);
 }
 
-/* The words have memory page by page, from the first on: so many of them. */
+/* Backs the block's word. Words are backed page by page from the start, and *pages counts them. */
 static dsm_status back_word(dsm_call *call, uint64_t block, uint64_t *pages) {
   uint64_t page = block / WORDS_PER_PAGE;
   if (page < *pages) return DSM_OK;
@@ -69,15 +69,15 @@ void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
   }
 }
 
-/* As many free blocks as lie together from `first` on. Only what is free is noted: what is ours by
- * the next store was not in a chain before. */
+/* Claims the consecutive free blocks from `first` on. Only free blocks are noted, so a block that
+ * the next store claims was not in a chain before. */
 static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u64 *note,
                       uint32_t first, uint32_t most) {
   uint32_t got = 0;
   while (got < most && first + got <= space->layout.sync_block_count) {
     uint64_t unused = 0;
     dsm_atomic_u64 *word = word_of(space, first + got);
-    if (got && (first + got) % WORDS_PER_PAGE == 0) break; /* it may have no memory yet */
+    if (got && (first + got) % WORDS_PER_PAGE == 0) break; /* the next page may not be backed yet */
     if (dsm_load_relaxed_u64(word) != 0) break;
     dsm_sync_set(space, note, dsm_sync_note_make(first, got + 1));
     DSM_CRASH_POINT("sync.block.noted");
@@ -96,8 +96,8 @@ static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
   return dsm_fail_if_full(call, status, "no space for the queue's items", -1, bytes);
 }
 
-/* Near the end of memory less than was asked for may do. What has got none is free again by its
- * word alone. */
+/* When memory is short, fewer blocks may suffice. An unbacked block is freed by clearing its
+ * word. */
 static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note, uint32_t first,
                        uint32_t *count) {
   const dsm_space *space = call->space;
@@ -116,7 +116,7 @@ static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *not
   return DSM_OK;
 }
 
-/* The search goes round the blocks, so that it finds free ones at once while most are free. */
+/* The search is circular, so it finds free blocks immediately while most are free. */
 dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note,
                                 uint32_t *first, uint32_t *count) {
   bool ok;

@@ -14,18 +14,19 @@
 
 #include "sync.h"
 
-#define DSM_SYNC_BLOCKS_AT_ONCE 64u /* asking for memory costs as much as some hundred items */
+/* One request for memory costs as much as a few hundred items. */
+#define DSM_SYNC_BLOCKS_AT_ONCE 64u
 
-/* A note: the first block | how many follow each other by number. */
+/* A note records the first block and the number of consecutive blocks. */
 static inline uint64_t dsm_sync_note_make(uint32_t block, uint32_t count) {
   return (uint64_t)block << 8 | count;
 }
 
-/* Takes up to *count blocks, chained, with memory, and noted: to be put into a chain by one store,
- * then the note is to be 0. DSM_STORE_FULL, DSM_TOO_MANY. */
+/* Allocates up to *count backed, linked blocks and records them in *note. The caller adds them to a
+ * chain with one store and then clears the note. Can fail with DSM_STORE_FULL or DSM_TOO_MANY. */
 dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note,
                                 uint32_t *first, uint32_t *count);
-/* Gives the block back, with its memory. */
+/* Frees the block and releases its memory. */
 void dsm_sync_block_drop(const dsm_space *space, uint32_t block);
 /* Frees all blocks of a record without following its chains, by reading every block's word. */
 void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync);

@@ -5,7 +5,7 @@
 #include "../mem/lock.h"
 #include "sync_kind.h"
 
-#define TICKETS 0 /* words of the record: the next ticket; two waiters with one do no harm */
+#define TICKETS 0 /* words of the record: the next ticket; duplicates are harmless */
 #define FREE 0u   /* states of an entry */
 #define WAITING 1u
 #define NOTIFIED 2u
@@ -86,7 +86,7 @@ dsm_status dsm_sync_condition_leave(dsm_call *call, const dsm_sync *sync, uint32
   return status;
 }
 
-/* Notifies the one with the oldest ticket; *none if nobody waits. */
+/* Notifies the waiter with the oldest ticket. Sets *none if there is no waiter. */
 static dsm_status notify_one(dsm_call *call, const dsm_sync *sync, bool *none) {
   uint64_t value, chosen = 0;
   uint32_t at = DSM_SYNC_WAITERS_MAX;
@@ -147,14 +147,16 @@ dsm_status dsm__sync_condition_reap(dsm_call *call, const dsm_sync *sync, uint32
   for (uint32_t i = 0; i < DSM_SYNC_WAITERS_MAX && status == DSM_OK; i++) {
     status = read_word(call, sync, entry_of(sync, i), &value);
     if (status != DSM_OK || !is_dead(value, participant, incarnation)) continue;
-    /* Those of the dead who still wait go first: their notification would be lost again. */
+    /* Remove the dead process's waiting entries first, or they would absorb the notifications
+     * again. */
     if (state_of(value) == WAITING) change_state(call, sync, i, value, FREE);
     *changed = true;
   }
   for (uint32_t i = 0; i < DSM_SYNC_WAITERS_MAX && status == DSM_OK; i++) {
     status = read_word(call, sync, entry_of(sync, i), &value);
     if (status != DSM_OK || !is_dead(value, participant, incarnation)) continue;
-    /* The next one first: killed in between, somebody is notified twice and nobody in vain. */
+    /* Notify the next waiter first. A kill in between causes an extra notification, never a lost
+     * one. */
     status = notify_one(call, sync, &none);
     change_state(call, sync, i, value, FREE);
   }

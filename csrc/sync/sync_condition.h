@@ -18,12 +18,12 @@
 
 /* DSM_TOO_MANY beyond DSM_SYNC_WAITERS_MAX. */
 dsm_status dsm_sync_condition_enlist(dsm_call *call, const dsm_sync *sync, uint32_t *entry);
-/* DSM_RETRY while the entry waits, DSM_OK once it is notified. No lock. */
+/* Returns DSM_RETRY while the entry waits, and DSM_OK once it is notified. Takes no lock. */
 dsm_status dsm_sync_condition_poll(dsm_call *call, const dsm_sync *sync, uint32_t entry);
-/* Ends the wait: DSM_OK if it was notified, DSM_RETRY if not. To be called once, whatever happens.
- */
+/* Ends the wait. Returns DSM_OK if it was notified, and DSM_RETRY if not. Call it exactly once on
+ * every path. */
 dsm_status dsm_sync_condition_leave(dsm_call *call, const dsm_sync *sync, uint32_t entry);
-/* Notifies up to so many. */
+/* Notifies up to `waiters` waiters. */
 dsm_status dsm_sync_condition_notify(dsm_call *call, const dsm_sync *sync, uint32_t waiters);
 
 #endif

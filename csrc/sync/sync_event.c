@@ -1,4 +1,4 @@
-/* Events and counters. */
+/* Implements events and counters, each as one atomic word of its record. */
 #include "sync_event.h"
 
 #include "../base/atomic_ordered.h"

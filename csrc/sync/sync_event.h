@@ -9,16 +9,16 @@
 
 #include "sync.h"
 
-/* The word as it is; bit 0 is the flag. */
+/* Reads the event's word. Bit 0 is the flag. */
 dsm_status dsm_sync_event_read(dsm_call *call, const dsm_sync *sync, uint64_t *word);
-/* Sets or clears; wakes all when it sets. */
+/* Sets or clears the flag. Setting it wakes all waiters. */
 dsm_status dsm_sync_event_change(dsm_call *call, const dsm_sync *sync, bool flag);
 
-#define DSM_SYNC_ATOMIC_DTYPE 0u /* settings of an array of atomics: number of its type … */
-#define DSM_SYNC_ATOMIC_NDIM 1u  /* … its dimensions, and the length of each of them */
+#define DSM_SYNC_ATOMIC_DTYPE 0u /* settings of an atomic array: its type number */
+#define DSM_SYNC_ATOMIC_NDIM 1u  /* its number of dimensions, followed by their lengths */
 #define DSM_SYNC_ATOMIC_NDIM_MAX 4u
 
-/* *result: the new value. DSM_OVERFLOW leaves the counter as it is. */
+/* Stores the new value in *result. On DSM_OVERFLOW, the counter is unchanged. */
 dsm_status dsm_sync_counter_add(dsm_call *call, const dsm_sync *sync, int64_t difference,
                                 int64_t *result);
 int64_t dsm_sync_counter_exchange(const dsm_sync *sync, int64_t value);

@@ -46,7 +46,7 @@ bool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync) {
   for (int round = 0; round < SPIN_ROUNDS; round++) {
     uint64_t now = dsm_load_relaxed_u64(&sync->record->words[OWNER]);
     if (now == 0 || now & ABANDONED) return true;
-    /* A thread of our own process may need what we hold in order to go on: the interpreter. */
+    /* A holder in this process may need the interpreter lock, which the caller holds. */
     if (dsm_sync_party_participant((uint32_t)now & PARTY_MASK) == space->participant) return false;
     dsm_cpu_relax();
   }
@@ -94,8 +94,8 @@ void dsm_sync_lock_depth_set(const dsm_sync *sync, uint32_t depth) {
   dsm_store_relaxed_u64(&sync->record->words[DEPTH], depth);
 }
 
-/* The pid is stored before the mark that makes it of interest; two who reap the same owner store
- * the same, and one who comes late is found out by the party beside it. */
+/* The pid is stored before the abandoned bit. Two reapers of one owner store the same value, and
+ * the party stored with the pid exposes a late reaper's stale value. */
 dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                                uint32_t incarnation, bool killed, bool *changed) {
   (void)killed;

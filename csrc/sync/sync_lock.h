@@ -20,24 +20,25 @@
 #define DSM_SYNC_LOCK_REENTRANT 0u /* setting */
 
 typedef struct dsm_sync_holder {
-  dsm_sync_party party; /* 0: nobody */
+  dsm_sync_party party; /* 0: no holder */
   uint32_t thread;
-  dsm_os_process process; /* pid 0 if its slot is another's by now */
+  dsm_os_process process; /* pid 0 if the holder's slot has been reused */
 } dsm_sync_holder;
 
-/* DSM_RETRY if it is taken. *died: the previous owner's end freed it, *died_pid: its pid or 0. */
+/* Returns DSM_RETRY if the lock is held. Sets *died if the previous owner's death freed it, and
+ * *died_pid to that owner's pid or 0. */
 dsm_status dsm_sync_lock_try(dsm_call *call, const dsm_sync *sync, uint32_t thread, bool *died,
                              uint32_t *died_pid);
-/* Looks for some microseconds whether a holder in another process gives it back; whether it did. It
- * is cheaper than falling asleep, and than making the holder wake us. */
+/* Spins for a few microseconds, and returns true if a holder in another process released the lock.
+ * This is cheaper than sleeping and making the holder wake the caller. */
 bool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync);
-/* DSM_NOT_OWNER. Wakes the next one. */
+/* Releases the lock and wakes the next waiter. Can fail with DSM_NOT_OWNER. */
 dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t thread);
 /* Whether this thread owns it. */
 bool dsm_sync_lock_mine(const dsm_space *space, const dsm_sync *sync, uint32_t thread);
-/* Who has it, as of about now. */
+/* Reads the current holder. The result may be stale. */
 void dsm_sync_lock_holder(const dsm_space *space, const dsm_sync *sync, dsm_sync_holder *out);
-/* How often the owner has taken it; to give it up and take it up again as a whole. Owner only. */
+/* The owner's recursion depth, for releasing the lock fully and restoring it later. Owner only. */
 uint32_t dsm_sync_lock_depth(const dsm_sync *sync);
 void dsm_sync_lock_depth_set(const dsm_sync *sync, uint32_t depth);
 

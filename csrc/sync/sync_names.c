@@ -13,11 +13,11 @@
 #include "sync_record.h"
 
 #define NEXT_MASK (DSM__SYNC_NAMELESS - 1)
-#define PROBES_MAX 64 /* at records that may have no user, for each new name */
+#define PROBES_MAX 64 /* records checked for reuse per new name */
 
 _Static_assert(DSM_SYNCS_MAX < NEXT_MASK, "a record's number fits a link");
 
-/* ---- chains; with the registry's lock held */
+/* ---- chains; the registry lock is held ---- */
 
 static dsm_atomic_u64 *chain_of(const dsm_space *space, uint32_t kind, const char *name,
                                 uint32_t bytes) {
@@ -43,7 +43,8 @@ static void enter(const dsm_space *space, uint32_t index) {
   dsm_sync_set(space, chain, index + 1);
 }
 
-/* The word that leads to a record: DSM_OK, DSM_NOT_FOUND, or DSM_RETRY if the chain is damaged. */
+/* Finds the word that links to a record. Returns DSM_NOT_FOUND, or DSM_RETRY for a corrupt
+ * chain. */
 static dsm_status follow(dsm_call *call, const dsm_sync_request *request, uint32_t count,
                          uint32_t wanted, dsm_atomic_u64 **link) {
   const dsm_space *space = call->space;

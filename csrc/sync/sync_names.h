@@ -24,12 +24,13 @@
 #include "sync.h"
 
 void dsm_sync_names_init(dsm_space *space);
-/* Gives the name back, now: the next who opens it gets another object. Who has it open keeps it. */
+/* Releases the name immediately, so the next open creates a new object. Processes that have the old
+ * object open can still use it. */
 dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync);
-/* This process has the record open; or no longer, after which it must not touch it. */
+/* Mark the record as open or closed in this process. A closed record must not be accessed. */
 void dsm_sync_hold(const dsm_space *space, uint32_t index);
 void dsm_sync_close(const dsm_space *space, uint32_t index);
-/* What a participant that leaves or is dead had open. */
+/* Closes all records of a participant that is leaving or dead. */
 void dsm_sync_close_all(dsm_call *call, uint32_t participant);
 /* Frees the memory of one record or of all, if it is deleted and no process has it open. If a lock
  * is busy, a later call or allocation frees it. */

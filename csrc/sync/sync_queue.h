@@ -26,24 +26,24 @@
 #define DSM_SYNC_ITEM_BYTES (DSM_SYNC_ITEM_SLOTS * DSM_SYNC_SLOT_BYTES)
 #define DSM_SYNC_CONTINUATION 254u /* the codec of every slot of an item but the first */
 #define DSM_SYNC_CONTINUED 255u    /* the length of a full slot that a continuation follows */
-/* The codec of an item that names an object elsewhere. Without acknowledgement a get leaves it at
- * the head: who has fetched the object passes it (dsm_sync_queue_pass). */
+/* The codec of an item that refers to an object in the store. Without acknowledgement, a get leaves
+ * it at the head. The consumer that has fetched the object removes it with dsm_sync_queue_pass. */
 #define DSM_SYNC_REFERENCE 255u
 
 typedef struct dsm_sync_slot_shm {
   dsm_atomic_u64 head;  /* sealed: bytes 8 | codec 8 | low 28 bits of the position */
-  dsm_atomic_u64 check; /* of the bytes, salted with queue and position */
+  dsm_atomic_u64 check; /* checksum of the bytes, salted with queue and position */
   uint8_t bytes[DSM_SYNC_SLOT_BYTES];
 } dsm_sync_slot_shm;
 _Static_assert(sizeof(dsm_sync_slot_shm) == 256, "four lines");
 
-/* Where an item lies that was taken and not yet acknowledged. */
+/* A place holds an item that was delivered but not yet acknowledged. */
 typedef struct dsm_sync_place_shm {
   dsm_atomic_u64 state;    /* sealed: state 2 | party 9 + 13 | serial 20 */
   dsm_atomic_u64 position; /* sealed */
-  dsm_atomic_u64 times;    /* sealed: how often it was delivered */
-  dsm_atomic_u64 child;    /* sealed: in the heap of what is to be delivered again … */
-  dsm_atomic_u64 next;     /* … (sync_queue_again.c) */
+  dsm_atomic_u64 times;    /* sealed: the delivery count */
+  dsm_atomic_u64 child;    /* sealed: first child in the redelivery heap */
+  dsm_atomic_u64 next;     /* next sibling in that heap (sync_queue_again.c) */
 } dsm_sync_place_shm;
 _Static_assert(sizeof(dsm_sync_place_shm) == 40, "no gaps");
 
@@ -51,35 +51,36 @@ typedef struct dsm_sync_item {
   uint8_t codec;
   uint32_t length;
   uint32_t place;   /* with acknowledgement */
-  uint64_t receipt; /* proves that the place is still ours */
+  uint64_t receipt; /* proves that the consumer still owns the place */
   uint32_t times;   /* deliveries, this one included */
-  bool more;        /* others can be taken */
+  bool more;        /* more items are available */
   uint64_t position;
   uint8_t bytes[DSM_SYNC_ITEM_BYTES];
 } dsm_sync_item;
 
 typedef struct dsm_sync_queue_counts {
-  uint64_t waiting;    /* to be taken, those to be delivered again included */
-  uint64_t unfinished; /* put and neither acknowledged nor told done */
+  uint64_t waiting;    /* available items, including those to be redelivered */
+  uint64_t unfinished; /* items that are neither acknowledged nor marked as done */
 } dsm_sync_queue_counts;
 
 /* DSM_RETRY if full, DSM_STORE_FULL. *more: there is space for another item. The length is at most
  * DSM_SYNC_ITEM_BYTES, or DSM_SYNC_SLOT_BYTES with acknowledgement. */
 dsm_status dsm_sync_queue_put(dsm_call *call, const dsm_sync *sync, uint8_t codec,
                               const void *bytes, uint32_t length, bool *more);
-/* DSM_RETRY if empty; DSM_STORE_FULL; DSM_CORRUPT: the item was damaged, and is gone. */
+/* Returns DSM_RETRY if the queue is empty, or DSM_STORE_FULL. On DSM_CORRUPT, a corrupt item was
+ * discarded. */
 dsm_status dsm_sync_queue_get(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out);
-/* Spins for a few microseconds, without the lock, until an item seems to be there. A consumer that
- * keeps up with its producer thus spares it a system call per item. */
+/* Spins for a few microseconds, without the lock, until an item appears to be available. A consumer
+ * that keeps up thus saves its producer one system call per item. */
 bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync);
 /* Takes the item of that position if it is still the next one. */
 dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync, uint64_t position);
-/* DSM_NOT_OWNER if the receipt is out of date: the item was delivered again. */
+/* Returns DSM_NOT_OWNER if the receipt is stale, for example because the item was redelivered. */
 dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
                                       uint64_t receipt);
 dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
                                     uint64_t receipt);
-/* Without acknowledgement: one more item is done. DSM_USAGE if more than were put. */
+/* Without acknowledgement: marks one item as done. Returns DSM_USAGE if all are already done. */
 dsm_status dsm_sync_queue_done(dsm_call *call, const dsm_sync *sync);
 dsm_status dsm_sync_queue_count(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out);
 

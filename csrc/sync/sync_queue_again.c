@@ -14,7 +14,7 @@ static dsm_status at(dsm_call *call, const dsm_sync *sync, uint32_t place,
   return DSM_OK;
 }
 
-/* Makes one heap of two; 0 is an empty one. */
+/* Merges two heaps. 0 is the empty heap. */
 static dsm_status join(dsm_call *call, const dsm_sync *sync, uint32_t one, uint32_t other,
                        uint32_t *first) {
   dsm_sync_place_shm *above, *below;
@@ -44,7 +44,7 @@ dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t p
   return DSM_OK;
 }
 
-/* What was below the first one is joined in pairs, and then all of them from the last pair on. */
+/* The root's children are merged in pairs, and the pairs are then merged from last to first. */
 dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
   dsm_atomic_u64 *again = &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN];
   dsm_sync_place_shm *found;

@@ -5,7 +5,7 @@
 #include "sync_kind.h"
 
 #define SLOTS DSM__QUEUE_SLOTS
-#define TURN_BITS 20 /* an end: block | low bits of the number of the 64 positions */
+#define TURN_BITS 20 /* an end is block | low bits of position / 64 */
 #define TURN_MASK ((1u << TURN_BITS) - 1)
 #define SPARES_MAX 8u
 
@@ -30,7 +30,7 @@ static dsm_status slot_of(dsm_call *call, const dsm_sync *sync, uint64_t end, ui
   return DSM_OK;
 }
 
-/* Puts a noted block behind the last one, for later items. */
+/* Links a noted block after the last one, as a spare. */
 static dsm_status keep(dsm_call *call, const dsm_sync *sync, uint32_t block) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
@@ -48,7 +48,7 @@ static dsm_status keep(dsm_call *call, const dsm_sync *sync, uint32_t block) {
   return DSM_OK;
 }
 
-/* Takes a spare block out of the chain, noted; 0 if there is none. */
+/* Unlinks a spare block and notes it. *block is 0 if there is none. */
 static dsm_status take_spare(dsm_call *call, const dsm_sync *sync, uint32_t *block) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
@@ -67,7 +67,7 @@ static dsm_status take_spare(dsm_call *call, const dsm_sync *sync, uint32_t *blo
   return DSM_OK;
 }
 
-/* Gives spare blocks back beyond as many as the queue has items for. */
+/* Frees the spare blocks that exceed the number of blocks that the items fill. */
 static dsm_status trim(dsm_call *call, const dsm_sync *sync) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
@@ -110,7 +110,7 @@ dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
   return slot_of(call, sync, end, head, slot);
 }
 
-/* Blocks behind the last one, or the first of all: as many as there are, within limits. */
+/* Appends blocks, or creates the first. It adds as many as the items fill, within limits. */
 static dsm_status grow(dsm_call *call, const dsm_sync *sync, uint64_t items, uint64_t tail,
                        uint32_t last, uint32_t *block) {
   const dsm_space *space = call->space;
@@ -137,7 +137,7 @@ static dsm_status append(dsm_call *call, const dsm_sync *sync, uint64_t head, ui
   uint32_t last = (uint32_t)(*end >> TURN_BITS), next = 0;
   uint64_t spares, places;
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &places));
-  /* What is put can be taken, even if there is no memory left by then (I-9). */
+  /* An item that was put must be deliverable even if memory is exhausted by then (I-9). */
   if (places == 0 && dsm__queue_acknowledges(sync)) DSM_TRY(dsm__queue_places_add(call, sync));
   if (last) DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
   if (next == 0) DSM_TRY(grow(call, sync, (tail - head) & DSM_SEAL_VALUE_MASK, tail, last, &next));
@@ -258,7 +258,7 @@ dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync) {
   for (uint32_t i = 0; i < DSM__PLACES_PER_BLOCK; i++) {
     uint32_t place = block << DSM__PLACE_BITS | i;
     dsm_sync_place_shm *at = dsm__queue_place(space, place);
-    /* Its serial goes on with the head, so that a receipt from an earlier use is told. */
+    /* The serial continues from the head, so that a receipt from an earlier use is rejected. */
     dsm_sync_set(space, &at->state, head << DSM__PLACE_SERIAL_SHIFT | DSM__PLACE_FREE);
     dsm_sync_set(space, &at->position, i + 1 < DSM__PLACES_PER_BLOCK ? place + 1 : 0);
     dsm_sync_set(space, &at->times, 0);

@@ -18,18 +18,18 @@
 #include "sync_block.h"
 #include "sync_queue.h"
 
-#define DSM__QUEUE_HEAD 0  /* words of the record: what takers store */
+#define DSM__QUEUE_HEAD 0  /* record words, which consumers write */
 #define DSM__QUEUE_TAKEN 1 /* derived: places in use */
-#define DSM__QUEUE_AGAIN 2 /* derived: places whose item is to be delivered again */
+#define DSM__QUEUE_AGAIN 2 /* derived: places whose item awaits redelivery */
 #define DSM__QUEUE_DONE 3
-#define DSM__QUEUE_FREE 4 /* derived: first free place, or 0; its position names the next */
+#define DSM__QUEUE_FREE 4 /* derived: first free place, or 0; its `position` links the next */
 #define DSM__QUEUE_FIRST 5
-#define DSM__QUEUE_TAIL 0 /* far words: what putters store */
+#define DSM__QUEUE_TAIL 0 /* far words, which producers write */
 #define DSM__QUEUE_LAST 1
-#define DSM__QUEUE_NOTE 2        /* what may be in no chain (sync_block.h); 0 without the lock */
-#define DSM__QUEUE_PLACES 3      /* the first block with places, or 0 */
-#define DSM__QUEUE_SPARES 4      /* derived: blocks behind the last one */
-#define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the place to be delivered again first, or 0 */
+#define DSM__QUEUE_NOTE 2   /* blocks that may be in no chain (sync_block.h); 0 when unlocked */
+#define DSM__QUEUE_PLACES 3 /* the first block with places, or 0 */
+#define DSM__QUEUE_SPARES 4 /* derived: blocks after the last one */
+#define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the next place to redeliver, or 0 */
 #define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
 #define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
 
@@ -42,7 +42,7 @@
 
 #define DSM__PLACES_PER_BLOCK                                                                      \
   (DSM_SYNC_BLOCK_BYTES / (sizeof(dsm_sync_place_shm) + sizeof(dsm_sync_slot_shm)))
-#define DSM__PLACE_BITS 6 /* a place: block | number in it */
+#define DSM__PLACE_BITS 6 /* a place's id is block | index in the block */
 
 static inline bool dsm__queue_acknowledges(const dsm_sync *sync) {
   return sync->settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
@@ -71,7 +71,7 @@ dsm_status dsm__queue_item_write(dsm_call *call, const dsm_sync *sync, uint64_t 
  * the chain is corrupted. */
 dsm_status dsm__queue_item_read(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                                 dsm_sync_item *out, uint64_t *end);
-/* Copies one slot, if it verifies for that queue and position. */
+/* Copies one slot, if its checksum matches that queue and position. */
 dsm_status dsm__queue_slot_read(dsm_call *call, const dsm_sync *sync, const dsm_sync_slot_shm *slot,
                                 uint64_t position, dsm_sync_item *out);
 /* Counts the continuation slots between two positions. */
@@ -84,37 +84,37 @@ dsm_status dsm__queue_length(dsm_call *call, const dsm_sync *sync, uint64_t head
 /* The slot at the head of a queue that is not empty. */
 dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
                             dsm_sync_slot_shm **slot);
-/* The slot for the next item; DSM_STORE_FULL, DSM_TOO_MANY. */
+/* Finds the slot for the next item. Can fail with DSM_STORE_FULL or DSM_TOO_MANY. */
 dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            dsm_sync_slot_shm **slot);
 /* The first slot of the block after the last one, which starts at `position`. */
 dsm_status dsm__queue_beyond_last(dsm_call *call, const dsm_sync *sync, uint64_t head,
                                   uint64_t position, dsm_sync_slot_shm **slot);
-/* Moves `last` on if the latest item ends in the block after it. */
+/* Advances `last` if the newest item ends in the block after it. */
 dsm_status dsm__queue_follow_tail(dsm_call *call, const dsm_sync *sync, uint64_t tail);
-/* Goes from the slot of a position to that of the next one. */
+/* Advances from the slot of `position` to the slot of the next position. */
 dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,
                                 uint32_t *block, dsm_sync_slot_shm **slot);
-/* After a death: gives back what is in no chain, and counts what is spare. */
+/* After a death: frees the blocks that are in no chain, and recounts the spare blocks. */
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync);
 
-/* The place after *place, the first one after 0; 0 after the last. */
+/* Advances *place to the next place. 0 stands for both the start and the end. */
 dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place);
-/* A block of places more, all free. */
+/* Adds a block of free places. */
 dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync);
-/* No place is in use: all blocks of them but one become spare. */
+/* Call this when no place is in use. All blocks of places except one become spares. */
 dsm_status dsm__queue_places_release(dsm_call *call, const dsm_sync *sync, bool *released);
 
-/* An item to be delivered again, and the first one of these; its number of them is the caller's. */
+/* Add an item to the redelivery heap, and remove the first one. The caller updates their count. */
 dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t place);
 dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *place);
 
-/* Taking with acknowledgement, under the lock. */
+/* Takes an item with acknowledgement. The lock must be held. */
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            dsm_sync_item *out);
 /* Recomputes the derived words; frees places that the head has not passed. */
 dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync);
-/* Frees all places, whoever has them. */
+/* Frees all places, regardless of their holders. */
 dsm_status dsm__queue_free_places(dsm_call *call, const dsm_sync *sync);
 
 #endif

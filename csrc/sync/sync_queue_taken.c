@@ -18,7 +18,8 @@ static uint64_t serial_of(uint64_t state) {
   return state >> DSM__PLACE_SERIAL_SHIFT & SERIAL_MASK;
 }
 
-/* A free place keeps its serial, and each taking adds one, so that an old receipt is told. */
+/* A free place keeps its serial and each delivery increments it, so that old receipts are
+ * rejected. */
 static uint64_t taken_state(const dsm_space *space, uint64_t before) {
   dsm_sync_party self = dsm_sync_party_self(space);
   return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__PLACE_SERIAL_SHIFT |
@@ -48,7 +49,7 @@ static dsm_status free_place(dsm_call *call, const dsm_sync *sync, uint32_t plac
   return DSM_OK;
 }
 
-/* The list of free places is made anew if some of them went. */
+/* Rebuilds the list of free places if any were released. */
 static dsm_status none_taken(dsm_call *call, const dsm_sync *sync) {
   bool released;
   DSM_TRY(dsm__queue_places_release(call, sync, &released));
@@ -68,7 +69,7 @@ dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync) {
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
     if ((state & STATE_MASK) != DSM__PLACE_FREE)
       DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
-    /* At the head: it was not stored, so the item was not taken. */
+    /* The head was not advanced past this position, so the item was not taken. */
     if ((state & STATE_MASK) == DSM__PLACE_FREE || position == head) {
       DSM_TRY(free_place(call, sync, place, state));
       continue;
@@ -111,7 +112,7 @@ static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *plac
                                      "the queue's list of free delivery entries is corrupt");
 }
 
-/* A damaged item leaves its place, as it would leave the ring. */
+/* A corrupt item is dropped from its place, as it would be from the queue. */
 static dsm_status deliver_again(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
   uint64_t state, position, times;
   DSM_TRY(dsm__queue_again_take(call, sync, &out->place));
@@ -160,7 +161,7 @@ static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t h
   out->receipt = taken_state(space, state);
   out->times = 1;
   DSM_CRASH_POINT("sync.queue.placed");
-  /* Never below what is taken: by it those who reap see that there is something to look at. */
+  /* The count must never be too low, because reapers use it to decide whether to search. */
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, 1));
   dsm_sync_set(space, &place->state, out->receipt);
   DSM_CRASH_POINT("sync.queue.marked");
@@ -187,7 +188,7 @@ static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t
                                   uint64_t receipt, bool done) {
   uint64_t state = 0, taken;
   bool ok = dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS);
-  /* What does not verify may be a block that has gone to other use: it is ours no more either. */
+  /* An invalid word may belong to a reused block. The caller no longer owns it in either case. */
   if (ok) state = dsm_sync_get(call->space, &dsm__queue_place(call->space, place)->state, &ok);
   if (!ok || state != receipt)
     return dsm_fail(call, DSM_NOT_OWNER, "the item was already acknowledged or redelivered", -1, -1,
@@ -213,7 +214,7 @@ static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t place,
   dsm_lock_drop(&sync->record->lock);
   if (status != DSM_OK) return status;
   if (done)
-    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* who waits for the end of all items */
+    dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE); /* threads waiting for all items to be done */
   else
     dsm_sync_wake(sync, 0, 1);
   return DSM_OK;
@@ -235,9 +236,9 @@ static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) 
          dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
 
-/* Looks without the lock, which its holder may keep for long. The places of the dead do not change,
- * and no block of places goes while one is in use; what cannot be read is looked at with the lock.
- */
+/* Checks without the lock, which may be held for a long time. A dead process's places do not
+ * change, and no block of places is freed while one is in use. An unreadable place is rechecked
+ * under the lock. */
 static bool may_have(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                      uint32_t incarnation) {
   uint64_t state;

@@ -21,10 +21,11 @@ dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t inca
   DSM_TRY(dsm_sync_count(call, &count));
   for (uint32_t index = 0; index < count; index++) {
     dsm_sync sync;
-    if (dsm_sync_at(call, index, &sync) != DSM_OK) continue; /* its users are told when they come */
+    /* Its users get the error when they access it. */
+    if (dsm_sync_at(call, index, &sync) != DSM_OK) continue;
     if (dsm_sync_reap(call, &sync, participant, incarnation, killed) == DSM_LOCK_TIMEOUT)
       worst = DSM_LOCK_TIMEOUT;
-    /* The dead may have been about to wake others, or have been woken in their place. */
+    /* The dead process may have been about to wake others, or may have absorbed their wake-up. */
     dsm_sync_wake(&sync, 0, DSM_SYNC_EVERYONE);
     dsm_sync_wake(&sync, 1, DSM_SYNC_EVERYONE);
   }
@@ -36,7 +37,8 @@ dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
   for (uint32_t i = 0; i < high && i < DSM_PARTICIPANTS_MAX; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
-    /* In this order: identity is stored before incarnation, and that before the kind. */
+    /* The order matters. The identity is stored before the incarnation, and that before the
+     * kind. */
     uint32_t kind = dsm_load_acquire_u32(&slot->kind);
     uint32_t incarnation = dsm_load_acquire_u32(&slot->incarnation);
     dsm_os_process process = dsm_participant_process(slot);

@@ -13,7 +13,7 @@
 
 #define CHECK_SEED 0x53594E43ull
 #define CHECKED_BYTES (offsetof(dsm_sync_shm, lock) - offsetof(dsm_sync_shm, kind))
-#define BACKED_BYTES 16384ull /* of records, at once */
+#define BACKED_BYTES 16384ull /* records are backed in chunks of this size */
 #define OPENER_BITS 44
 #define BORROW_TRIES 8
 
@@ -45,7 +45,7 @@ dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
   return dsm_fail_if_full(call, status, "no space for a named object", -1, bytes);
 }
 
-/* Memory for a record, if it is the first to reach into its 16 KiB. */
+/* Backs a record's 16 KiB chunk, if it is the first record to reach into it. */
 dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
   uint64_t end = (index + 1ull) * sizeof(dsm_sync_shm) - 1, before = end - sizeof(dsm_sync_shm);
   if (index && end / BACKED_BYTES == before / BACKED_BYTES) return DSM_OK;
@@ -53,7 +53,7 @@ dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
                         BACKED_BYTES);
 }
 
-/* Records are never removed, and each has its check as the last of what makes it whole. */
+/* Recounts the records. They are never removed, and a record's checksum is written last. */
 static dsm_status recount_all(dsm_call *call, uint64_t corrupt, uint32_t *count) {
   const dsm_space *space = call->space;
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
@@ -109,9 +109,9 @@ dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
   return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index, 0);
 }
 
-/* ---- who has it open */
+/* ---- openers ---- */
 
-/* What cannot be read counts as open to everybody. */
+/* A corrupt word counts as open in all participants. */
 static void open_bit(const dsm_space *space, uint32_t index, uint32_t participant, bool set) {
   dsm_atomic_u64 *word = &dsm_space_sync(space, index)->openers[participant / OPENER_BITS];
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
@@ -154,7 +154,7 @@ void dsm_sync_close_all(dsm_call *call, uint32_t participant) {
   for (uint32_t i = 0; i < count; i++) open_bit(call->space, i, participant, false);
 }
 
-/* ---- what it holds */
+/* ---- retained state ---- */
 
 static bool holds(const dsm_space *space, const dsm_atomic_u64 *word, uint64_t value) {
   bool ok;
@@ -168,7 +168,7 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
   case DSM_SYNC_LOCK: /* held, or its owner died */
   case DSM_SYNC_COUNTER:
     return dsm_load_acquire_u64(&words[0]) != 0;
-  case DSM_SYNC_SEMAPHORE: /* permits are there to be found, unless it is as a new one is */
+  case DSM_SYNC_SEMAPHORE: /* retained unless the permits are in their initial state */
     return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !holds(space, &words[0], 1) ||
            !holds(space, &words[1], 1);
   case DSM_SYNC_BARRIER:

@@ -8,15 +8,15 @@
 
 uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index);
 bool dsm__sync_record_holds(const dsm_space *space, uint32_t index);
-/* Where it lies, and what bounds every access to it. */
+/* Fills in the handle: the record's address and the settings that bound every access. */
 void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out);
 /* Whether any participant has it open. */
 bool dsm__sync_is_open(const dsm_space *space, uint32_t index);
 /* Whether it has no name and no participant has it open. */
 bool dsm__sync_is_unused(const dsm_space *space, uint32_t index);
-/* Whether it holds something that others will look for, though nobody has it open. */
+/* True if the record holds state that others will need, even though no process has it open. */
 bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync);
-/* Memory for a record, and for its share of the heap. */
+/* Back a record, and its part of the heap, with memory. */
 dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index);
 dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes);
 

@@ -1,4 +1,4 @@
-/* Initializes a seat with no applied records and an empty log. */
+/* Initializes a replica's record with no applied records and an empty log. */
 #include "sync_replica.h"
 
 #include <string.h>

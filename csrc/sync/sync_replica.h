@@ -1,7 +1,7 @@
-/* A seat of a replicated region (replica/group.h): its replica's position in each log, and its own
- * log if it has one.
+/* The record of one replica of a replicated region (replica/group.h): its position in each log, and
+ * its own log if it has one.
  *
- * The heap holds the seat, followed by the ring of records. The log's tail is the first far word.
+ * The heap holds that state, followed by the ring of records. The log's tail is the first far word.
  * No state is derived and only the lock can be held, so there is nothing to repair.
  */
 #ifndef DSM_SYNC_SYNC_REPLICA_H
@@ -9,52 +9,53 @@
 
 #include "sync.h"
 
-#define DSM_SYNC_REPLICA_RECORDS 0u /* setting: how many the log keeps for those who are behind */
+#define DSM_SYNC_REPLICA_RECORDS 0u /* setting: records that the log retains for lagging replicas */
 #define DSM_SYNC_REPLICA_TAIL 0u    /* far words */
-#define DSM_SYNC_REPLICA_APPLIED 1u /* a position up to which everybody has applied it; a hint */
-#define DSM_SYNC_REPLICA_CREDIT                                                                    \
-  2u /* of the first log: bytes until the kernel is asked for its room */
+#define DSM_SYNC_REPLICA_APPLIED 1u /* hint: a position that all replicas have reached */
+/* First log only: bytes until free memory is checked again. */
+#define DSM_SYNC_REPLICA_CREDIT 2u
 #define DSM_OPLOG_SLOT_BYTES 256u
 
-/* What a copy has applied of one log: the next position, and the stamp of the one before it. The
- * stamp is stored first, so that a kill between repeats a record, which changes nothing. Readers
- * may see what a record does before it counts as applied, hence `started`, which is stored before
- * that. */
+/* A replica's progress in one log: the next position, and the timestamp of the record before it.
+ * The timestamp is stored first, so a kill in between only repeats a record, which is harmless.
+ * Readers may see a record's effect before it counts as applied, so `started` is stored earlier
+ * still. */
 typedef struct dsm_applied_shm {
   dsm_atomic_u64 started;
   dsm_atomic_u64 stamp;
-  dsm_atomic_u64 position; /* sealed; DSM_PLACE_LOST: the log has gone on without this seat */
+  dsm_atomic_u64 position; /* sealed; DSM_PLACE_LOST: the log has left this replica behind */
 } dsm_applied_shm;
 
 #define DSM_PLACE_LOST DSM_SEAL_VALUE_MASK
 
-/* Of an agreed region: the member of its protocol that sits here (consensus/member.h). */
+/* For a consensus region: the state of this replica's protocol member (consensus/member.h). */
 typedef struct dsm_member_shm {
-  dsm_atomic_u64 ordered;      /* sealed: so many requests of this seat are in the ordered log */
-  dsm_atomic_u64 known;        /* sealed: so many records of the ordered log its member knows of */
-  dsm_atomic_u64 reads;        /* asked for so far … */
-  dsm_atomic_u64 answered;     /* … and answered, with … */
-  dsm_atomic_u64 read_records; /* … how many ordered records they must see */
-  dsm_atomic_u64 view;   /* for people: the term or ballot, and who leads: term << 8 | seat + 1 */
-  dsm_atomic_u64 driver; /* who drives the member, and his pipe's number there; 0: nobody */
-  dsm_atomic_u32 asleep; /* 1: who leaves it something to do wakes it */
-  dsm_atomic_u32 born;   /* 1 + the epoch in which it has kept something last */
+  dsm_atomic_u64 ordered;      /* sealed: this member's requests that are in the ordered log */
+  dsm_atomic_u64 known;        /* sealed: records of the ordered log that the member knows of */
+  dsm_atomic_u64 reads;        /* read tickets issued */
+  dsm_atomic_u64 answered;     /* read tickets answered */
+  dsm_atomic_u64 read_records; /* ordered records that the answered reads must see */
+  dsm_atomic_u64 view;         /* for monitoring: term or ballot << 8 | leader + 1 */
+  dsm_atomic_u64 driver;       /* the driving process and its pipe's descriptor; 0: none */
+  dsm_atomic_u32 asleep;       /* 1: the driver must be woken for new work */
+  dsm_atomic_u32 born;         /* 1 + the last epoch in which the member saved state */
 } dsm_member_shm;
 _Static_assert(sizeof(dsm_member_shm) == 64, "a line");
-#define DSM_MEMBER_HALTED UINT64_MAX /* a view: it has lost what it had kept, or cannot begin */
+#define DSM_MEMBER_HALTED UINT64_MAX /* a `view`: the member lost its state or cannot start */
 
 typedef struct dsm_replica_state_shm {
   dsm_applied_shm applied[DSM_GROUP_SIZE_MAX];
-  dsm_atomic_u32 closed;     /* bit per seat from which its copy is being made up: readers wait */
-  dsm_atomic_u32 counted;    /* 1: some object has sums of additions */
-  dsm_atomic_u64 tombstones; /* about how many deletions it remembers */
-  dsm_atomic_u64 losses;     /* objects that the cluster had lost when its copy was last whole */
-  dsm_atomic_u64 traced;     /* of the first seat: CLOCK_MONOTONIC until which somebody listens */
-  dsm_atomic_u64 led_by;     /* of the first seat: 1 + the one that is to lead; 0: whoever does */
-  dsm_atomic_u32 epoch;      /* of the first seat: how often the protocol was to begin anew */
-  dsm_atomic_u32 joined;     /* the epoch of its member: it says nothing of an earlier one */
-  dsm_atomic_u64 forgotten;  /* of the first seat: deletions up to this stamp are as if gone */
-  dsm_atomic_u64 vacated;    /* stamp ^ key hash of the latest delete in a full store (apply.c) */
+  dsm_atomic_u32 closed;     /* bit per source of a running repair; readers wait while nonzero */
+  dsm_atomic_u32 counted;    /* 1: some object has counter sums */
+  dsm_atomic_u64 tombstones; /* approximate number of tombstones */
+  dsm_atomic_u64 losses;     /* the cluster's count of lost objects at this replica's last repair */
+  dsm_atomic_u64 traced;     /* first replica only: CLOCK_MONOTONIC at which tracing ends */
+  dsm_atomic_u64 led_by;     /* first replica only: 1 + the requested leader; 0: any */
+  dsm_atomic_u32 epoch;      /* first replica only: number of requested protocol restarts */
+  dsm_atomic_u32 joined;     /* the member's epoch; it sends nothing for earlier epochs */
+  /* First replica only: tombstones up to this timestamp count as absent. */
+  dsm_atomic_u64 forgotten;
+  dsm_atomic_u64 vacated; /* stamp ^ key hash of the latest delete in a full store (apply.c) */
   uint64_t reserved[1];
   dsm_member_shm member;
 } dsm_replica_state_shm;

@@ -41,7 +41,7 @@ dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
   return DSM_OK;
 }
 
-/* The cell of this process. What an earlier process of the slot left is given back on the way. */
+/* Reads this process's cell. Permits left by an earlier process in the slot are returned first. */
 static dsm_status own_cell(dsm_call *call, const dsm_sync *sync, uint64_t *cell) {
   uint32_t self = call->space->participant;
   uint64_t incarnation = dsm_sync_party_self(call->space) >> 9;
@@ -74,7 +74,7 @@ dsm_status dsm_sync_semaphore_try(dsm_call *call, const dsm_sync *sync, uint32_t
   return status;
 }
 
-/* Added ones first: killed in between, the process's death returns what it still holds. */
+/* Stores the added permits first. After a kill in between, reaping returns those still held. */
 static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t permits) {
   uint64_t cell, total, available;
   dsm_space *space = call->space;
@@ -126,7 +126,7 @@ dsm_status dsm__sync_semaphore_reap(dsm_call *call, const dsm_sync *sync, uint32
                                     uint32_t incarnation, bool killed, bool *changed) {
   (void)killed;
   uint64_t cell;
-  /* Without the lock: a living process does not take for a dead one, so what is seen stays. */
+  /* No lock is needed, because a dead process's cell gains no permits. */
   DSM_TRY(read_cell(call, sync, participant, &cell));
   bool inherited = dsm_load_relaxed_u32(&sync->record->lock.owner) == participant + 1;
   if (!dead_cell(cell, incarnation) && !inherited) return DSM_OK;

@@ -10,16 +10,18 @@
 
 #include "sync.h"
 
-#define DSM_SYNC_SEMAPHORE_VALUE 0u   /* settings */
-#define DSM_SYNC_SEMAPHORE_BOUNDED 1u /* 1: a release beyond the own permits is refused */
+#define DSM_SYNC_SEMAPHORE_VALUE 0u /* settings */
+/* 1: releasing more permits than the process holds is an error. */
+#define DSM_SYNC_SEMAPHORE_BOUNDED 1u
 #define DSM_SYNC_SEMAPHORE_HEAP_BYTES (DSM_PARTICIPANTS_MAX * 8u)
 #define DSM_SYNC_PERMITS_MAX ((1u << 24) - 1)
 
-/* DSM_RETRY if there is none. *left: how many were available afterwards. */
+/* Returns DSM_RETRY if no permit is available. *left is the number available afterward. */
 dsm_status dsm_sync_semaphore_try(dsm_call *call, const dsm_sync *sync, uint32_t *left);
-/* DSM_USAGE if bounded and more than the process holds, DSM_OVERFLOW. Wakes who waits. */
+/* Releases permits and wakes waiters. Returns DSM_USAGE if the semaphore is bounded and the process
+ * holds fewer, or DSM_OVERFLOW. */
 dsm_status dsm_sync_semaphore_release(dsm_call *call, const dsm_sync *sync, uint32_t permits);
-/* Available permits, as of about now. */
+/* Reads the number of available permits. The result may be stale. */
 dsm_status dsm_sync_semaphore_value(dsm_call *call, const dsm_sync *sync, uint32_t *value);
 
 #endif

@@ -6,10 +6,10 @@
 #include "sync_queue_chain.h"
 
 #define SEMAPHORE_COUNT_MASK ((1ull << 24) - 1)
-#define ITEMS_AT_ONCE 4096u /* with the lock: some hundred microseconds … */
-#define OTHERS_TURN_US 50u  /* … and then those who wait for it */
+#define ITEMS_AT_ONCE 4096u /* items per hold of the lock: a few hundred microseconds */
+#define OTHERS_TURN_US 50u  /* pause between holds, for waiting threads */
 
-/* How many words of a record are sealed, and how many words its heap begins with. */
+/* The number of sealed words in a record and at the start of its heap. */
 static const struct {
   uint32_t words, far_words, heap_words;
 } sealed[DSM_SYNC_REPLICA + 1] = {
@@ -53,14 +53,14 @@ static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
   }
 }
 
-/* Where the look through a queue's items is: the block of the one before `next`. */
+/* The progress of a pass over a queue's items. `block` holds the item before `next`. */
 typedef struct progress {
   uint64_t next, end;
   uint32_t block;
   bool started;
 } progress;
 
-/* DSM_RETRY if there are more: others go on with the queue in between. */
+/* Returns DSM_RETRY if items remain, so that others can use the queue in between. */
 static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at) {
   uint64_t head, tail, maxsize = sync->settings[DSM_SYNC_QUEUE_MAXSIZE];
   dsm_sync_item item;
@@ -72,7 +72,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
   if (maxsize && items > maxsize)
     return dsm_sync_fail_corrupt(call, sync, "the queue holds more items than its maxsize");
   if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
-  /* While the item before the next one waits, its block is where it was. */
+  /* The block is still valid as long as the item before `next` is in the queue. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
     at->next = head;
     at->block = 0;

@@ -13,9 +13,9 @@
 
 #include "sync.h"
 
-/* DSM_CORRUPT, DSM_LOCK_TIMEOUT. */
+/* Returns DSM_CORRUPT if the record is invalid. Can also fail with DSM_LOCK_TIMEOUT. */
 dsm_status dsm_sync_valid(dsm_call *call, const dsm_sync *sync);
-/* Computes anew what follows from the rest; DSM_CORRUPT if it still does not hold. */
+/* Recomputes the derived words. Returns DSM_CORRUPT if the record is still invalid. */
 dsm_status dsm_sync_rebuild(dsm_call *call, const dsm_sync *sync);
 
 #endif

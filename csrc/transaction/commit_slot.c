@@ -10,13 +10,13 @@
 
 #define PENDING_STEP 256u /* a page of pending extents */
 
-/* Visits the stripes that the record's dead owner may have armed or taken extents for. */
+/* Visits the stripes that the record's dead owner may have armed or allocated extents in. */
 static dsm_status visit(dsm_call *call, uint32_t record) {
   dsm_decision_shm *decision = dsm_space_decision(call->space, record);
   const dsm_pending_extent_shm *pending = dsm_space_pending_extents(call->space, record);
   uint64_t count, backed;
-  uint32_t visited = UINT32_MAX; /* they lie stripe by stripe, mostly */
-  dsm_nodes_catch_up(call);      /* an extent of a node that we do not have tells no stripe */
+  uint32_t visited = UINT32_MAX; /* pending extents are mostly grouped by stripe */
+  dsm_nodes_catch_up(call);      /* an extent on an unmapped node has no readable stripe */
   DSM_TRY(dsm_nodes_require_mapped(call));
   DSM_TRY(dsm_decision_word(call, &decision->pending_count, &count));
   DSM_TRY(dsm_decision_word(call, &decision->backed, &backed));
@@ -26,7 +26,8 @@ static dsm_status visit(dsm_call *call, uint32_t record) {
   for (uint64_t i = 0; i < count; i++) {
     uint32_t stripe = dsm_pending_extent_stripe(call->space, &pending[i]);
     if (stripe == UINT32_MAX || stripe == visited) continue;
-    /* Empty pending extents too: an armed intent of the stripe may be about to fill one. */
+    /* Visit empty pending extents too, because the stripe's armed intent may be about to fill
+     * one. */
     visited = stripe;
     dsm_route route;
     DSM_TRY(dsm_stripe_take(call, stripe, &route));
@@ -39,7 +40,7 @@ static dsm_status visit(dsm_call *call, uint32_t record) {
   return DSM_OK;
 }
 
-/* Takes the record's lock if it is free, and repairs the record if it must be. */
+/* Takes the record's lock if it is free, and repairs the record if needed. */
 static dsm_status take(dsm_call *call, uint32_t record) {
   dsm_lock_shm *lock = &dsm_space_decision(call->space, record)->lock;
   dsm_call quick = *call;
@@ -48,8 +49,8 @@ static dsm_status take(dsm_call *call, uint32_t record) {
   dsm_status status = dsm_lock_take(&quick, lock, &must_repair);
   if (status == DSM_OK && must_repair) {
     status = visit(&quick, record);
-    /* What cannot be visited now, for whatever reason, is left to a later commit: a record whose
-     * intents may still be armed must not be used again. */
+    /* If a stripe cannot be visited now, leave the repair to a later commit. A record whose intents
+     * may still be armed must not be reused. */
     if (status == DSM_OK)
       dsm_lock_repaired(lock, DSM_OK);
     else
@@ -65,7 +66,7 @@ static uint64_t rounded_up(uint64_t pending) {
   return result;
 }
 
-/* Memory for the pending extents and for the log; taken once, then kept. */
+/* Backs the pending extents and the log. The memory is retained for later commits. */
 static dsm_status back(dsm_call *call, uint32_t record, uint64_t pending) {
   const dsm_space *space = call->space;
   dsm_decision_shm *decision = dsm_space_decision(space, record);
@@ -92,7 +93,7 @@ dsm_status dsm_commit_slot_reserve(dsm_call *call) {
   return back(call, 0, 1);
 }
 
-/* Where there is no memory for another record's log, those that have some are shared. */
+/* If there is no memory for another record's log, commits share the records that are backed. */
 static dsm_status take_backed(dsm_call *call, uint64_t pending, dsm_commit_slot *out) {
   dsm_fault fault = call->fault;
   dsm_status status = DSM_STORE_FULL;

@@ -19,23 +19,22 @@
 
 typedef struct dsm_commit_slot {
   uint32_t record;
-  uint64_t number; /* of this transaction */
+  uint64_t number; /* the transaction's number */
 } dsm_commit_slot;
 
-/* Takes a record with memory for so many pending extents. DSM_TOO_MANY beyond
- * DSM_PENDING_EXTENTS_MAX, DSM_STORE_FULL, DSM_LOCK_TIMEOUT if all records are in use or cannot be
- * repaired. */
+/* Claims a record with memory for `pending` pending extents. Returns DSM_TOO_MANY above
+ * DSM_PENDING_EXTENTS_MAX, DSM_STORE_FULL, or DSM_LOCK_TIMEOUT if all records are in use or cannot
+ * be repaired. */
 dsm_status dsm_commit_slot_take(dsm_call *call, uint64_t pending, dsm_commit_slot *out);
-/* For a new cluster: memory for small transactions, one at a time, whatever else is full. */
+/* For a new cluster: reserves memory so that one small transaction can commit in a full store. */
 dsm_status dsm_commit_slot_reserve(dsm_call *call);
-/* Gives the transaction its number and opens the pending extents; their places are written
- * before. */
+/* Numbers the transaction and activates its pending extents, whose places must already be set. */
 dsm_status dsm_commit_slot_begin(dsm_call *call, dsm_commit_slot *slot, uint64_t pending);
-/* Drops the record. clean: all its pending extents are empty; else they go back with their
- * stripes. */
+/* Releases the record. `clean` means that all its pending extents are empty. Otherwise the next
+ * holders of their stripes free them. */
 void dsm_commit_slot_end(dsm_call *call, const dsm_commit_slot *slot, bool clean);
 
-/* Repairs the records that a dead participant had. */
+/* Repairs the records that a dead participant held. */
 dsm_status dsm_commit_slots_repair(dsm_call *call, uint32_t participant);
 
 #endif

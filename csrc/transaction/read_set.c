@@ -5,7 +5,7 @@
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
 
-#define ATTEMPTS_MAX 64u /* at a passing commit, before its lock is waited for */
+#define ATTEMPTS_MAX 64u /* polls of a running commit before waiting for its lock */
 
 static bool passing(const dsm_space *space, uint32_t stripe) {
   for (unsigned attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {

@@ -22,15 +22,17 @@ typedef struct dsm_sight {
   uint64_t version; /* 0: absent */
 } dsm_sight;
 
-/* Looks at the key: DSM_OK, DSM_NOT_FOUND, DSM_CORRUPT; DSM_LOCK_TIMEOUT: a commit is passing. */
+/* Looks up the key. Returns DSM_OK, DSM_NOT_FOUND, DSM_CORRUPT, or DSM_LOCK_TIMEOUT if a commit is
+ * in progress on its stripe. */
 dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out);
-/* Whether nothing of that copy of the stripe has changed since, nor is being committed. */
+/* True if the stripe copy is unchanged since the read and no commit is in progress on it. */
 bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight);
-/* Looks at one earlier read again. DSM_OK, DSM_ABORTED (*present: the version now),
- * DSM_LOCK_TIMEOUT: a commit is passing. */
+/* Revalidates an earlier read. Returns DSM_OK, DSM_ABORTED with the current version in *present, or
+ * DSM_LOCK_TIMEOUT if a commit is in progress. */
 dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
                               uint64_t *present);
-/* Waits until no commit is passing the stripe, at most call->wait_ms; repairs a dead one's. */
+/* Waits at most call->wait_ms for a commit on the stripe to finish. Repairs a dead committer's
+ * work. */
 dsm_status dsm_read_set_wait(dsm_call *call, uint32_t stripe);
 
 #endif

@@ -31,7 +31,8 @@ static void sort(dsm_access **accesses, uint32_t count) {
   }
 }
 
-/* Everything that needs no lock: new objects, stripes, groups, numbers of pending extents. */
+/* The work that needs no lock: prepares objects, groups accesses by stripe, counts pending
+ * extents. */
 static dsm_status arrange(dsm_commit *self) {
   for (uint32_t i = 0; i < self->count; i++) {
     dsm_access *access = self->accesses[i];
@@ -101,7 +102,7 @@ static dsm_status compare(dsm_commit *self, dsm_access *access) {
                   present);
 }
 
-/* Finds every key, and compares what the transaction has read with what there is. */
+/* Looks up every key, and compares the versions that the transaction read with the current ones. */
 static dsm_status validate(dsm_commit *self) {
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i))
     for (uint32_t at = i; at < i + dsm_commit_members(self, i); at++) {
@@ -116,7 +117,7 @@ static dsm_status validate(dsm_commit *self) {
   return DSM_OK;
 }
 
-/* For the checkpoint that runs: what is about to be replaced, all of it before the decision. */
+/* Saves all pre-images for the running checkpoint before the decision. */
 static void keep(const dsm_commit *self, uint64_t snapshot) {
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i)) {
     const dsm_access_group *group = &self->accesses[i]->group;
@@ -135,7 +136,7 @@ static void keep(const dsm_commit *self, uint64_t snapshot) {
 }
 
 static dsm_status locked(dsm_commit *self) {
-  /* All locks are held: the one look at whether a checkpoint runs. */
+  /* With all locks held, check once whether a checkpoint is running. */
   uint64_t snapshot = dsm_snapshot_word(self->call->space);
   DSM_TRY(validate(self));
   if (self->pending_count == 0) return DSM_OK;
@@ -143,8 +144,8 @@ static dsm_status locked(dsm_commit *self) {
   if (DSM_UNLIKELY(snapshot != 0)) keep(self, snapshot);
   dsm_status status = dsm_commit_publish(self);
   bool clean = dsm_commit_give_back(self);
-  /* A failure before the decision leaves the new objects in the pending extents; after it nothing
-   * fails. */
+  /* A failure before the decision leaves the new objects in the pending extents. Nothing fails
+   * after it. */
   if (!clean) self->pending_count = UINT32_MAX;
   return status;
 }
@@ -169,7 +170,7 @@ static dsm_status commit(dsm_call *call, dsm_access **accesses, uint32_t count,
   return status;
 }
 
-/* Damage is repaired where it may be: once, in all stripes of the transaction. */
+/* Tries once to repair every stripe of the transaction. */
 static bool repair(dsm_call *call, dsm_access **accesses, uint32_t count) {
   bool repaired = false;
   for (uint32_t i = 0; i < count; i++) {

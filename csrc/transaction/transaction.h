@@ -32,26 +32,26 @@
 typedef enum dsm_access_kind {
   DSM_ACCESS_READ,
   DSM_ACCESS_PUT,
-  DSM_ACCESS_DELETE, /* of a key that may be absent */
+  DSM_ACCESS_DELETE, /* the key may be absent */
 } dsm_access_kind;
 
-/* What the accesses of one stripe share; kept in the first of them. */
+/* State shared by the accesses to one stripe. It is stored in the first of them. */
 typedef struct dsm_access_group {
   dsm_route route;
   uint32_t members;
   bool writes, deletes;
-  uint64_t gen; /* of the stripe afterwards, and the version of what is written */
+  uint64_t gen; /* the stripe's new generation, and the version of the written objects */
   dsm_decision_part part;
 } dsm_access_group;
 
-/* One key of the transaction; every key has one access. The caller fills the first part. */
+/* One key of a transaction. Each key has exactly one access. The caller fills in the first part. */
 typedef struct dsm_access {
   dsm_key key;
   dsm_value value; /* of a put */
   dsm_access_kind kind;
-  uint32_t replicas; /* wanted, at most those of the route */
+  uint32_t replicas; /* requested replicas, limited by the route */
   uint64_t expected; /* version read; 0: absent; DSM_ANY_VERSION: not read */
-  uint64_t version;  /* out: of the object put or deleted; after DSM_ABORTED, what was found */
+  uint64_t version;  /* out: version of the put or delete; on DSM_ABORTED, the version found */
 
   uint32_t stripe, first_pending;
   dsm_ahead ahead;
@@ -61,10 +61,10 @@ typedef struct dsm_access {
   dsm_access_group group;
 } dsm_access;
 
-/* Commits. `accesses` is sorted in place. DSM_ABORTED (*culprit: whose version differs; its
- * `version` is what was found), DSM_LOCK_TIMEOUT, DSM_STORE_FULL, DSM_TOO_MANY, DSM_KEY_TOO_LONG,
- * DSM_CORRUPT: nothing was changed; *culprit is whose doing it was, if one's. Blocks for each lock
- * at most call->wait_ms. */
+/* Commits the transaction, and sorts `accesses` in place. Waits at most call->wait_ms per lock.
+ * Nothing is changed on DSM_ABORTED, DSM_LOCK_TIMEOUT, DSM_STORE_FULL, DSM_TOO_MANY,
+ * DSM_KEY_TOO_LONG or DSM_CORRUPT. If one access caused the failure, *culprit points to it. On
+ * DSM_ABORTED, its `version` is the version that was found. */
 dsm_status dsm_transaction_commit(dsm_call *call, dsm_access **accesses, uint32_t count,
                                   dsm_access **culprit);
 

@@ -39,7 +39,7 @@ static dsm_status move_on(dsm_commit *self, uint32_t first, uint32_t at, uint32_
     if (!found->slot) return DSM_OK;
     found->slot_word = dsm_load_relaxed_u64(found->slot);
   }
-  /* Before the reservation all free slots may be taken: they are found again after it. */
+  /* Before the reservation, all free slots may be taken. The lookup is repeated after it. */
   found->slot = NULL;
   return DSM_OK;
 }
@@ -57,7 +57,7 @@ dsm_status dsm_commit_find(dsm_commit *self, uint32_t first, uint32_t at) {
   return DSM_OK;
 }
 
-/* Slots for all insertions of the group at every replica; then they are found again. */
+/* Reserves slots for all of the group's insertions at every replica, then repeats the lookups. */
 static dsm_status reserve_slots(dsm_commit *self, uint32_t first) {
   const dsm_access_group *group = &self->accesses[first]->group;
   uint32_t end = first + group->members;
@@ -75,7 +75,7 @@ static dsm_status reserve_slots(dsm_commit *self, uint32_t first) {
                     access->found[replica].slot_word != DSM_SLOT_TOMBSTONE;
     }
     if (!into_empty) continue;
-    /* A new table has none of the tombstones that some of them would have taken. */
+    /* A new table has none of the tombstones that some insertions would have reused. */
     bool moved;
     DSM_TRY(dsm_table_reserve(self->call, group->route.nodes[replica],
                               self->accesses[first]->stripe, insertions, &moved));
@@ -86,7 +86,7 @@ static dsm_status reserve_slots(dsm_commit *self, uint32_t first) {
   return DSM_OK;
 }
 
-/* The next version of the stripe: above every replica's generation and every object replaced. */
+/* Chooses the stripe's next version, above every replica's generation and every replaced object. */
 static dsm_status next_gen(dsm_commit *self, uint32_t first) {
   dsm_access_group *group = &self->accesses[first]->group;
   uint32_t stripe = self->accesses[first]->stripe;
@@ -106,8 +106,8 @@ static dsm_status next_gen(dsm_commit *self, uint32_t first) {
   return DSM_OK;
 }
 
-/* A flipped bit in the length of an object must not free its neighbours, nor one in its flags a
- * slab with other objects in it. */
+/* A flipped bit in an object's length must not free its neighbors. One in its flags must not free a
+ * slab that contains other objects. */
 static dsm_status verify_old(dsm_commit *self, const dsm_access *access, unsigned node,
                              const dsm_found *found) {
   const dsm_header *header = &found->header;
@@ -156,7 +156,7 @@ static dsm_status prepare_group(dsm_commit *self, uint32_t first) {
   return DSM_OK;
 }
 
-/* Places of all pending extents, then their number: from there on a later commit visits these
+/* Stores the places of all pending extents, then their count. From then on, recovery visits their
  * stripes. */
 static dsm_status open_pending(dsm_commit *self) {
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i))
@@ -177,7 +177,7 @@ dsm_status dsm_commit_prepare(dsm_commit *self) {
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i)) {
     dsm_status status = prepare_group(self, i);
     if (DSM_LIKELY(status == DSM_OK)) continue;
-    /* The failure is told, not what the way back meets. */
+    /* Report the original failure, not one from the rollback. */
     dsm_fault fault = self->call->fault;
     if (!dsm_commit_give_back(self)) self->pending_count = UINT32_MAX;
     self->call->fault = fault;

@@ -23,14 +23,14 @@ static void append_sealed(listing *self, unsigned segment, const dsm_atomic_u64 
   append(self, segment, word, dsm_seal(value, locator));
 }
 
-/* Change of the number of the region's keys by one access: -1, 0 or 1. */
+/* The change in the region's key count that one access causes: -1, 0 or 1. */
 static int difference_of(const dsm_access *access) {
   bool before = access->found[0].offset != 0;
   return (access->kind == DSM_ACCESS_PUT && !before) -
          (access->kind == DSM_ACCESS_DELETE && before);
 }
 
-/* Published words of one access at one replica; the change of the copy's counts. */
+/* Lists the words that publish one access at one replica. Returns the change of its slot counts. */
 static uint64_t list_slot(listing *self, const dsm_access_group *group, const dsm_access *access,
                           uint32_t replica) {
   const dsm_space *space = self->commit->call->space;
@@ -48,7 +48,7 @@ static uint64_t list_slot(listing *self, const dsm_access_group *group, const ds
   return dsm_found_insertion(found);
 }
 
-/* The old object ceases to be, and its extent takes the new one's place in the pending extent. */
+/* Clears the old object's version, and swaps its extent for the new one in the pending extent. */
 static void list_pending(listing *self, const dsm_access_group *group, const dsm_access *access,
                          uint32_t replica) {
   const dsm_space *space = self->commit->call->space;
@@ -99,7 +99,7 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
   return DSM_OK;
 }
 
-/* The numbers of keys of the regions that the group changes. */
+/* Lists the new key counts of the regions that the group changes. */
 static dsm_status list_counts(listing *self, uint32_t first) {
   const dsm_commit *commit = self->commit;
   uint32_t stripe = commit->accesses[first]->stripe;
@@ -125,7 +125,8 @@ static dsm_status list_counts(listing *self, uint32_t first) {
   return DSM_OK;
 }
 
-/* Backups first, the primary last, so that what was read once is never un-read (I-3). */
+/* Backups change first and the primary last, so a value that was read is never rolled back
+ * (I-3). */
 static dsm_status list_group(listing *self, uint32_t first) {
   dsm_access *head = self->commit->accesses[first];
   dsm_access_group *group = &head->group;
@@ -138,7 +139,7 @@ static dsm_status list_group(listing *self, uint32_t first) {
   return DSM_OK;
 }
 
-/* After the decision: the outcome for the caller, and what services will look at. */
+/* After the decision: sets the caller's results, and marks deferred checksums. */
 static void finish_group(const dsm_commit *self, uint32_t first) {
   const dsm_access_group *group = &self->accesses[first]->group;
   for (uint32_t at = first; at < first + group->members; at++) {

@@ -14,7 +14,7 @@ typedef struct dsm_commit {
   dsm_access *culprit;
 } dsm_commit;
 
-/* The accesses of one stripe: the first of them, and how many. */
+/* The number of accesses in the stripe whose first access has the index `first`. */
 static inline uint32_t dsm_commit_members(const dsm_commit *self, uint32_t first) {
   return self->accesses[first]->group.members;
 }
@@ -25,14 +25,16 @@ dsm_commit_pending_extent(const dsm_commit *self, const dsm_access *access, uint
          replica;
 }
 
-/* Slots, extents, objects; on failure everything taken is given back. transaction_prepare.c */
+/* Reserves slots and extents, and writes the objects. On failure, releases everything that it
+ * allocated (transaction_prepare.c). */
 dsm_status dsm_commit_prepare(dsm_commit *self);
-/* Finds the access at every replica, around the slots that earlier ones of its stripe will take. */
+/* Looks up the access at every replica, avoiding slots that earlier accesses of its stripe will
+ * use. */
 dsm_status dsm_commit_find(dsm_commit *self, uint32_t first, uint32_t at);
-/* Gives back what all pending extents contain; false if some could not be. transaction_prepare.c */
+/* Frees all pending extents. False if some could not be freed (transaction_prepare.c). */
 bool dsm_commit_give_back(dsm_commit *self);
 
-/* Lists, arms, decides, carries out. transaction_publish.c */
+/* Lists the stores, arms the stripes, decides, and applies the stores (transaction_publish.c). */
 dsm_status dsm_commit_publish(dsm_commit *self);
 
 #endif
